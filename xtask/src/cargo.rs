@@ -18,7 +18,16 @@ pub(crate) fn root() -> &'static Path {
 
 /// A cargo command; the toolchain that runs us is the one that is used.
 pub(crate) fn cargo(arguments: &[&str]) -> Command {
-    let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    in_workspace(Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())), arguments)
+}
+
+/// `cargo nextest run` over the whole workspace. Installs the runner if it is missing.
+pub(crate) fn nextest() -> Outcome<Command> {
+    let program = outbox_services::install::nextest(&|line| println!("{line}")).map_err(|error| error.to_string())?;
+    Ok(in_workspace(Command::new(program), &["nextest", "run", "--workspace", "--all-features"]))
+}
+
+fn in_workspace(mut command: Command, arguments: &[&str]) -> Command {
     command.args(arguments).current_dir(root());
     // What `cargo run` tells us about ourselves. The build script of `ring` asks for these names, so that every crate
     // above it would be compiled anew after each change between `cargo xtask` and plain cargo.

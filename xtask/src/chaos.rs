@@ -3,7 +3,7 @@
 use outbox_services::REQUIRE_VARIABLE;
 
 use crate::Outcome;
-use crate::cargo::{cargo, has_subcommand, must};
+use crate::cargo::{must, nextest};
 use crate::servers::{Broker, Purpose, Servers};
 use crate::test::{build, lead_to_binaries};
 
@@ -38,16 +38,15 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     if !["rabbitmq", "nats"].contains(&broker.as_str()) {
         return Err(format!("--broker must be rabbitmq or nats, got `{broker}`"));
     }
-    if !has_subcommand("nextest") {
-        return Err("cargo-nextest is not installed: run `cargo install cargo-nextest --locked`".to_owned());
-    }
+
     println!("== services");
     let servers = Servers::acquire(Purpose::Tests, None, &Broker::ALL)?;
     println!("== build");
     build()?;
     for seed in seed..seed + seeds {
         println!("== seed {seed}: {minutes} min on {broker}");
-        let mut command = cargo(&["nextest", "run", "--workspace", "--all-features", "--no-capture", "-E", TEST]);
+        let mut command = nextest()?;
+        command.args(["--no-capture", "-E", TEST]);
         servers.lead(&mut command);
         lead_to_binaries(&mut command);
         command.env(REQUIRE_VARIABLE, "pg,amqp,nats");

@@ -96,9 +96,7 @@ impl Steps {
             demo::run_built(&words("--broker rabbitmq --kill 4 --events 8000"))
         })?;
         if full {
-            if has_subcommand("nextest") {
-                self.step("tests with three relays", || test::run(&words(SHARED_BY_THREE)))?;
-            }
+            self.step("tests with three relays", || test::run(&words(SHARED_BY_THREE)))?;
             for broker in ["rabbitmq", "nats"] {
                 let seeds = format!("--minutes 1 --seeds 10 --broker {broker}");
                 self.step(&format!("chaos on {broker}, ten seeds"), || chaos::run(&words(&seeds)))?;
@@ -107,8 +105,7 @@ impl Steps {
         // What differs between servers is seen by the store's tests. Before a release the oldest one gets all of them.
         let majors = if full { oldest..=newest - 1 } else { oldest..=oldest };
         for major in majors {
-            // `cargo test`, which stands in for an absent nextest, has no filter by package within a workspace.
-            let is_short = !(full && major == oldest) && has_subcommand("nextest");
+            let is_short = !(full && major == oldest);
             let (filter, what) = if is_short { ("-E package(outbox-pg)", " (store only)") } else { ("", "") };
             self.step(&format!("tests on PostgreSQL {major}{what}"), || {
                 test::run(&words(&format!("--pg {major} {filter}")))

@@ -9,6 +9,7 @@ mod conformance;
 mod demo;
 mod dist;
 mod fuzz;
+mod prerequisites;
 mod servers;
 mod services;
 mod test;
@@ -23,6 +24,7 @@ cargo xtask <command>
                                            run the demo against services started for it
   test [--full] [--pg MAJOR] [--relays N] [nextest arguments]
                                            run all tests against real services; N relays where a test starts one
+  test --unit                              run the tests that need no server
   bench [SCENARIO...] [--quick] [--help]    the relay beside its baselines, by scenario (docs/performance.md)
   chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats]
                                            faults by a schedule, and what the history says

@@ -11,6 +11,7 @@ use outbox_services::rabbitmq::{self, RabbitMq};
 use outbox_services::sqs::{self, Emulator, Sqs};
 use outbox_services::{ServiceError, install};
 
+use crate::prerequisites::progress;
 use crate::{Outcome, services};
 
 /// The newest supported PostgreSQL is what a machine without one gets.
@@ -79,6 +80,10 @@ impl Servers {
         let mut taken = vec![take_postgres(pg_major)];
         for (broker, starting) in starting {
             taken.push(starting.join().map_err(|_| format!("starting {broker:?} panicked"))?);
+        }
+        let problems: Vec<&str> = taken.iter().filter_map(|taken| taken.as_ref().err()).map(String::as_str).collect();
+        if !problems.is_empty() {
+            return Err(problems.join("\n"));
         }
         // Only now: a server that was started ends by its `Drop`, also when another could not be.
         for taken in taken {
@@ -246,10 +251,6 @@ fn find_kafka() -> Outcome {
 /// A variable that is set and not empty.
 pub(crate) fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
-}
-
-fn progress(line: &str) {
-    println!("{line}");
 }
 
 fn text(error: ServiceError) -> String {

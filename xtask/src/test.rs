@@ -7,9 +7,9 @@ use std::process::Command;
 
 use outbox_services::{CHECK, LEDGER_VARIABLE, REQUIRE_VARIABLE, install};
 
-use crate::cargo::{bin_dir, cargo, has_subcommand, must};
+use crate::cargo::{bin_dir, cargo, must, nextest};
 use crate::servers::{Broker, Purpose, Servers};
-use crate::{Outcome, conformance};
+use crate::{Outcome, conformance, prerequisites};
 
 /// The services without which a run has not tested the project.
 const REQUIRED: [&str; 5] = ["pg", "amqp", "nats", "sqs", "kafka"];
@@ -27,11 +27,15 @@ const FULL_VARIABLE: &str = "OUTBOX_TEST_FULL";
 const RELAYS_VARIABLE: &str = "OUTBOX_TEST_RELAYS";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
+    if arguments.iter().any(|argument| argument == "--unit") {
+        let rest = arguments.iter().filter(|argument| *argument != "--unit");
+        return must(nextest()?.args(["--profile", "unit"]).args(rest));
+    }
     let (major, mut filter) = take_major(arguments)?;
     let relays = take_relays(&mut filter)?;
     let full = filter.iter().position(|argument| argument == "--full").map(|at| filter.remove(at)).is_some();
     println!("== services");
-    let servers = Servers::acquire(Purpose::Tests, major, &Broker::ALL)?;
+    let servers = prerequisites::install(Servers::acquire(Purpose::Tests, major, &Broker::ALL))?;
     println!("== build");
     build()?;
     let ledger = Ledger::new()?;
@@ -49,12 +53,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         must(command)
     };
     let chosen: Vec<&str> = filter.iter().map(String::as_str).collect();
-    if has_subcommand("nextest") {
-        prepared(cargo(&["nextest", "run", "--workspace", "--all-features"]).args(&chosen))?;
-    } else {
-        println!("cargo-nextest is not installed: using `cargo test`");
-        prepared(cargo(&["test", "--workspace", "--all-features", "--lib", "--bins", "--tests"]).args(&chosen))?;
-    }
+    prepared(nextest()?.args(&chosen))?;
     if chosen.is_empty() {
         println!("== documentation tests");
         prepared(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;

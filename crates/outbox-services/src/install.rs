@@ -4,12 +4,14 @@
 //! they are set up for, into [`base_dir`]; nothing is installed on the system and nothing is started by a package script.
 
 mod conda;
+mod nextest;
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+pub use self::nextest::nextest;
 use crate::process::{is_root, run};
 use crate::{Result, ServiceError};
 
@@ -223,7 +225,7 @@ pub fn promtool(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 ///
 /// # Errors
 /// When there is none and `apt-get` or `dpkg` is missing or finds no package.
-pub(crate) fn pgbouncer(progress: &dyn Fn(&str)) -> Result<(PathBuf, PathBuf)> {
+pub fn pgbouncer(progress: &dyn Fn(&str)) -> Result<(PathBuf, PathBuf)> {
     let target = make_base_dir()?.join("pgbouncer");
     let (system, downloaded) = (PathBuf::from("/usr/sbin/pgbouncer"), target.join("usr/sbin/pgbouncer"));
     let libraries = target.join("usr/lib").join(format!("{}-linux-gnu", std::env::consts::ARCH));

@@ -4,11 +4,11 @@ use std::collections::hash_map::RandomState;
 use std::fs;
 use std::hash::BuildHasher;
 use std::io::{Read, Write};
-use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::ops::Range;
-use std::os::linux::net::SocketAddrExt;
+
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::os::unix::net::{SocketAddr as UnixAddress, UnixListener};
+
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
@@ -163,8 +163,8 @@ pub(crate) fn tail(text: &str, limit: usize) -> &str {
 /// else take the port of a server that was killed before it is started again.
 const PORTS: Range<u16> = 12_000..32_000;
 
-/// The names that keep ports ours, for as long as this process lives.
-static RESERVED: Mutex<Vec<UnixListener>> = Mutex::new(Vec::new());
+/// Port reservations, held until this process exits.
+static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
 
 /// A free loopback port that no other process gets from here while this one lives, whether something listens on it or not:
 /// a server takes seconds to listen, and one that is killed comes back to its port.
@@ -191,9 +191,9 @@ pub fn free_port() -> Result<u16> {
     Err(ServiceError::while_doing("no free port on 127.0.0.1", last))
 }
 
-/// A name that only one process can have and that the kernel frees when it ends: no file is left behind.
-fn reserve(port: u16) -> std::io::Result<UnixListener> {
-    UnixListener::bind_addr(&UnixAddress::from_abstract_name(format!("outbox-port-{port}"))?)
+/// Reserves a TCP port by binding the UDP port of the same number, which the kernel releases when the process exits.
+fn reserve(port: u16) -> std::io::Result<UdpSocket> {
+    UdpSocket::bind(("127.0.0.1", port))
 }
 
 /// Whether something accepts connections on this loopback port.
