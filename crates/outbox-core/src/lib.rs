@@ -22,6 +22,7 @@ mod ownership;
 mod percent;
 mod publisher;
 mod routes;
+mod secret;
 mod store;
 mod timestamp;
 mod topic;
@@ -43,6 +44,7 @@ pub use ownership::{Acquisition, Ownership, Renewal, Standing};
 pub use percent::is_percent_encoded;
 pub use publisher::{Capabilities, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
+pub use secret::{Redactor, SecretSource};
 pub use store::{
     Change, Confirmed, Promotion, RetryState, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };

@@ -1,16 +1,14 @@
 //! Where the database is and how it is reached.
 
 use std::fmt;
-use std::net::IpAddr;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
-use std::str::FromStr;
 
-use outbox_core::{ConfigError, Routes};
-use sqlx::ConnectOptions as _;
-use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use outbox_core::{ConfigError, Routes, SecretSource, StoreError};
+use sqlx::postgres::{PgConnectOptions, PgConnection};
 
 use crate::SchemaName;
+use crate::connect::Connector;
 use crate::session::{PER_ROUTE, SHARED};
 
 /// What [`PgConfig::max_connections`] may be: a route needs three, as [`least_connections`] says; more than a hundred
@@ -31,9 +29,6 @@ pub(crate) fn default_connections(routes: &Routes) -> u32 {
     least_connections(routes).saturating_add(SHARED)
 }
 
-/// The name under which the sessions stand in `pg_stat_activity`, unless the URL sets `application_name`.
-const APPLICATION_NAME: &str = "outbox-relay";
-
 /// Where the database is and how it is reached.
 ///
 /// # Encryption
@@ -44,9 +39,16 @@ const APPLICATION_NAME: &str = "outbox-relay";
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct PgConfig {
-    /// As `postgres://user:password@host:port/database?sslmode=…`. What it leaves out comes from the variables `PG…`
-    /// and the password file that libpq reads too. A secret: hidden in `Debug` and in errors. No default.
+    /// A libpq connection string: `postgres://user:password@host1:port,host2:port/database?sslmode=…` or `host=… user=…`.
+    /// Of several hosts, the first writable one is used. Missing parts come from the `PG…` variables and the password file.
+    /// Hidden in `Debug` and in errors. No default.
     pub url: String,
+    /// Replaces `url`, and is called on every connect so that credentials can be rotated. Default `None`.
+    #[serde(skip)]
+    pub url_source: Option<SecretSource>,
+    /// Replaces `listen_url` in the same way. Default `None`.
+    #[serde(skip)]
+    pub listen_url_source: Option<SecretSource>,
     /// Where the [`Doorbell`](crate::Doorbell) listens: a direct connection to the same database when `url` leads through
     /// a pooler in transaction mode. Hidden as `url` is. Default: `url`.
     pub listen_url: Option<String>,
@@ -71,6 +73,13 @@ impl PgConfig {
     #[must_use]
     pub fn with_schema(mut self, schema: SchemaName) -> Self {
         self.schema = schema;
+        self
+    }
+
+    /// Obtains the connection string from `source` on every connect.
+    #[must_use]
+    pub fn with_url_source(mut self, source: SecretSource) -> Self {
+        self.url_source = Some(source);
         self
     }
 
@@ -111,7 +120,7 @@ impl PgConfig {
         })
     }
 
-    /// Checks everything and makes what the driver needs. Connects to nothing.
+    /// Validates the configuration and returns the driver's options for the first host. Does not connect.
     ///
     /// The result prints the password in its `Debug`: never log it.
     ///
@@ -123,7 +132,7 @@ impl PgConfig {
             let problem = format!("must be {low} to {high}, got {connections}");
             return Err(ConfigError::new("max_connections", problem));
         }
-        self.options("url", &self.url)
+        first_host("url", &self.connector())
     }
 
     /// As [`connect_options`](Self::connect_options), for the connection that listens.
@@ -131,109 +140,52 @@ impl PgConfig {
     /// # Errors
     /// [`ConfigError`] with the field that is wrong.
     pub fn listen_options(&self) -> Result<PgConnectOptions, ConfigError> {
-        match &self.listen_url {
-            Some(url) => self.options("listen_url", url),
-            None => self.options("url", &self.url),
-        }
+        let is_set = self.listen_url.is_some() || self.listen_url_source.is_some();
+        first_host(if is_set { "listen_url" } else { "url" }, &self.listen_connector())
     }
 
-    fn options(&self, field: &'static str, url: &str) -> Result<PgConnectOptions, ConfigError> {
-        let wrong = |why: &str| ConfigError::new(field, format!("{why}; {EXAMPLE}"));
-        if !["postgres://", "postgresql://"].iter().any(|scheme| url.starts_with(scheme)) {
-            return Err(wrong("does not begin with postgres://"));
-        }
-        if !outbox_core::is_percent_encoded(url) {
-            return Err(wrong("has a `%` that is not followed by two hexadecimal digits"));
-        }
-        if let Some(name) = unknown_parameter(url) {
-            let known = PARAMETERS.join(", ");
-            let problem = format!("has the unknown parameter `{name}`; those are {known} and options[name]");
-            return Err(ConfigError::new(field, problem));
-        }
-        // The driver's error can hold parts of the URL, and with them the password.
-        let mut options = PgConnectOptions::from_str(url).map_err(|_| wrong("can't be read"))?;
-        if !names_sslmode(url) {
-            // Otherwise the variable PGSSLMODE, meant for other programs, could turn verification off.
-            options = options.ssl_mode(PgSslMode::Prefer);
-        }
-        if options.get_application_name().is_none() {
-            options = options.application_name(APPLICATION_NAME);
-        }
-        let here = options.get_socket().is_some() || is_loopback(options.get_host());
-        let unverified = matches!(options.get_ssl_mode(), PgSslMode::Allow | PgSslMode::Prefer | PgSslMode::Require);
-        if unverified && (!here || self.ca_file.is_some()) {
-            options = options.ssl_mode(PgSslMode::VerifyFull);
-        }
-        if let Some(file) = &self.ca_file {
-            options = options.ssl_root_cert(file);
-        }
-        // A pooler refuses parameters at the start that it does not know, and `read_begin.sql` sets this one where it matters.
-        options = options.extra_float_digits(None);
-        // The driver would log the text of each statement that takes a second; what takes too long is told by us.
-        Ok(options.disable_statement_logging())
+    /// Opens a connection to the first usable host. Cancel safe.
+    ///
+    /// # Errors
+    /// Reports why each host failed, without the password.
+    pub async fn connect(&self) -> Result<PgConnection, StoreError> {
+        self.connector().connect().await
+    }
+
+    pub(crate) fn connector(&self) -> Connector {
+        Connector::new(self.url_source.clone().unwrap_or_else(|| constant(self.url.clone())), self.ca_file.clone())
+    }
+
+    pub(crate) fn listen_connector(&self) -> Connector {
+        let url = self.listen_url_source.clone().or_else(|| self.listen_url.clone().map(constant));
+        url.map_or_else(|| self.connector(), |url| Connector::new(url, self.ca_file.clone()))
+    }
+
+    pub(crate) fn validated_connector(&self) -> Result<Connector, ConfigError> {
+        self.connect_options().map(|_| self.connector())
     }
 }
 
-const EXAMPLE: &str = "it must look like postgres://user:password@host:5432/database, with special characters \
-                       percent-encoded";
-
-fn names_sslmode(url: &str) -> bool {
-    let query = url.split_once('?').map_or("", |(_, query)| query);
-    query.split('&').any(|pair| pair.starts_with("sslmode=") || pair.starts_with("ssl-mode="))
+fn constant(url: String) -> SecretSource {
+    SecretSource::new(move || url.clone())
 }
 
-/// What the driver understands behind the `?` of a URL. Whatever else stands there it would pass over, and log with its
-/// value, such as a misspelt password.
-const PARAMETERS: &[&str] = &[
-    "sslmode",
-    "ssl-mode",
-    "sslrootcert",
-    "ssl-root-cert",
-    "ssl-ca",
-    "sslcert",
-    "ssl-cert",
-    "sslkey",
-    "ssl-key",
-    "statement-cache-capacity",
-    "host",
-    "hostaddr",
-    "port",
-    "dbname",
-    "user",
-    "password",
-    "application_name",
-    "options",
-];
-
-/// The longest name that is repeated to the operator.
-const MAX_SHOWN_NAME: usize = 40;
-
-/// The name of the first parameter that the driver does not know. Of a pair without `=`, and of a name that is none, only
-/// that it is there: it may be a piece of a password.
-fn unknown_parameter(url: &str) -> Option<&str> {
-    let query = url.split_once('#').map_or(url, |(url, _)| url).split_once('?')?.1;
-    let is_option = |name: &str| name.strip_prefix("options[").is_some_and(|rest| rest.ends_with(']'));
-    let is_name = |name: &str| {
-        let letters = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-        letters && (1..=MAX_SHOWN_NAME).contains(&name.len())
-    };
-    let pairs = query.split('&').filter(|pair| !pair.is_empty());
-    let mut names = pairs.map(|pair| pair.split_once('=').map_or("…", |(name, _)| name));
-    let unknown = names.find(|name| !PARAMETERS.contains(name) && !is_option(name))?;
-    // With an `@` behind it, it may be a piece of a password that holds a bare `?`.
-    let in_password = url.split_once('?').is_some_and(|(_, rest)| rest.contains('@'));
-    Some(if is_name(unknown) && !in_password { unknown } else { "…" })
-}
-
-fn is_loopback(host: &str) -> bool {
-    let bare = host.trim_start_matches('[').trim_end_matches(']');
-    host == "localhost" || host.starts_with('/') || bare.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+fn first_host(field: &'static str, connector: &Connector) -> Result<PgConnectOptions, ConfigError> {
+    Ok(connector.target().map_err(|problem| ConfigError::new(field, problem))?.hosts.swap_remove(0))
 }
 
 impl Default for PgConfig {
     fn default() -> Self {
         let (url, schema) = (String::new(), SchemaName::default());
-        Self { url, listen_url: None, schema, max_connections: None, ca_file: None }
+        Self {
+            url,
+            listen_url: None,
+            url_source: None,
+            listen_url_source: None,
+            schema,
+            max_connections: None,
+            ca_file: None,
+        }
     }
 }
 
@@ -293,7 +245,7 @@ mod tests {
             assert!(!format!("{error} {error:?}").contains("geheim"), "{error}");
             error.to_string()
         };
-        assert!(problem("pasword=geheim").starts_with("url: has the unknown parameter `pasword`; those are sslmode,"));
+        assert!(problem("pasword=geheim").starts_with("url: unknown parameter `pasword`; did you mean `password`?"));
         assert!(problem("sslmode=disable&ssl=geheim").contains("`ssl`"));
         // A piece of a password with special characters of its own.
         assert!(problem("geheim").contains("`…`") && problem("geheim@h=1").contains("`…`"));

@@ -18,7 +18,11 @@ impl fmt::Debug for Refusal {
 
 impl fmt::Display for Refusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
+        match &self.0 {
+            // The driver would append a line number in PostgreSQL's source code.
+            sqlx::Error::Database(error) => write!(f, "error returned from database: {}", error.message()),
+            other => fmt::Display::fmt(other, f),
+        }
     }
 }
 

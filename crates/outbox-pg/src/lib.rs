@@ -13,6 +13,7 @@
 pub mod blocked;
 pub mod check;
 mod config;
+mod connect;
 pub mod dead_letters;
 mod doorbell;
 mod enqueue;

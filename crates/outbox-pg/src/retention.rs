@@ -7,11 +7,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use outbox_core::ConfigError;
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _, PgConnection};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::config::PgConfig;
+use crate::connect::Connector;
 use crate::dead_letters;
 use crate::operator::{self, Operator, Selector, micros};
 use crate::schema::SchemaName;
@@ -26,9 +26,6 @@ const TRY_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_
 
 /// So many failures in a row are told: a short query that holds a lock is no trouble.
 const TOLD_FROM: u32 = 3;
-
-/// The longest time to connect, login included.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The longest time for one step, a few megabytes or a partition.
 const STEP_LIMIT: Duration = Duration::from_secs(20);
@@ -62,7 +59,7 @@ pub enum Partition {
 /// they are in the default one, and are deleted from there.
 #[derive(Debug)]
 pub struct Retention {
-    options: PgConnectOptions,
+    connector: Connector,
     schema: SchemaName,
     history: Option<(Duration, Partition)>,
     dead_letters: Option<Duration>,
@@ -142,11 +139,11 @@ impl Retention {
     /// # Errors
     /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
-        let (options, schema) = (config.connect_options()?, config.schema.clone());
+        let (connector, schema) = (config.validated_connector()?, config.schema.clone());
         let (published, dead_letters) = (AtomicU64::new(0), AtomicU64::new(0));
         let progress = Arc::new(Progress { done: Mutex::new(Instant::now()), published, dead_letters });
         let begin = Begin::new(&schema);
-        Ok(Self { options, schema, history: None, dead_letters: None, progress, begin, failures: 0, told: None })
+        Ok(Self { connector, schema, history: None, dead_letters: None, progress, begin, failures: 0, told: None })
     }
 
     /// Keeps published events for so long, and up to one partition longer. Default: for ever.
@@ -213,7 +210,10 @@ impl Retention {
     }
 
     async fn round(&self) -> Result<(), Trouble> {
-        let mut conn = within(CONNECT_DEADLINE, self.options.connect()).await?;
+        let mut conn = self.connector.connect().await.map_err(|error| match error.kind() {
+            outbox_core::StoreErrorKind::Unavailable => Trouble::Away(error.to_string()),
+            _ => Trouble::Refused(error.to_string()),
+        })?;
         let now = within(STEP_LIMIT, operator::now(&mut conn)).await?;
         // What stands in the way of one holds up the other no longer than a round.
         let letters = match self.dead_letters {

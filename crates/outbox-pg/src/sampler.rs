@@ -6,12 +6,12 @@ use std::convert::Infallible;
 use std::time::Duration;
 
 use outbox_core::ConfigError;
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, PgConnection};
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 
 use crate::config::PgConfig;
+use crate::connect::Connector;
 use crate::schema::SchemaName;
 use crate::session;
 use crate::status::{self, Count, Pending};
@@ -19,8 +19,8 @@ use crate::status::{self, Count, Pending};
 /// Between two rounds of questions: as often as the figures are usually collected.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The longest time to connect, login included.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(5);
+/// An idle connection that does not respond within this time is replaced.
+const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The longest time for a round: five statements of at most 2 s each, and their ways.
 const ROUND_DEADLINE: Duration = Duration::from_secs(12);
@@ -54,7 +54,7 @@ pub struct Figures {
 /// Asks every 15 s, over a connection of its own.
 #[derive(Debug)]
 pub struct Sampler {
-    options: PgConnectOptions,
+    connector: Connector,
     schema: SchemaName,
     figures: watch::Sender<Figures>,
     rounds: u32,
@@ -87,7 +87,7 @@ impl Sampler {
     /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
         Ok(Self {
-            options: config.connect_options()?,
+            connector: config.validated_connector()?,
             schema: config.schema.clone(),
             figures: watch::Sender::default(),
             rounds: 0,
@@ -136,14 +136,11 @@ impl Sampler {
     /// The connection of the last round, if it works still: the server or a pooler may have ended it at rest.
     async fn connect(&self, rested: Option<PgConnection>) -> Result<PgConnection, String> {
         if let Some(mut rested) = rested
-            && matches!(timeout(CONNECT_DEADLINE, rested.ping()).await, Ok(Ok(())))
+            && matches!(timeout(PING_TIMEOUT, rested.ping()).await, Ok(Ok(())))
         {
             return Ok(rested);
         }
-        match timeout(CONNECT_DEADLINE, self.options.connect()).await {
-            Ok(connected) => connected.map_err(|error| error.to_string()),
-            Err(_) => Err(format!("no connection within {CONNECT_DEADLINE:?}")),
-        }
+        self.connector.connect().await.map_err(|error| error.to_string())
     }
 
     /// All in one transaction, each question behind a savepoint: one that is refused leaves the others their answers.

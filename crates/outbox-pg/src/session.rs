@@ -8,11 +8,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
-use sqlx::postgres::{PgConnectOptions, PgConnection};
-use sqlx::{AssertSqlSafe, ConnectOptions as _, Connection as _, Executor as _, Postgres, Row as _, Transaction};
+use sqlx::postgres::PgConnection;
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Postgres, Row as _, Transaction};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
+use crate::connect::Connector;
 use crate::error::store_error;
 use crate::schema::SchemaName;
 
@@ -43,7 +44,7 @@ pub(crate) const SHARED: u32 = 2;
 /// The connections of one store, and those of them that no route has for itself.
 #[derive(Debug)]
 pub(crate) struct Pool {
-    options: PgConnectOptions,
+    connector: Connector,
     idle: Mutex<Vec<Rested>>,
     shared: Semaphore,
     /// A pooler gives one connection several sessions of the server: these keep no plans for us.
@@ -60,9 +61,9 @@ struct Rested {
 }
 
 impl Pool {
-    pub(crate) fn new(options: PgConnectOptions) -> Arc<Self> {
+    pub(crate) fn new(connector: Connector) -> Arc<Self> {
         let (shared, is_pooled) = (Semaphore::new(0), AtomicBool::new(false));
-        Arc::new(Self { options, idle: Mutex::default(), shared, is_pooled })
+        Arc::new(Self { connector, idle: Mutex::default(), shared, is_pooled })
     }
 
     /// Lets so many more connections be opened, by whoever needs one.
@@ -226,7 +227,7 @@ impl Sessions {
     /// told of a past in which events are missing. A primary does not become a replica while its sessions live.
     async fn connect(&self) -> Result<PgConnection, CallError> {
         let wrong = |error| store_error("connecting to the database", error);
-        let mut connection = self.pool.options.connect().await.map_err(wrong)?;
+        let mut connection = self.pool.connector.connect().await?;
         let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/is_replica.sql"))).await.map_err(wrong)?;
         if row.try_get(0)? { Err(replica().into()) } else { Ok(connection) }
     }

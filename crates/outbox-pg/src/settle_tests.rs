@@ -2,7 +2,7 @@
 
 use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
 use sqlx::Connection as _;
-use sqlx::postgres::{PgConnectOptions, PgConnection};
+use sqlx::postgres::PgConnection;
 
 use outbox_core::{Condition, Ownership, Selection};
 
@@ -27,8 +27,7 @@ async fn migrated(name: &str) -> Option<(TestDb, PgConnection)> {
 }
 
 fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
-    let options: PgConnectOptions = PgConfig::new(&database.url).connect_options().unwrap();
-    let pool = Pool::new(options);
+    let pool = Pool::new(PgConfig::new(&database.url).connector());
     pool.share(shared);
     Sessions::of_route(&pool)
 }
@@ -116,7 +115,7 @@ async fn a_renewal_never_waits_for_other_work() {
 #[tokio::test]
 async fn a_route_that_hangs_takes_no_connection_from_another() {
     let Some((database, _)) = migrated("budgets").await else { return };
-    let pool = Pool::new(PgConfig::new(&database.url).connect_options().unwrap());
+    let pool = Pool::new(PgConfig::new(&database.url).connector());
     pool.share(1);
     let (hanging, other) = (Sessions::of_route(&pool), Sessions::of_route(&pool));
     let mut held = Vec::new();

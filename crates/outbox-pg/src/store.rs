@@ -63,8 +63,7 @@ impl PgStore {
     /// # Errors
     /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
     pub fn new(config: &PgConfig, relay_name: impl Into<String>) -> Result<Self, ConfigError> {
-        let options = config.connect_options()?;
-        let pool = Pool::new(options);
+        let pool = Pool::new(config.validated_connector()?);
         Ok(Self {
             unrouted: Sessions::of_reader(&pool),
             pool,

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use sqlx::postgres::{PgConnectOptions, PgListener, PgPoolOptions};
-use sqlx::{Acquire, ConnectOptions as _, Connection, Executor, Postgres, Row as _};
+use sqlx::postgres::{PgConnection, PgListener, PgPoolOptions};
+use sqlx::{Acquire, Connection, Executor, Postgres, Row as _};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::bell::{Cover, Key, Ring};
 use crate::SchemaName;
+use crate::connect::Connector;
 
 /// What a relay says with its notification when it has given the key back; producers say nothing.
 const RETURNED: &str = "returned";
@@ -60,6 +61,8 @@ pub(super) enum Silent {
     /// What the database said.
     #[error(transparent)]
     Sql(#[from] sqlx::Error),
+    #[error(transparent)]
+    Connect(#[from] outbox_core::StoreError),
 }
 
 #[derive(Debug)]
@@ -75,14 +78,15 @@ pub(super) struct Line {
 impl Line {
     /// Connects, listens, and proves that a notification reaches this session before anything is held by it.
     pub(super) async fn open(
-        listening: &PgConnectOptions,
-        notifying: &PgConnectOptions,
+        listening: &Connector,
+        notifying: &Connector,
         schema: &SchemaName,
     ) -> Result<Self, Silent> {
+        let (second, host) = listening.select_host().await?;
         let connecting = async {
             // Of one connection, which the listener keeps; a lost one is never replaced behind our back.
             let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
-            let pool = pool.acquire_timeout(CONNECT_DEADLINE).connect_with(listening.clone()).await?;
+            let pool = pool.acquire_timeout(CONNECT_DEADLINE).connect_with(host).await?;
             let mut listener = PgListener::connect_with(&pool).await?;
             listener.ignore_pool_close_event(true);
             listener.eager_reconnect(false);
@@ -90,7 +94,7 @@ impl Line {
         };
         let mut listener = within(CONNECT_DEADLINE, connecting).await?;
         let events = rings_for(&mut listener, schema).await?;
-        prove(&mut listener, listening, notifying).await?;
+        prove(&mut listener, second, notifying).await?;
         let channel = format!("outbox_{events}");
         within(ANSWER_DEADLINE, listener.listen(&channel)).await?;
         let settings = sqlx::raw_sql(include_str!("../sql/doorbell_session.sql"));
@@ -195,20 +199,16 @@ async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64
 }
 
 /// Proves that this session is nobody else's, and that a notification from another connection reaches it.
-async fn prove(
-    listener: &mut PgListener,
-    listening: &PgConnectOptions,
-    notifying: &PgConnectOptions,
-) -> Result<(), Silent> {
+async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Connector) -> Result<(), Silent> {
     // First without listening: in a pooler's session that would last, and its next users get what they never asked for.
-    if within(CONNECT_DEADLINE, is_shared(listener, listening)).await? {
+    if within(CONNECT_DEADLINE, is_shared(listener, second)).await? {
         return Err(Silent::Shared);
     }
     within(ANSWER_DEADLINE, listener.execute(sqlx::raw_sql(include_str!("../sql/doorbell_forget.sql")))).await?;
     let echo = format!("outbox_echo_{}", Uuid::now_v7().simple());
     within(ANSWER_DEADLINE, listener.listen(&echo)).await?;
+    let mut other = notifying.connect().await?;
     let sent = async {
-        let mut other = notifying.connect().await?;
         let mut transaction = Connection::begin(&mut other).await?;
         let notify = sqlx::query(include_str!("../sql/doorbell_notify.sql")).persistent(false);
         notify.bind(&echo).execute(&mut *transaction).await?;
@@ -222,8 +222,8 @@ async fn prove(
 
 /// Whether a pooler in transaction mode stands between: then two connections meet one session of the server sooner or
 /// later, or one meets several.
-async fn is_shared(listener: &mut PgListener, listening: &PgConnectOptions) -> Result<bool, sqlx::Error> {
-    let (mut other, mut before) = (listening.connect().await?, None::<(i32, i32)>);
+async fn is_shared(listener: &mut PgListener, mut other: PgConnection) -> Result<bool, sqlx::Error> {
+    let mut before = None::<(i32, i32)>;
     for look in 0..LOOKS {
         // In turns, for relays that look in step with each other may go round with the pooler, and meet the same each time.
         let met = if look.is_multiple_of(2) {

@@ -18,7 +18,6 @@ use std::time::Duration;
 
 use outbox_core::units::format_duration;
 use outbox_core::{Beat, ConfigError, WakeCause, Wakeup};
-use sqlx::postgres::PgConnectOptions;
 use tokio::time::{Instant, sleep};
 
 use self::bell::{Bell, Cover, Key, Seen};
@@ -26,6 +25,7 @@ use self::habit::Habit;
 use self::line::{Line, Silent};
 use self::routes::{RouteWakeup, Routes};
 use crate::config::PgConfig;
+use crate::connect::Connector;
 use crate::schema::SchemaName;
 
 /// Where commits come so often, a relay that has just been rung stays awake for this long: to sleep between them would
@@ -48,8 +48,8 @@ const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub struct Doorbell {
     routes: Arc<Routes>,
-    listening: PgConnectOptions,
-    notifying: PgConnectOptions,
+    listening: Connector,
+    notifying: Connector,
     schema: SchemaName,
     fallback: Duration,
 }
@@ -94,7 +94,8 @@ impl Doorbell {
     /// # Errors
     /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
     pub fn new(config: &PgConfig, fallback: Duration) -> Result<Self, ConfigError> {
-        let (listening, notifying) = (config.listen_options()?, config.connect_options()?);
+        config.listen_options()?;
+        let (listening, notifying) = (config.listen_connector(), config.validated_connector()?);
         if !FALLBACKS.contains(&fallback) {
             let (least, most) = (format_duration(*FALLBACKS.start()), format_duration(*FALLBACKS.end()));
             let problem = format!("must be {least} to {most}, got {}", format_duration(fallback));

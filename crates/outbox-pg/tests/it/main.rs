@@ -5,6 +5,7 @@ mod atomicity;
 mod blocked;
 mod bulk;
 mod check;
+mod connecting;
 mod database;
 mod dead_letters;
 mod encodings;

@@ -1,9 +1,9 @@
 //! `check`: is the configuration right, and with `--connect`, could a relay run?
 
 use outbox_core::{ErrorKind, Publisher, Routes};
-use outbox_pg::Doorbell;
 use outbox_pg::check::{Facts, Finding, Severity, facts, is_same_database};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
+use outbox_pg::{Doorbell, PgConfig};
 use serde::Serialize;
 use sqlx::PgConnection;
 
@@ -193,8 +193,9 @@ impl Report {
     async fn listener(&mut self, settings: &Settings, facts: &Facts) {
         let (Some(config), Wakeup::Doorbell { fallback }) = (&settings.database.pg, settings.wakeup) else { return };
         let key = if config.listen_url.is_some() { "database.listen_url" } else { "database.url" };
-        let Ok(options) = config.listen_options() else { return }; // the configuration was checked before
-        let text = if let Err(Failure::Failed(text)) = super::database::connect_with(&options).await {
+        let mut listening = PgConfig::new(config.listen_url.as_ref().unwrap_or(&config.url));
+        listening.ca_file.clone_from(&config.ca_file);
+        let text = if let Err(Failure::Failed(text)) = super::database::connect_to(&listening).await {
             format!("{key}: {text}; until it can be reached an idle relay polls")
         } else if facts.table.as_ref().is_some_and(|table| table.has_doorbell)
             && let Ok(doorbell) = Doorbell::new(config, fallback)

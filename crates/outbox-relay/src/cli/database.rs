@@ -3,14 +3,10 @@
 use std::time::Duration;
 
 use outbox_pg::PgConfig;
-use sqlx::postgres::PgConnectOptions;
-use sqlx::{Connection as _, PgConnection};
+use sqlx::PgConnection;
 
-use super::failure::{Failure, with_causes};
+use super::failure::Failure;
 use super::settings::{Problem, Settings};
-
-/// How long a command waits for the database; `run` waits for ever instead.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an answer to a question may take; its queries are cheap, so only a lock or a dead server takes longer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -37,16 +33,7 @@ pub(crate) async fn connect(settings: &Settings) -> Result<PgConnection, Failure
 
 /// Connects to another database or with another login.
 pub(crate) async fn connect_to(config: &PgConfig) -> Result<PgConnection, Failure> {
-    connect_with(&config.connect_options().map_err(|error| Failure::failed(&error))?).await
-}
-
-/// The same over a connection that is described otherwise.
-pub(crate) async fn connect_with(options: &PgConnectOptions) -> Result<PgConnection, Failure> {
-    match tokio::time::timeout(CONNECT_TIMEOUT, PgConnection::connect_with(options)).await {
-        Ok(Ok(connection)) => Ok(connection),
-        Ok(Err(error)) => Err(Failure::Failed(format!("the database can't be reached: {}", with_causes(&error)))),
-        Err(_) => Err(Failure::Failed(format!("the database did not answer within {CONNECT_TIMEOUT:?}"))),
-    }
+    config.connect().await.map_err(|error| Failure::Failed(format!("the database can't be reached: {error}")))
 }
 
 #[cfg(test)]

@@ -111,7 +111,8 @@ fn migrate_enqueue_status_check() {
     assert!(deaf.code == Some(0) && deaf.stdout.contains(told), "{deaf:?}");
     let url = db.url.replace(&db.name, "nowhere");
     let nowhere = relay(directory.path(), &["status"], &[("OUTBOX__DATABASE__URL", url.as_str())], "");
-    let told = "error: the database can't be reached: the database refuses: database \"nowhere\" does not exist\n";
+    let told = "error: the database can't be reached: connecting to the database failed (the database does not exist): \
+                error returned from database: database \"nowhere\" does not exist\n";
     assert_eq!(nowhere.stderr, told);
     let other = db.url.replace(&db.name, "postgres");
     let astray = relay(

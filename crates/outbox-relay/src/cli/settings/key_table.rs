@@ -22,7 +22,7 @@ pub(crate) const KEYS: &[Key] = &[
         "url",
         Kind::SecretUrl,
         Default::Required("postgres://relay@localhost/app"),
-        "PostgreSQL, as `postgres://user@host/database`.",
+        "A libpq connection string, such as `postgres://user@host/database`. With `host1,host2`, the first writable host is used.",
     ),
     key(
         DATABASE,

@@ -131,7 +131,7 @@ impl Key {
             }
             // What follows a line break is no part of it, and might be another secret.
             Kind::SecretUrl if text.contains(char::is_control) => Err("must be one line".to_owned()),
-            Kind::SecretUrl if text.contains("://") => Ok(Value::Text(text.to_owned())),
+            Kind::SecretUrl if text.contains("://") || text.contains('=') => Ok(Value::Text(text.to_owned())),
             Kind::SecretUrl => Err("is not a URL".to_owned()),
             Kind::Number => {
                 let number = text.replace('_', "").parse().map(Value::Number);

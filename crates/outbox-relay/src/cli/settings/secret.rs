@@ -17,6 +17,10 @@ impl SecretUrl {
 impl fmt::Display for SecretUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((scheme, rest)) = self.0.split_once("://") else { return f.write_str("***") };
+        // A `password=` parameter may itself contain `://` or `@`.
+        if scheme.contains('=') || rest.split_once("password=").is_some_and(|(_, value)| value.contains('@')) {
+            return f.write_str("***");
+        }
         // A raw `@`, `/`, `?` or `#` in a password must not show a part of it: the last `@` ends the credentials.
         let (credentials, rest) = rest.rsplit_once('@').map_or((None, rest), |(left, right)| (Some(left), right));
         write!(f, "{scheme}://")?;
@@ -55,8 +59,8 @@ mod tests {
         check("amqp://u:p@ss:w/or?d#@host/%2f", "amqp://u:***@host/%2f");
         check("postgres://host/app?user=u&password=geheim", "postgres://host/app?***");
         check("postgres://u:geheim@/app?host=/run/pg@1", "postgres://u:***@1");
-        check("postgres://host/app?password=geheim@1", "postgres://***@1");
-        check("postgres://host/app?password=geheim:1@1", "postgres://***:***@1");
+        check("postgres://host/app?password=geheim@1", "***");
+        check("postgres://host/app?password=geheim:1@1", "***");
         check("geheim", "***");
     }
 }

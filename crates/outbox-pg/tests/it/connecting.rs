@@ -1,0 +1,75 @@
+//! Host selection, TLS trust and redaction against real servers.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use outbox_core::{SecretSource, Selection, Store as _};
+use outbox_pg::{PgConfig, PgStore};
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::postgres::{self, Options};
+
+use crate::database::number;
+use crate::lane::{migrated, silent};
+
+#[tokio::test]
+async fn host_list_follows_the_primary_through_a_failover() {
+    let Some(mut primary) = silent(Options::default()) else { return };
+    let address = format!("127.0.0.1:{}", primary.port());
+    let standby = primary.start_standby(&address).unwrap();
+    let hung = FaultProxy::start(&address).await.unwrap();
+    hung.apply(Mode::Blackhole).await;
+    let config = PgConfig::new(
+        primary.url().replace(&address, &format!("{},127.0.0.1:{},{address}", hung.addr(), standby.port())),
+    );
+    let port = async || number(&mut config.connect().await.unwrap(), "SELECT inet_server_port()::bigint").await;
+    assert_eq!(port().await, i64::from(primary.port()));
+    hung.apply(Mode::Closed).await;
+    primary.kill9().unwrap();
+    let error = config.connect().await.unwrap_err().to_string();
+    assert!(error.contains("replica") && error.contains(&address), "{error}");
+    standby.promote().unwrap();
+    assert_eq!(port().await, i64::from(standby.port()));
+}
+
+#[tokio::test]
+async fn url_is_resolved_on_every_connect_and_an_echoed_password_is_redacted() {
+    let Some(server) = silent(Options::default()) else { return };
+    migrated(&server).await;
+    let url = Arc::new(Mutex::new(format!("postgres://postgres:s3cret@127.0.0.1:{}/s3cret", server.port())));
+    let current = Arc::clone(&url);
+    let config = PgConfig::default().with_url_source(SecretSource::new(move || current.lock().unwrap().clone()));
+    let (store, route) = (PgStore::new(&config, "test").unwrap(), Selection::everything("orders"));
+    let error = store.acquire(&route, Duration::from_secs(60)).await.unwrap_err();
+    assert!(
+        error.to_string().contains("\"***\" does not exist") && !format!("{error:?}").contains("s3cret"),
+        "{error}"
+    );
+    *url.lock().unwrap() = server.url();
+    assert!(store.acquire(&route, Duration::from_secs(60)).await.unwrap().owned().is_some());
+}
+
+#[tokio::test]
+async fn self_signed_certificate_is_trusted_or_refused_with_a_working_remedy() {
+    let Some(mut server) = silent(Options::default()) else { return };
+    let data = std::path::PathBuf::from(server.psql("SHOW data_directory").unwrap().trim());
+    server.psql("ALTER SYSTEM SET ssl = on").unwrap();
+    let base = format!("{}?sslmode=require&sslrootcert={}", server.url(), data.display());
+    let connect = async |root| PgConfig::new(format!("{base}/{root}")).connect().await;
+    // Reuse an existing file, which has the owner and mode that the server demands of a key.
+    std::fs::rename(data.join("postmaster.opts"), data.join("server.key")).unwrap();
+    let mut install = |is_ca| {
+        let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
+        parameters.is_ca = is_ca;
+        let key = rcgen::KeyPair::generate().unwrap();
+        std::fs::write(data.join("server.crt"), parameters.self_signed(&key).unwrap().pem()).unwrap();
+        std::fs::write(data.join("server.key"), key.serialize_pem()).unwrap();
+        server.restart(postgres::Mode::Fast).unwrap();
+    };
+    install(rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained));
+    let error = connect("server.crt").await.unwrap_err().to_string();
+    assert!(error.contains("basicConstraints=critical,CA:FALSE"), "{error}");
+    std::fs::copy(data.join("server.crt"), data.join("other.crt")).unwrap();
+    install(rcgen::IsCa::ExplicitNoCa);
+    connect("server.crt").await.unwrap();
+    assert!(connect("other.crt").await.unwrap_err().to_string().contains("invalid peer certificate"));
+}
