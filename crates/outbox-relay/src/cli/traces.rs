@@ -16,9 +16,14 @@ mod here {
     pub(crate) type Config = TracesConfig;
 
     /// What the keys say, checked.
-    pub(crate) fn config(endpoint: String, login: Option<String>, name: String) -> Result<Config, Vec<Problem>> {
+    pub(crate) fn config(
+        endpoint: String,
+        login: Option<String>,
+        source: Option<outbox_core::SecretSource>,
+        name: String,
+    ) -> Result<Config, Vec<Problem>> {
         let mut config = TracesConfig::new(endpoint).with_service_name(name);
-        config.authorization = login;
+        (config.authorization, config.authorization_source) = (login, source);
         config.validate().map_err(problems)?;
         Ok(config)
     }
@@ -66,7 +71,12 @@ mod here {
     #[derive(Debug)]
     pub(crate) enum Config {}
 
-    pub(crate) fn config(_: String, _: Option<String>, _: String) -> Result<Config, Vec<Problem>> {
+    pub(crate) fn config(
+        _: String,
+        _: Option<String>,
+        _: Option<outbox_core::SecretSource>,
+        _: String,
+    ) -> Result<Config, Vec<Problem>> {
         Err(vec![super::absent()])
     }
 

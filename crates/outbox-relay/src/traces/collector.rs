@@ -34,6 +34,7 @@ const AGENT: &str = concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION
 pub(super) struct Collector {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
     target: Target,
+    authorization_source: Option<outbox_core::SecretSource>,
 }
 
 /// Why spans were not taken. The text holds no secret.
@@ -52,7 +53,11 @@ impl Collector {
         let tls = tls(target.uri.scheme_str() == Some("https"));
         let tls = tls.map_err(|problem| vec![ConfigError::new("endpoint", problem)])?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
-        Ok(Self { client: Client::builder(TokioExecutor::new()).build(connector), target })
+        Ok(Self {
+            client: Client::builder(TokioExecutor::new()).build(connector),
+            target,
+            authorization_source: config.authorization_source.clone(),
+        })
     }
 
     /// Where it is, without what could be a secret.
@@ -72,7 +77,10 @@ impl Collector {
         let request = Request::post(&self.target.uri).header(CONTENT_TYPE, "application/x-protobuf");
         let mut request = request.header(USER_AGENT, AGENT).body(Full::new(body)).map_err(|error| error.to_string())?;
         if let Some(login) = &self.target.authorization {
-            request.headers_mut().insert(AUTHORIZATION, login.clone());
+            let rotated = self.authorization_source.as_ref().and_then(|source| source.current().parse().ok());
+            let mut login = rotated.unwrap_or_else(|| login.clone());
+            login.set_sensitive(true);
+            request.headers_mut().insert(AUTHORIZATION, login);
         }
         let response = self.client.request(request).await.map_err(|error| with_causes(&error))?;
         let (head, body) = response.into_parts();

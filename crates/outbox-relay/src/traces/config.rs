@@ -20,6 +20,8 @@ pub struct TracesConfig {
     /// Header `authorization` of each request, such as `Bearer …`. Refused over plain HTTP to another machine.
     /// Default: none.
     pub authorization: Option<String>,
+    /// Supplies a rotated value of `authorization` for each request. Used only if `authorization` is set. Default `None`.
+    pub authorization_source: Option<outbox_core::SecretSource>,
     /// The attribute `service.name` of all spans. Default `outbox-relay`.
     pub service_name: String,
 }
@@ -34,7 +36,12 @@ pub(super) struct Target {
 impl TracesConfig {
     /// To a collector that asks for no login.
     pub fn new(endpoint: impl Into<String>) -> Self {
-        Self { endpoint: endpoint.into(), authorization: None, service_name: env!("CARGO_PKG_NAME").to_owned() }
+        Self {
+            endpoint: endpoint.into(),
+            authorization: None,
+            authorization_source: None,
+            service_name: env!("CARGO_PKG_NAME").to_owned(),
+        }
     }
 
     /// Adds the header `authorization`.

@@ -5,6 +5,7 @@
 mod kafka;
 mod nats;
 mod rabbitmq;
+mod reloading;
 mod sqs;
 mod stdout;
 mod webhook;
@@ -76,7 +77,7 @@ pub(crate) fn connect(routes: &[RouteSettings]) -> Result<Vec<Arc<dyn Publisher>
     let (mut publishers, mut problems) = (Vec::new(), Vec::new());
     for route in routes {
         let made = match route.broker.state() {
-            State::Here { connect, .. } => connect(&route.broker, route),
+            State::Here { connect, .. } => reloading::connect(route, connect),
             // The configuration was refused before.
             State::Absent => Err(Failure::Failed(format!("{} is not here", route.broker.path()))),
         };

@@ -200,7 +200,7 @@ pub(crate) const KEYS: &[Key] = &[
         "token",
         Kind::Secret,
         Default::Absent("the API answers on a loopback address only"),
-        "What each request to the API must bring as `Authorization: Bearer …`, 16 to 512 visible ASCII characters; read once, at the start.",
+        "What each request to the API must bring as `Authorization: Bearer …`, 16 to 512 visible ASCII characters. `token_file` is reread for each request.",
     ),
     key(
         Place::Table("admin"),

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use outbox_core::Pattern;
+use outbox_core::{Pattern, SecretSource};
 
 use super::key_table;
 use super::quantity::{format_duration, format_size, parse_duration, parse_size};
@@ -98,6 +98,8 @@ pub(crate) const fn key(place: Place, name: &'static str, kind: Kind, default: D
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
     Text(String),
+    /// A secret given as `<key>_file`.
+    SecretFile(SecretSource),
     Number(u64),
     Switch(bool),
     Duration(Duration),

@@ -13,6 +13,7 @@ mod reference;
 mod refusal;
 mod resolve;
 mod secret;
+mod secret_file;
 mod show;
 mod table;
 mod token;
@@ -135,7 +136,7 @@ pub(crate) struct Log {
 }
 
 /// One `[[route]]`.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct RouteSettings {
     /// Its place, counted from 0.
     pub(crate) place: usize,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
-use outbox_core::{Filter, InvalidRoutes, Pattern, Routes};
+use outbox_core::{Filter, InvalidRoutes, Pattern, Routes, SecretSource};
 use outbox_pg::{PgConfig, SchemaName};
 
 use super::key_table::KEYS;
@@ -88,12 +88,12 @@ impl Reader<'_> {
                 problems.push(problem.remedy("for example what `openssl rand -hex 32` prints"));
                 None
             }
-            token => token.and_then(Result::ok),
+            token => token.and_then(Result::ok).map(|token| token.with_source(self.source(&path("token")))),
         };
         let mut pg = database.and_then(|database| database.pg.clone());
         if let Some(url) = self.text(&path("database_url")) {
             let mut own = pg.unwrap_or_else(|| PgConfig::new("postgres://localhost"));
-            own.url = url;
+            (own.url, own.url_source) = (url, self.source(&path("database_url")));
             if let Err(error) = own.connect_options() {
                 problems.push(self.problem(&path("database_url"), error.problem));
             }
@@ -113,7 +113,7 @@ impl Reader<'_> {
             }
             return None;
         };
-        let config = traces::config(endpoint, login, self.text(&relay("name"))?);
+        let config = traces::config(endpoint, login, self.source(&path("authorization")), self.text(&relay("name"))?);
         config.map_err(|own| problems.extend(own.into_iter().map(|problem| self.placed(problem)))).ok()
     }
 
@@ -138,6 +138,7 @@ impl Reader<'_> {
         let counts = counts.or_else(|| routes.and_then(|routes| counted.check_routes(routes).err()));
         let mut pg = PgConfig::new(url.as_deref().unwrap_or("postgres://localhost"));
         pg.listen_url = self.text(&path("listen_url"));
+        (pg.url_source, pg.listen_url_source) = (self.source(&path("url")), self.source(&path("listen_url")));
         let listening = pg.listen_url.as_ref().and_then(|_| pg.listen_options().err());
         for error in counts.into_iter().chain(pg.connect_options().err()).chain(listening) {
             problems.push(self.problem(&path(&error.field), error.problem));
@@ -383,8 +384,13 @@ impl Reader<'_> {
     pub(super) fn text(&self, path: &Path) -> Option<String> {
         match self.value(path)? {
             Value::Text(text) => Some(text),
+            Value::SecretFile(source) => Some(source.current()),
             _ => None,
         }
+    }
+
+    fn source(&self, path: &Path) -> Option<SecretSource> {
+        if let Value::SecretFile(source) = self.value(path)? { Some(source) } else { None }
     }
 
     /// A text of a `[[route]]`, or of `[relay]`.

@@ -1,19 +1,15 @@
 //! From what was set to values: everything unknown, unreadable or not available here is a problem of its own.
 
 use std::collections::BTreeMap;
-use std::io::Read as _;
 
 use crate::cli::brokers;
 
-use super::key_table;
 use super::keys::{Key, Kind, Place, Value, find, later_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::Path;
 use super::problem::{Origin, Problem, nearest};
 use super::refusal::refusal;
-
-/// The largest file that holds one secret.
-const MAX_SECRET_BYTES: u64 = 64 * 1024;
+use super::{key_table, secret_file};
 
 /// The values of all keys that were set, by path.
 pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;
@@ -43,7 +39,9 @@ pub(crate) fn resolve(layers: &Layers, compiled_in: &[&str]) -> (Values, Vec<Pro
             continue;
         };
         let text = text(key, is_file, &found.raw);
-        let text = text.and_then(|text| if is_file { read_secret(&text) } else { Ok(text) });
+        let file = text.clone().ok().filter(|_| is_file);
+        let read = |path: &str| secret_file::read(path).map_err(|problem| (format!("{} {problem}", shown(path)), None));
+        let text = file.as_deref().map_or(text, read);
         let text = text.and_then(|text| match key.kind {
             Kind::Path => can_be_read(&text).map(|()| text),
             _ => Ok(text),
@@ -59,6 +57,10 @@ pub(crate) fn resolve(layers: &Layers, compiled_in: &[&str]) -> (Values, Vec<Pro
         });
         match value {
             Ok(value) => {
+                let value = match (value, file) {
+                    (Value::Text(initial), Some(file)) => Value::SecretFile(secret_file::source(file, initial)),
+                    (value, _) => value,
+                };
                 let own = path.key.strip_suffix("_file").filter(|_| is_file).unwrap_or(&path.key);
                 values.insert(path.beside(own), (value, found.origin.clone()));
             }
@@ -124,21 +126,6 @@ fn can_be_read(path: &str) -> Result<(), Wrong> {
         Ok(_) => Ok(()),
         Err(error) => Err(wrong(error.to_string())),
     }
-}
-
-/// The content of a secret's file, without the line break at its end.
-fn read_secret(path: &str) -> Result<String, Wrong> {
-    let wrong = |problem: String| (format!("{} {problem}", shown(path)), None);
-    let file = std::fs::File::open(path).map_err(|error| wrong(format!("can't be read: {error}")))?;
-    let mut bytes = Vec::new();
-    let read = file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes);
-    read.map_err(|error| wrong(format!("can't be read: {error}")))?;
-    if bytes.len() as u64 > MAX_SECRET_BYTES {
-        return Err(wrong(format!("holds more than {MAX_SECRET_BYTES} bytes")));
-    }
-    let text = String::from_utf8(bytes).map_err(|_| wrong("is no UTF-8 text".to_owned()))?;
-    let text = text.trim_end_matches(['\r', '\n']);
-    if text.is_empty() { Err(wrong("is empty".to_owned())) } else { Ok(text.to_owned()) }
 }
 
 fn unknown(path: &Path, origin: &Origin) -> Problem {

@@ -72,6 +72,7 @@ fn text(key: &Key, value: &Value) -> String {
         Value::Text(_) if matches!(key.kind, Kind::Secret) => "***".to_owned(),
         Value::Text(text) if key.is_secret() => SecretUrl::new(text.clone()).to_string(),
         Value::Text(text) => text.clone(),
+        Value::SecretFile(source) => text(key, &Value::Text(source.current())),
         Value::Number(number) => number.to_string(),
         Value::Switch(switch) => switch.to_string(),
         Value::Duration(duration) | Value::OptionalDuration(Some(duration)) => format_duration(*duration),

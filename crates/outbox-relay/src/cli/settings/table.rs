@@ -2,17 +2,21 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::time::Duration;
 
+use outbox_core::Redactor;
 use serde::de::DeserializeOwned;
 
+use super::keys::Kind;
 use super::path::Path;
 use super::quantity::{format_duration, format_size};
-use super::{Problem, Value};
+use super::{Problem, Value, secret_file};
 use crate::cli::brokers::{Broker, State};
 use crate::cli::failure::{Failure, with_causes};
 
 /// One of the tables `[route.<broker>]`: each key with its value or default; required ones are there.
+#[derive(Clone)]
 pub(crate) struct Table {
     broker: &'static Broker,
     path: Path,
@@ -36,6 +40,44 @@ impl Table {
 
     pub(crate) const fn state(&self) -> State {
         self.broker.state
+    }
+
+    /// The current value of a text key.
+    pub(crate) fn text(&self, name: &str) -> Option<String> {
+        match self.values.get(name)? {
+            Value::Text(text) => Some(text.clone()),
+            Value::SecretFile(source) => Some(source.current()),
+            _ => None,
+        }
+    }
+
+    /// A value that changes when the content of a secret or certificate file does.
+    pub(crate) fn files_digest(&self) -> u64 {
+        let mut digest = DefaultHasher::new();
+        for key in self.broker.keys {
+            match (key.kind, self.text(key.name)) {
+                (Kind::Path, Some(path)) if is_file(&path) => std::fs::read(path).ok().hash(&mut digest),
+                (_, text) => text.hash(&mut digest),
+            }
+        }
+        digest.finish()
+    }
+
+    /// A redactor for the current secrets.
+    pub(crate) fn redactor(&self) -> Redactor {
+        let mut redactor = Redactor::default();
+        for key in self.broker.keys {
+            let Some(text) = self.text(key.name) else { continue };
+            match key.name {
+                "url" => redactor.add_urls(&text),
+                "password_file" | "token_file" if is_file(&text) => {
+                    redactor.add(&secret_file::read(&text).unwrap_or_default())
+                }
+                _ if key.is_secret() => redactor.add(&text),
+                _ => {}
+            }
+        }
+        redactor
     }
 
     /// The publisher's config, whose fields have the names of the keys.
@@ -69,10 +111,16 @@ impl Table {
     }
 }
 
+/// Reading a pipe here would block, or take its content from the publisher.
+fn is_file(path: &str) -> bool {
+    std::path::Path::new(path).is_file()
+}
+
 /// A value as a config file would have it.
 fn written(value: &Value) -> Result<serde_json::Value, &'static str> {
     Ok(match value {
         Value::Text(text) => text.as_str().into(),
+        Value::SecretFile(source) => source.current().into(),
         Value::Number(number) => (*number).into(),
         Value::Switch(switch) => (*switch).into(),
         Value::Duration(duration) => format_duration(*duration).into(),

@@ -2,6 +2,7 @@
 
 use std::fmt;
 
+use outbox_core::SecretSource;
 use subtle::ConstantTimeEq as _;
 
 /// Nobody guesses so many characters, and whoever takes a word for a token is told.
@@ -11,7 +12,10 @@ const MIN_BYTES: usize = 16;
 const MAX_BYTES: usize = 512;
 
 /// A secret that never shows itself.
-pub(crate) struct Token(String);
+pub(crate) struct Token {
+    text: String,
+    source: Option<SecretSource>,
+}
 
 impl Token {
     /// `Err` says what is wrong, without the token.
@@ -22,12 +26,20 @@ impl Token {
         if !(MIN_BYTES..=MAX_BYTES).contains(&text.len()) {
             return Err(format!("must have {MIN_BYTES} to {MAX_BYTES} characters, got {}", text.len()));
         }
-        Ok(Self(text))
+        Ok(Self { text, source: None })
+    }
+
+    /// Follows a rotated token. While the source supplies an invalid one, no token is accepted.
+    pub(crate) fn with_source(self, source: Option<SecretSource>) -> Self {
+        Self { source, ..self }
     }
 
     /// Compares all of it, so that the time that it takes tells nothing but the length.
     pub(crate) fn is(&self, offered: &[u8]) -> bool {
-        self.0.as_bytes().ct_eq(offered).into()
+        match &self.source {
+            Some(source) => Self::new(source.current()).is_ok_and(|token| token.is(offered)),
+            None => self.text.as_bytes().ct_eq(offered).into(),
+        }
     }
 }
 

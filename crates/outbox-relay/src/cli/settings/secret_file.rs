@@ -1,0 +1,50 @@
+//! Reads secrets from files, at startup and again after rotation.
+
+use std::io::Read as _;
+use std::sync::{Mutex, PoisonError};
+
+use outbox_core::SecretSource;
+
+const MAX_SECRET_BYTES: u64 = 64 * 1024;
+
+/// Returns the file's content without a byte order mark or trailing line breaks.
+pub(super) fn read(path: &str) -> Result<String, String> {
+    let mut bytes = Vec::new();
+    let read = std::fs::File::open(path).and_then(|file| file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes));
+    read.map_err(|error| format!("can't be read: {error}"))?;
+    if bytes.len() as u64 > MAX_SECRET_BYTES {
+        return Err(format!("holds more than {MAX_SECRET_BYTES} bytes"));
+    }
+    let text = String::from_utf8(bytes).map_err(|_| "is no UTF-8 text")?;
+    let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+    if text.is_empty() { Err("is empty".to_owned()) } else { Ok(text.to_owned()) }
+}
+
+/// Rereads the file on every use. The last value remains in effect while the file is missing or empty, as it briefly is
+/// during rotation. A pipe is never read twice.
+pub(super) fn source(path: String, initial: String) -> SecretSource {
+    let last = Mutex::new(initial);
+    SecretSource::new(move || {
+        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        if std::path::Path::new(&path).is_file()
+            && let Ok(current) = read(&path)
+        {
+            *last = current;
+        }
+        last.clone()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn follows_the_file_and_keeps_the_last_value_while_it_is_unusable() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let source = super::source(file.path().display().to_string(), "old".to_owned());
+        assert_eq!(source.current(), "old");
+        std::fs::write(&file, "\u{feff}new\r\n").unwrap();
+        assert_eq!(source.current(), "new");
+        drop(file);
+        assert_eq!(source.current(), "new");
+    }
+}
