@@ -42,7 +42,7 @@ const ROUTING_KEY: TopicSyntax =
 #[non_exhaustive]
 pub struct RabbitMqConfig {
     /// `amqp://user:password@host:port/vhost`, or `amqps://` with feature `tls`. The virtual host is URL-encoded:
-    /// `%2f` is `/`. Default [`DEFAULT_URL`].
+    /// `%2f` is `/`. Separate the URLs of several cluster nodes with commas. Default [`DEFAULT_URL`].
     pub url: String,
     /// The exchange. It must exist: the publisher never declares topology. `""` is the default exchange, whose
     /// routing key is a queue's name. Default `""`.
@@ -222,7 +222,7 @@ impl RabbitMqConfig {
     }
 
     /// Checks how to connect. No error text shows the URL.
-    pub(crate) fn check_connecting(&self) -> Result<AMQPUri, Vec<ConfigError>> {
+    pub(crate) fn check_connecting(&self) -> Result<Vec<AMQPUri>, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut refuse = |field: &'static str, problem: &str| {
             errors.push(ConfigError::new(field, problem));
@@ -230,26 +230,30 @@ impl RabbitMqConfig {
         if !outbox_core::is_percent_encoded(&self.url) {
             refuse("url", "has a `%` that is not followed by two hexadecimal digits; write `%25` for the sign itself");
         }
-        let uri = self.url.parse::<AMQPUri>();
-        match &uri {
-            Ok(uri) => {
-                let tls = uri.scheme == AMQPScheme::AMQPS;
-                if tls && !cfg!(feature = "tls") {
-                    refuse("url", "amqps:// is not compiled in; enable feature `tls` of outbox-rabbitmq");
-                }
-                if !tls && (self.ca_file.is_some() || self.cert_file.is_some() || self.key_file.is_some()) {
-                    refuse("url", "must be amqps:// when ca_file, cert_file or key_file is set");
-                }
-                if uri.query.heartbeat.is_some() || uri.query.connection_timeout.is_some() {
-                    refuse("url", "must not set heartbeat or connection_timeout; use the fields of these names");
-                }
-                // The parser takes `[::1]` for a missing host and would quietly connect to localhost.
-                if self.url.contains("//[") || self.url.contains("@[") {
-                    refuse("url", "must name the host or its IPv4 address, an IPv6 literal is not supported");
-                }
-            }
-            Err(_) => refuse("url", "must look like amqp://user:password@host:port/vhost"),
+        let uris = parse_urls(&self.url);
+        if uris.is_none() {
+            refuse(
+                "url",
+                "must look like amqp://user:password@host:port/vhost; separate several complete URLs with commas",
+            );
         }
+        for uri in uris.iter().flatten() {
+            let tls = uri.scheme == AMQPScheme::AMQPS;
+            if tls && !cfg!(feature = "tls") {
+                refuse("url", "amqps:// is not compiled in; enable feature `tls` of outbox-rabbitmq");
+            }
+            if !tls && (self.ca_file.is_some() || self.cert_file.is_some() || self.key_file.is_some()) {
+                refuse("url", "must be amqps:// when ca_file, cert_file or key_file is set");
+            }
+            if uri.query.heartbeat.is_some() || uri.query.connection_timeout.is_some() {
+                refuse("url", "must not set heartbeat or connection_timeout; use the fields of these names");
+            }
+            // The parser takes `[::1]` for a missing host and would quietly connect to localhost.
+            if self.url.contains("//[") || self.url.contains("@[") {
+                refuse("url", "must name the host or its IPv4 address, an IPv6 literal is not supported");
+            }
+        }
+
         if self.cert_file.is_some() != self.key_file.is_some() {
             refuse("cert_file", "goes with key_file: set both or none");
         }
@@ -258,14 +262,25 @@ impl RabbitMqConfig {
         if heartbeat.is_none() {
             refuse("heartbeat", "must be whole seconds from 1s to 1h");
         }
-        match uri {
-            Ok(mut uri) if errors.is_empty() => {
-                uri.query.heartbeat = heartbeat;
-                Ok(uri)
-            }
-            _ => Err(errors),
-        }
+        errors.dedup();
+        let mut uris = uris.filter(|_| errors.is_empty()).ok_or(errors)?;
+        uris.iter_mut().for_each(|uri| uri.query.heartbeat = heartbeat);
+        Ok(uris)
     }
+}
+
+/// Splits only at commas that precede a scheme, because passwords and virtual hosts may contain commas.
+fn parse_urls(list: &str) -> Option<Vec<AMQPUri>> {
+    let starts_url =
+        |at: &usize| ["amqp://", "amqps://"].iter().any(|scheme| list[at + 1..].trim_start().starts_with(scheme));
+    let (mut uris, mut start) = (Vec::new(), 0);
+    for end in list.match_indices(',').map(|(at, _)| at).filter(starts_url).chain([list.len()]) {
+        // With any other separator, the second URL and its password would be sent as the virtual host.
+        let url = Some(list[start..end].trim()).filter(|url| url.matches("://").count() == 1)?;
+        uris.push(url.parse::<AMQPUri>().ok().filter(|uri| !uri.authority.host.contains(','))?);
+        start = end + 1;
+    }
+    Some(uris)
 }
 
 #[cfg(test)]
@@ -294,11 +309,11 @@ mod tests {
         };
         check(
             RabbitMqConfig::new("http://relay:hunter2@broker", "x"),
-            &["url: must look like amqp://user:password@host:port/vhost"],
+            &["url: must look like amqp://user:password@host:port/vhost; separate several complete URLs with commas"],
         );
         check(
             RabbitMqConfig::new("not a url hunter2", "x"),
-            &["url: must look like amqp://user:password@host:port/vhost"],
+            &["url: must look like amqp://user:password@host:port/vhost; separate several complete URLs with commas"],
         );
         check(
             RabbitMqConfig::new("amqp://relay:hunter2@[::1]:5672/%2f", "x"),

@@ -15,13 +15,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::RabbitMqConfig;
 use crate::error::{Fault, Stage, classify};
-use crate::socket::{self, Failure, SocketGuard, Tried};
+use crate::nodes::Nodes;
+use crate::socket::SocketGuard;
 
 /// AMQP's reply code for a normal end.
 const REPLY_SUCCESS: u16 = 200;
-
-const AFTER_TLS: &str = ": it ended the connection right after the TLS handshake, as a broker does that refuses the client's \
-                         certificate (cert_file) or wants one";
 
 const NO_CHANNEL: &str = "a channel could not be opened";
 
@@ -228,8 +226,6 @@ impl fmt::Debug for Session {
 
 /// The way to the broker: the live session, or how to get one.
 pub(crate) struct Link {
-    /// Absent when the user brought a connection: then there is no way to open another.
-    uri: Option<AMQPUri>,
     state: Mutex<LinkState>,
 }
 
@@ -238,17 +234,18 @@ struct LinkState {
     session: Option<Arc<Session>>,
     /// When the last attempt failed, and how: for those who waited for it meanwhile.
     failed: Option<(Instant, PublishError)>,
-    tried: Tried,
+    /// Empty if the application supplied the connection.
+    nodes: Nodes,
 }
 
 impl Link {
-    pub(crate) fn to(uri: AMQPUri) -> Self {
-        Self { uri: Some(uri), state: Mutex::default() }
+    pub(crate) fn to(uris: Vec<AMQPUri>) -> Self {
+        Self { state: Mutex::new(LinkState { nodes: Nodes::new(uris), ..LinkState::default() }) }
     }
 
     pub(crate) fn over(connection: Connection) -> Self {
         let session = Session::new(connection, None);
-        Self { uri: None, state: Mutex::new(LinkState { session: Some(Arc::new(session)), ..LinkState::default() }) }
+        Self { state: Mutex::new(LinkState { session: Some(Arc::new(session)), ..LinkState::default() }) }
     }
 
     /// The live session, connecting if need be. One attempt at a time; the others share its outcome.
@@ -260,16 +257,16 @@ impl Link {
         if let Some(session) = state.session.as_ref().filter(|session| session.alive()) {
             return Ok(Arc::clone(session));
         }
-        let Some(uri) = &self.uri else {
+        if state.nodes.is_empty() {
             return Err(unavailable("the connection that was handed over is closed and can't be opened again here"));
-        };
+        }
         if let Some((_, error)) = state.failed.as_ref().filter(|(at, _)| *at >= asked) {
             return Err(error.clone());
         }
         state.session = None;
-        match open(uri, config, &mut state.tried).await {
-            Ok(session) => {
-                let session = Arc::new(session);
+        match state.nodes.connect(config).await {
+            Ok((connection, socket)) => {
+                let session = Arc::new(Session::new(connection, Some(socket)));
                 (state.session, state.failed) = (Some(Arc::clone(&session)), None);
                 Ok(session)
             }
@@ -295,27 +292,6 @@ impl Link {
 impl fmt::Debug for Link {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Link").finish_non_exhaustive()
-    }
-}
-
-async fn open(uri: &AMQPUri, config: &RabbitMqConfig, tried: &mut Tried) -> Result<Session, PublishError> {
-    let place = format!("{}:{}", uri.authority.host, uri.authority.port);
-    match timeout(config.connect_timeout, socket::connect(uri, config, tried)).await {
-        Ok(Ok((connection, socket))) => {
-            tracing::info!(broker = %place, "connected to rabbitmq");
-            Ok(Session::new(connection, Some(socket)))
-        }
-        Ok(Err(Failure { error, after_tls })) => {
-            let kind = classify(Fault::of(&error), Stage::Opening, None).kind;
-            let hint = if after_tls { AFTER_TLS } else { "" };
-            Err(PublishError::new(kind, format!("can't connect to rabbitmq at {place}{hint}")).with_source(error))
-        }
-        Err(_) => {
-            let kind = classify(Fault::TimedOut, Stage::Opening, None).kind;
-            let waited = config.connect_timeout;
-            let detail = format!("rabbitmq at {place} did not answer within connect_timeout ({waited:?})");
-            Err(PublishError::new(kind, detail))
-        }
     }
 }
 

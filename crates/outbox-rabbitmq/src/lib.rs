@@ -4,6 +4,7 @@ mod config;
 mod connection;
 mod encode;
 mod error;
+mod nodes;
 mod publisher;
 mod queue;
 mod receive;

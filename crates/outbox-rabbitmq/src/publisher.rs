@@ -44,7 +44,7 @@ impl RabbitMqPublisher {
     /// Everything that is wrong with the config, each with its field.
     pub fn connect(config: RabbitMqConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
-            (Ok(topic), Ok(uri)) => Self::new(config, topic, Link::to(uri)),
+            (Ok(topic), Ok(uris)) => Self::new(config, topic, Link::to(uris)),
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
                 errors.extend(connecting.err().unwrap_or_default());

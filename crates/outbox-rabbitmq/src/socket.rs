@@ -74,7 +74,9 @@ pub(crate) async fn connect(
     let guard = SocketGuard(tcp.get_ref().as_fd().try_clone_to_owned()?.into());
     #[cfg(feature = "tls")]
     let (stream, secured) = match &tls {
-        Some(tls) => (bounded(timeout, stream.into_rustls(tls, host)).await?, true),
+        Some(tls) => {
+            (bounded(timeout, stream.into_rustls(tls, host)).await.map_err(crate::tls::explain_handshake)?, true)
+        }
         None => (stream, false),
     };
     #[cfg(not(feature = "tls"))]

@@ -66,3 +66,15 @@ fn bytes_of(file: &Path) -> io::Result<Vec<u8>> {
 fn invalid(file: &Path, problem: impl fmt::Display) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", file.display()))
 }
+
+/// A plain AMQP listener answers a TLS handshake with its protocol header and closes the connection.
+pub(crate) fn explain_handshake(error: io::Error) -> io::Error {
+    let cause = match (error.get_ref().and_then(|cause| cause.downcast_ref()), error.kind()) {
+        (Some(rustls::Error::InvalidMessage(_)), _) => "the peer does not speak TLS",
+        (_, io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof) => {
+            "the peer does not speak TLS or is shutting down"
+        }
+        _ => return error,
+    };
+    io::Error::new(error.kind(), format!("{cause} (amqps:// needs the TLS port, usually 5671): {error}"))
+}

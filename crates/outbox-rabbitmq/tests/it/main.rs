@@ -15,3 +15,4 @@ mod routing;
 #[cfg(feature = "tls")]
 mod tls;
 mod topology;
+mod urls;

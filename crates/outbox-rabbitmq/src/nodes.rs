@@ -1,0 +1,63 @@
+//! Selects a cluster node to connect to, and explains why a node failed.
+
+use std::collections::VecDeque;
+
+use lapin::Connection;
+use lapin::uri::AMQPUri;
+use outbox_core::{ErrorKind, PublishError, Redactor};
+use tokio::time::{Instant, timeout};
+
+use crate::config::RabbitMqConfig;
+use crate::socket::{self, Failure, SocketGuard, Tried};
+
+const AFTER_TLS: &str = ": it ended the connection right after the TLS handshake, as a broker does that refuses the client's \
+                         certificate (cert_file) or wants one";
+
+const EMPTY_VHOST: &str =
+    " (a URL ending in `/` selects an empty virtual host; end it with `/%2f` for the default one)";
+
+/// The configured nodes, starting with the one that worked last.
+#[derive(Default)]
+pub(crate) struct Nodes(VecDeque<(AMQPUri, Tried)>);
+
+impl Nodes {
+    pub(crate) fn new(uris: Vec<AMQPUri>) -> Self {
+        Self(uris.into_iter().map(|uri| (uri, Tried::default())).collect())
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Tries each node once. The remaining nodes share what is left of `connect_timeout`.
+    pub(crate) async fn connect(&mut self, config: &RabbitMqConfig) -> Result<(Connection, SocketGuard), PublishError> {
+        let (started, total) = (Instant::now(), config.connect_timeout);
+        let mut failures = Vec::new();
+        for remaining in (1..=u32::try_from(self.0.len()).unwrap_or(u32::MAX)).rev() {
+            let (uri, tried) = &mut self.0[0];
+            let node = format!("{}:{}", uri.authority.host, uri.authority.port);
+            let share = total.saturating_sub(started.elapsed()) / remaining;
+            failures.push(match timeout(share, socket::connect(uri, config, tried)).await {
+                Ok(Ok(connected)) => {
+                    tracing::info!(broker = %node, "connected to rabbitmq");
+                    return Ok(connected);
+                }
+                Ok(Err(Failure { error, after_tls })) => {
+                    let hint = if after_tls {
+                        AFTER_TLS
+                    } else if uri.vhost.is_empty() {
+                        EMPTY_VHOST
+                    } else {
+                        ""
+                    };
+                    let mut redactor = Redactor::default();
+                    redactor.add(&uri.authority.userinfo.password);
+                    format!("can't connect to rabbitmq at {node}{hint}: {}", redactor.redact(&error.to_string()))
+                }
+                Err(_) => format!("rabbitmq at {node} did not answer within connect_timeout ({total:?})"),
+            });
+            self.0.rotate_left(1);
+        }
+        Err(PublishError::new(ErrorKind::Unavailable, failures.join("; ")))
+    }
+}
