@@ -15,7 +15,8 @@ pub(crate) const MAX_ERROR_BYTES: usize = 4096;
 pub enum ErrorKind {
     /// Nothing was sent: no connection, no login, no channel. Free; opens the destination's breaker.
     Unavailable,
-    /// The broker asks for less: blocked, quota, queue full. Free; slows the destination.
+    /// The broker asks for less: blocked, quota, queue full. Uses no attempt; pauses the topic that the error names, or else
+    /// slows the destination.
     Throttled,
     /// Sent, and the answer was lost or late. It may or may not have arrived. Free; the same id is sent again.
     Unconfirmed,
@@ -73,8 +74,8 @@ impl PublishError {
         self
     }
 
-    /// Names the topic at fault, so that only this topic pauses. Meaningful for [`ErrorKind::Misconfigured`], and for
-    /// [`ErrorKind::Unconfirmed`] where the destination answers otherwise: no event is charged then.
+    /// Names the topic at fault, so that only this topic pauses. Meaningful for [`ErrorKind::Misconfigured`],
+    /// [`ErrorKind::Throttled`], and [`ErrorKind::Unconfirmed`] where the destination answers otherwise: no event is charged then.
     ///
     /// It must equal what [`Publisher::topic`](crate::Publisher::topic) answers for the event.
     #[must_use]

@@ -32,6 +32,8 @@ impl Verdict {
         Self { kind, only_topic: false, send_alone: false }
     }
 
+    const UNDER_REPLICATED: Self = Self { kind: ErrorKind::Throttled, ..Self::TOPIC };
+
     const TOPIC: Self = Self { kind: ErrorKind::Misconfigured, only_topic: true, send_alone: false };
 }
 
@@ -46,7 +48,8 @@ pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Verdict {
         KrafkaError::UnknownTopic { .. } => Verdict::TOPIC,
         KrafkaError::DeliveryTimeout { possibly_written, message } => match (last_code(message), possibly_written) {
             // A leader looks at its replicas before it appends. It was asked again and again and said no.
-            (Some("NotEnoughReplicas" | "ThrottlingQuotaExceeded"), _) => Verdict::of(ErrorKind::Throttled),
+            (Some("NotEnoughReplicas"), _) => Verdict::UNDER_REPLICATED,
+            (Some("ThrottlingQuotaExceeded"), _) => Verdict::of(ErrorKind::Throttled),
             (_, true) => Verdict::of(ErrorKind::Unconfirmed),
             (Some("UnknownTopicOrPartition" | "UnknownTopicId"), false) => Verdict::TOPIC,
             (_, false) => Verdict::of(ErrorKind::Unavailable),
@@ -83,7 +86,8 @@ fn of_code(code: ErrorCode, stage: Stage) -> Verdict {
         Code::ClusterAuthorizationFailed | Code::UnsupportedVersion | Code::SecurityDisabled => {
             Verdict::of(ErrorKind::Misconfigured)
         }
-        Code::NotEnoughReplicas | Code::ThrottlingQuotaExceeded => Verdict::of(ErrorKind::Throttled),
+        Code::NotEnoughReplicas => Verdict::UNDER_REPLICATED,
+        Code::ThrottlingQuotaExceeded => Verdict::of(ErrorKind::Throttled),
         Code::MessageTooLarge | Code::RecordListTooLarge | Code::InvalidRecord => blame(ErrorKind::Rejected, stage),
         // Of the producer's own numbering, or of nothing in particular: none says whether the event was kept.
         Code::OutOfOrderSequenceNumber

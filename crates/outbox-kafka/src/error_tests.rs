@@ -31,7 +31,8 @@ fn every_code_has_its_kind_at_every_stage() {
     check(&of_the_topic, [Misconfigured; 4], true, false);
     let of_the_cluster = [Code::ClusterAuthorizationFailed, Code::UnsupportedVersion, Code::SecurityDisabled];
     check(&of_the_cluster, [Misconfigured; 4], false, false);
-    check(&[Code::NotEnoughReplicas, Code::ThrottlingQuotaExceeded], [Throttled; 4], false, false);
+    check(&[Code::NotEnoughReplicas], [Throttled; 4], true, false);
+    check(&[Code::ThrottlingQuotaExceeded], [Throttled; 4], false, false);
     let of_the_bytes = [Code::MessageTooLarge, Code::RecordListTooLarge, Code::InvalidRecord];
     check(&of_the_bytes, [Unavailable, Unavailable, Unconfirmed, Rejected], false, true);
     let says_nothing = [
@@ -88,7 +89,8 @@ fn every_other_error_has_its_kind_at_every_stage() {
     };
     check(timed_out(true, "operation timed out: Produce request 7"), [Unconfirmed; 4]);
     check(timed_out(false, "network error: connection refused"), [Unavailable; 4]);
-    check(timed_out(true, "broker error: NotEnoughReplicas - produce to x-0 failed"), [Throttled; 4]);
+    let verdict = classify(&timed_out(true, "broker error: NotEnoughReplicas - produce to x-0 failed"), Stage::Queued);
+    assert_eq!((verdict.kind, verdict.only_topic), (Throttled, true));
     check(timed_out(true, "broker error: NotEnoughReplicasAfterAppend - produce to x-0 failed"), [Unconfirmed; 4]);
     check(timed_out(true, "broker error: RequestTimedOut - produce to x-0 failed"), [Unconfirmed; 4]);
     check(timed_out(true, "broker error: UnknownTopicOrPartition - produce to x-0 failed"), [Unconfirmed; 4]);

@@ -55,14 +55,16 @@ pub(crate) fn classify(fault: Fault<'_>) -> Verdict {
             10035 | 10039 | 10076 => all(ErrorKind::Misconfigured),
             // Stream gone, another than expected, sealed, offline; one that takes only counters.
             10056 | 10059 | 10060 | 10109 | 10118 | 10169 | 10185 | 10194 => topic,
-            // Account's limit reached. The other quotas (10023, 10028, 10047) and a full stream (10077) come as 5xx.
-            10002 => all(ErrorKind::Throttled),
-            // An earlier copy with this id is being stored right now, with an outcome that nobody knows yet.
-            10158 => all(ErrorKind::Unconfirmed),
+            // A limit of the account or the server, or JetStream as a whole is unavailable.
+            10002 | 10008 | 10023 | 10028 | 10047 => all(ErrorKind::Throttled),
+            // A message with this id is still being replicated. Server 2.11 also reports this, for the whole duplicate
+            // window, about an id that a full stream refused.
+            10158 => Verdict { kind: ErrorKind::Unconfirmed, ..topic },
             _ => match refusal.code {
                 401 | 403 | 404 => topic,
-                408 | 429 | 500..=599 => all(ErrorKind::Throttled),
-                409 => all(ErrorKind::Unconfirmed),
+                // Includes a full stream (10077).
+                408 | 429 | 500..=599 => Verdict { kind: ErrorKind::Throttled, ..topic },
+                409 => Verdict { kind: ErrorKind::Unconfirmed, ..topic },
                 _ => all(ErrorKind::Failed),
             },
         },
@@ -126,9 +128,9 @@ mod tests {
         refused(503, 10023, Throttled, false); // insufficient resources
         refused(500, 10028, Throttled, false); // insufficient memory resources available
         refused(500, 10047, Throttled, false); // insufficient storage resources available
-        refused(503, 10077, Throttled, false); // maximum messages exceeded, with discard new
+        refused(503, 10077, Throttled, true); // maximum messages exceeded, with discard new
         refused(503, 10008, Throttled, false); // JetStream system temporarily unavailable
-        refused(429, 10167, Throttled, false); // too many requests
+        refused(429, 10167, Throttled, true); // too many requests
         refused(503, 10039, Misconfigured, false); // JetStream not enabled for account
         refused(503, 10035, Misconfigured, false); // account not found
         refused(503, 10076, Misconfigured, false); // JetStream not enabled
@@ -140,8 +142,8 @@ mod tests {
         refused(500, 10194, Misconfigured, true); // stream is offline: reason
         refused(400, 10169, Misconfigured, true); // message counter increment is missing
         refused(412, 10185, Misconfigured, true); // required api level
-        refused(409, 10158, Unconfirmed, false); // duplicate message id is in process
-        refused(409, 99, Unconfirmed, false);
+        refused(409, 10158, Unconfirmed, true); // duplicate message id is in process
+        refused(409, 99, Unconfirmed, true);
         refused(404, 99, Misconfigured, true);
         refused(403, 99, Misconfigured, true);
         refused(400, 10003, Failed, false); // bad request

@@ -73,7 +73,7 @@ pub(crate) fn classify(fault: Fault<'_>, stage: Stage, suspect: Option<Suspect<'
     };
     match fault {
         Fault::Returned => Verdict { kind: ErrorKind::Misconfigured, only_topic: true },
-        Fault::Nacked => verdict(ErrorKind::Throttled),
+        Fault::Nacked => Verdict { kind: ErrorKind::Throttled, only_topic: true },
         // What was sent before the broker said so may have been taken: a missing answer tells nothing.
         Fault::Blocked if stage != Stage::Sent => verdict(ErrorKind::Throttled),
         Fault::TimedOut | Fault::Lost | Fault::Blocked => verdict(unanswered),
@@ -123,7 +123,7 @@ mod tests {
             assert_eq!(classify(fault, stage, suspect), Verdict { kind, only_topic }, "{fault:?} {stage:?}");
         };
         check(Returned, Sent, Misconfigured, true);
-        check(Nacked, Sent, Throttled, false);
+        check(Nacked, Sent, Throttled, true);
         check(Blocked, Opening, Throttled, false);
         check(Blocked, Checking, Throttled, false);
         check(Blocked, Sent, Unconfirmed, false);

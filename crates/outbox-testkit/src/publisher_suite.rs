@@ -32,6 +32,9 @@ pub const AGGREGATE_TYPE: &str = "suite";
 /// The event type of all events of the suite.
 pub const EVENT_TYPE: &str = "changed";
 
+/// The event type whose topic is full in [`PublisherHarness::with_full_topic`].
+pub const FULL_EVENT_TYPE: &str = "full";
+
 /// The longest that any single step may take: a publisher whose waits are bounded answers far sooner.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -63,6 +66,12 @@ pub trait PublisherHarness: Send + Sync {
 
     /// A publisher to a destination that does not exist. `None`: not claimed.
     async fn lost(&self) -> Option<Arc<dyn Publisher>>;
+
+    /// A publisher whose broker applies backpressure to events of [`FULL_EVENT_TYPE`]. If the publisher has several topics,
+    /// [`EVENT_TYPE`] goes to a healthy one. The default, `None`, skips the check.
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        None
+    }
 
     /// Everything that has arrived since the beginning, in order, once there are at least `count`; what there is
     /// after [`PATIENCE`].
@@ -130,6 +139,7 @@ macro_rules! publisher_suite {
             refusals {
                 an_oversize_event_is_rejected_and_its_neighbours_are_sent
                 an_unknown_destination_is_misconfigured
+                full_topic_does_not_affect_other_topics
                 a_system_header_wins
             }
             faults {

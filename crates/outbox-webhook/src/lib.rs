@@ -15,6 +15,7 @@ mod guard;
 mod health;
 mod publisher;
 mod receive;
+mod scope;
 mod sign;
 mod tls;
 

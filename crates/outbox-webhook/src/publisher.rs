@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -25,6 +26,7 @@ use crate::error::{End, Sign, Verdict, classify};
 use crate::examine::speaks_http;
 use crate::exchange::{Exchange, Exchanged};
 use crate::health::{Health, Trouble};
+use crate::scope::Scope;
 use crate::sign::Keys;
 use crate::tls::TlsSource;
 
@@ -48,6 +50,7 @@ pub struct WebhookPublisher {
     exchange: Mutex<Option<Exchange>>,
     turns: Semaphore,
     health: Mutex<Health>,
+    scope: Mutex<Scope>,
 }
 
 impl WebhookPublisher {
@@ -132,6 +135,7 @@ impl WebhookPublisher {
             exchange: Mutex::new(Some(exchange)),
             turns,
             health: Mutex::default(),
+            scope: Mutex::default(),
         }
     }
 
@@ -191,8 +195,27 @@ impl WebhookPublisher {
         if let Some(obstacle) = obstacle {
             return Err(obstacle);
         }
+        let scope = || self.scope.lock().unwrap_or_else(PoisonError::into_inner);
+        let aggregate =
+            BuildHasherDefault::<DefaultHasher>::new().hash_one((&event.aggregate_type, &event.aggregate_id));
+        let (url, sent) = (self.topic(event), Instant::now());
+        let singled_out = scope().is_singled_out(&url, aggregate, sent);
         let exchanged = exchange.post(outgoing, self.keys.as_ref(), &event.headers, batch.is_alone).await;
-        self.judge(event, exchanged, batch)
+        // A static URL is the whole endpoint, and `Retry-After` applies to all URLs.
+        let may_pause_url = self.topic.is_none() && exchanged.wait().is_none();
+        let may_concern_aggregate = matches!(exchanged.end, End::Answered { status: 403 | 404 | 410, .. });
+        let outcome = self.judge(event, exchanged, batch).inspect(|_| scope().accepted(&url, aggregate, sent));
+        outcome.map_err(|error| match error.kind() {
+            ErrorKind::Misconfigured if may_concern_aggregate => {
+                scope().refused(&url, aggregate, singled_out, Instant::now());
+                if !singled_out {
+                    return error;
+                }
+                PublishError::new(ErrorKind::Failed, format!("{}; the same URL accepts other events", error.report()))
+            }
+            ErrorKind::Throttled if may_pause_url && scope().throttled(&url) => error.with_topic(&*url),
+            _ => error,
+        })
     }
 
     fn judge(&self, event: &Envelope, exchanged: Exchanged, batch: &Batch) -> Outcome {

@@ -98,7 +98,7 @@ async fn a_refusal_is_called_by_its_code() {
     check(ErrorCode::UnknownTopicOrPartition, false, Misconfigured, true).await;
     check(ErrorCode::InvalidTimestamp, false, Misconfigured, true).await;
     check(ErrorCode::ClusterAuthorizationFailed, false, Misconfigured, false).await;
-    check(ErrorCode::NotEnoughReplicas, false, Throttled, false).await;
+    check(ErrorCode::NotEnoughReplicas, false, Throttled, true).await;
     check(ErrorCode::NotEnoughReplicasAfterAppend, true, Unconfirmed, true).await;
     check(ErrorCode::NotLeaderForPartition, false, Unconfirmed, true).await;
     check(ErrorCode::UnknownServerError, true, Unconfirmed, false).await;

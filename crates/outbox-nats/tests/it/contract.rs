@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
@@ -77,6 +78,16 @@ impl PublisherHarness for Proxied {
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
         connect(Self::impatient(self))
+    }
+
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        for (name, max_messages) in [("full", 1), ("changed", -1)] {
+            let stream =
+                Config { name: name.to_owned(), max_messages, discard: DiscardPolicy::New, ..Config::default() };
+            self.place.jetstream.create_stream(stream).await.unwrap();
+        }
+        self.place.jetstream.publish("full", "first".into()).await.unwrap().await.unwrap();
+        Some(connect(self.config.clone().with_topic("{event_type}")))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {

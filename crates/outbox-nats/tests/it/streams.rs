@@ -56,7 +56,12 @@ async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
         assert_eq!(refused.len(), 30);
         for (_, outcome) in &refused {
             let error = error(outcome);
-            assert_eq!((error.kind(), error.topic()), (ErrorKind::Throttled, None), "{}", error.report());
+            assert_eq!(
+                (error.kind(), error.topic()),
+                (ErrorKind::Throttled, Some(&*place.subject())),
+                "{}",
+                error.report()
+            );
             assert!(error.report().contains("maximum messages exceeded (10077)"), "{}", error.report());
         }
         place.stream().await.purge().await.unwrap();

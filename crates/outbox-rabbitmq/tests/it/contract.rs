@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use lapin::types::AMQPValue;
 use outbox_core::{Capabilities, Publisher};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::proxy::{FaultProxy, Mode};
@@ -71,6 +72,15 @@ impl PublisherHarness for Proxied {
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
         connect(Self::impatient(self))
+    }
+
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        let full = Broker::bare(&self.broker.url).await;
+        let limit =
+            [("x-max-length", AMQPValue::LongInt(0)), ("x-overflow", AMQPValue::LongString("reject-publish".into()))];
+        full.declare_queue(Kind::Classic, &limit).await;
+        full.bind_to(&self.broker.exchange, "*.full").await;
+        Some(connect(self.config.clone()))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {

@@ -126,7 +126,7 @@ impl Session<'_> {
                         self.send_again(pending);
                         continue;
                     }
-                    throttled |= matches!(&outcome, Err(error) if error.kind() == ErrorKind::Throttled);
+                    throttled |= matches!(&outcome, Err(error) if error.kind() == ErrorKind::Throttled && error.topic().is_none());
                     match outcome {
                         Ok(receipt) => confirmed.push((pending, receipt)),
                         Err(error) => self.on_error(pending, purpose, &error, now),
@@ -258,6 +258,7 @@ impl Session<'_> {
             }
             ErrorKind::Failed => self.charge(pending, error),
             ErrorKind::Misconfigured => self.pause_topic(pending, error, now),
+            ErrorKind::Throttled if error.topic().is_some() => self.pause_topic(pending, error, now),
             // Sent, and the destination answers otherwise: nothing is wrong with the event or the connection.
             ErrorKind::Unconfirmed if error.topic().is_some() => self.pause_topic(pending, error, now),
             ErrorKind::Unconfirmed if *purpose == Purpose::Suspect => {

@@ -1,6 +1,7 @@
 //! The engine over a store and a publisher in memory, under paused time: every wait is virtual.
 
 mod backlog;
+mod backpressure;
 mod blocking;
 mod crashes;
 mod database;

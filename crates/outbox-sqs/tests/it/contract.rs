@@ -8,9 +8,10 @@ use outbox_core::{Capabilities, Envelope, Publisher};
 use outbox_sqs::{SqsConfig, SqsPublisher};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
-use tokio::sync::Mutex;
+use tokio::sync::{Mutex, OnceCell};
 
 use crate::queue::{KEY, Kind, Queue, SECRET, url};
+use crate::stub::{Answer, Stub};
 
 mod standard {
     outbox_testkit::publisher_suite!(super::standard_queue);
@@ -38,7 +39,7 @@ async fn proxied(kind: Kind) -> Option<Proxied> {
     let proxy = FaultProxy::start(authority.trim_end_matches('/')).await.unwrap();
     let queue = Queue::create(&url, kind).await;
     let config = queue.config().with_endpoint_url(proxy.url_for(&url));
-    Some(Proxied { kind, queue, proxy, config, arrived: Mutex::default() })
+    Some(Proxied { kind, queue, proxy, config, arrived: Mutex::default(), throttling: OnceCell::new() })
 }
 
 struct Proxied {
@@ -47,6 +48,7 @@ struct Proxied {
     proxy: FaultProxy,
     config: SqsConfig,
     arrived: Mutex<Vec<Arrived>>,
+    throttling: OnceCell<Stub>,
 }
 
 impl Proxied {
@@ -80,6 +82,13 @@ impl PublisherHarness for Proxied {
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
         connect(Self::impatient(self))
+    }
+
+    /// The emulators never throttle, so a stub does.
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        Some(connect(
+            self.throttling.get_or_init(|| Stub::start(|_| Answer::error(400, "RequestThrottled"))).await.config(),
+        ))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {

@@ -53,3 +53,19 @@ pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
     assert_eq!(message.event_id, forged.event_id.to_string());
     assert!(message.headers.values().all(|value| value != "forged"), "{:?}", message.headers);
 }
+
+/// Backpressure uses no attempt and names the topic, so that the relay pauses no other.
+pub async fn full_topic_does_not_affect_other_topics(harness: &dyn PublisherHarness) {
+    let Some(publisher) = harness.with_full_topic().await else { return not_claimed("a full topic") };
+    let mut batch = events(3);
+    super::FULL_EVENT_TYPE.clone_into(&mut batch[1].event_type);
+    let outcomes = publish(&*publisher, &batch).await;
+    let (error, topic) = (outcomes[1].as_ref().expect_err("the topic is full"), publisher.topic(&batch[1]));
+    assert_eq!(error.kind(), ErrorKind::Throttled, "{error}");
+    // With a single topic, the topic is the destination.
+    if topic != publisher.topic(&batch[0]) {
+        assert_eq!(error.topic(), Some(&*topic), "{error}");
+        assert!(outcomes[0].is_ok() && outcomes[2].is_ok(), "{outcomes:?}");
+        super::publish_all(&*publisher, &events(2)).await;
+    }
+}

@@ -99,6 +99,13 @@ impl PublisherHarness for Proxied {
         connect(Self::impatient(self))
     }
 
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        self.receiver.answer(|request| Reply::status(if request.path.starts_with("/full") { 429 } else { 204 }));
+        let mut config = self.config.clone();
+        config.url = config.url.replacen(SECRET_PATH, "{event_type}", 1);
+        Some(connect(config))
+    }
+
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
         let mut config = self.config.clone();
         config.url = config.url.replacen(SECRET_PATH, "missing", 1);

@@ -11,5 +11,6 @@ mod events;
 mod logs;
 mod outages;
 mod receiver;
+mod scope;
 mod tls;
 mod wire;
