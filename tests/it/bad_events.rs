@@ -106,7 +106,7 @@ fn set(event: &mut Draft, name: &str, value: &str) {
     event.headers.insert(name.to_owned(), value.to_owned());
 }
 
-/// Beside the given kinds, headers that are no flat object, which only SQL can write.
+/// Beside the given kinds, headers that are not an object, which only SQL can write.
 async fn each_dies_alone(mut destination: impl Destination, keys: &[(&str, &str)], kinds: &[Bad]) {
     let Some(db) = Database::shared(&format!("bad_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -119,7 +119,7 @@ async fn each_dies_alone(mut destination: impl Destination, keys: &[(&str, &str)
         }
         let relay = config.start().await;
         let mut history = History::default();
-        let nested: Bad = (|_| {}, &["headers must be a flat JSON object", "line 1"]);
+        let nested: Bad = (|_| {}, &["headers must be a JSON object", "line 1"]);
         for (round, (spoil, reasons)) in kinds.iter().chain([&nested]).enumerate() {
             let spoilt_by_sql = round == kinds.len();
             let bad = commit(&db, &mut history, round, *spoil, spoilt_by_sql).await;
@@ -173,7 +173,7 @@ async fn commit(
     let mut tx = conn.begin().await.unwrap();
     Outbox::default().enqueue_many(&mut tx, &events).await.unwrap();
     if spoilt_by_sql {
-        let sql = "UPDATE outbox.events SET headers = '{\"part\":{\"a\":1}}' WHERE event_id = $1";
+        let sql = "UPDATE outbox.events SET headers = '[\"part\"]' WHERE event_id = $1";
         let spoilt = sqlx::query(sql).bind(bad.as_uuid()).execute(&mut *tx).await.unwrap();
         assert_eq!(spoilt.rows_affected(), 1);
     }

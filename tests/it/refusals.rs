@@ -82,7 +82,7 @@ async fn odd_events_arrive_as_written_or_die_alone() {
             r#"INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload_bytes, content_type) VALUES
                  ('bytes', 'empty', 'odd', '', NULL), ('bytes', 'one', 'odd', '\x00', 'a/b');
                INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers) VALUES
-                 ('headers', 'array', 'odd', '1', '["a"]'), ('headers', 'nested', 'odd', '1', '{"a":{"b":1}}'),
+                 ('headers', 'array', 'odd', '1', '["a"]'), ('headers', 'nested', 'odd', '1', '[{"b":1}]'),
                  ('headers', 'fine', 'odd', '1', '{"a":"ü"}');
                COMMIT"#,
         )

@@ -19,7 +19,7 @@ pub struct Claimed {
     pub bucket: u16,
     /// Present when the event has failed before.
     pub retrying: Option<Retrying>,
-    /// Why the row can't be published as it stands, for example headers that are no flat object of strings.
+    /// Why the row can't be published as it stands, for example headers that are not a JSON object.
     /// The envelope holds what could be read; the event becomes a dead letter.
     pub defect: Option<String>,
 }

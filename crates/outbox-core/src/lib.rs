@@ -17,6 +17,7 @@ mod config_error;
 mod envelope;
 mod error;
 mod event;
+mod headers;
 mod lane;
 mod ownership;
 mod percent;
@@ -39,6 +40,7 @@ pub use error::{ErrorKind, PublishError};
 pub use event::{
     Event, EventId, Headers, InvalidEvent, MAX_CONTENT_TYPE_BYTES, MAX_NAME_BYTES, NewEvent, Payload, PayloadError,
 };
+pub use headers::{InvalidHeaders, parse_headers};
 pub use lane::{Claimed, Lane, ReadBatch, ReadRequest, ReadScope, Retrying, SweepPage, Unwanted};
 pub use ownership::{Acquisition, Ownership, Renewal, Standing};
 pub use percent::is_percent_encoded;

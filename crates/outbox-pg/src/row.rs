@@ -76,15 +76,10 @@ pub(crate) fn claimed(row: &PgRow) -> Result<Claimed, sqlx::Error> {
     };
     let headers = match raw(row, column::HEADERS)? {
         None => BTreeMap::new(),
-        // JSON null is what some drivers write for none.
-        Some(json) => {
-            serde_json::from_slice::<Option<_>>(&json).map(Option::unwrap_or_default).unwrap_or_else(|error| {
-                // Only where: what the error says may hold the value itself, of any length.
-                let (line, column) = (error.line(), error.column());
-                defects.push(format!("headers must be a flat JSON object of strings: line {line}, column {column}"));
-                BTreeMap::new()
-            })
-        }
+        Some(json) => outbox_core::parse_headers(&json).map(BTreeMap::from_iter).unwrap_or_else(|error| {
+            defects.push(error.to_string());
+            BTreeMap::new()
+        }),
     };
     let created_at = timestamp(row, column::CREATED_AT)?.unwrap_or_else(|| {
         defects.push("created_at is not a finite time".to_owned());

@@ -40,7 +40,7 @@ async fn one_bad_row_is_marked_and_its_neighbours_are_whole() {
     }
     insert_with(&mut conn, "none", "'{}'", "'null'").await;
     let large = format!("'\"{}\"'", "secret".repeat(100_000));
-    let headers = ["'[]'", "'[\"a\"]'", "'\"a\"'", "'{\"a\":1}'", "'{\"a\":{}}'", "'{\"a\":null}'", &large];
+    let headers = ["'[\"a\"]'", "'\"a\"'", "'1'", &large];
     for headers in headers {
         insert_with(&mut conn, "unsound", "'{}'", headers).await;
     }
@@ -59,7 +59,7 @@ async fn one_bad_row_is_marked_and_its_neighbours_are_whole() {
     assert!(rest[0].defect.is_none() && rest[0].envelope.headers.is_empty(), "JSON null is no headers");
     for (event, headers) in rest[1..].iter().zip(headers) {
         let defect = event.defect.as_deref().unwrap_or_default();
-        assert!(defect.starts_with("headers must be a flat JSON object of strings"), "{headers:.40}: {defect:?}");
+        assert!(defect.starts_with("headers must be a JSON object"), "{headers:.40}: {defect:?}");
         assert!(defect.len() < 200 && !defect.contains("secret"), "{defect:.300}");
     }
     let bytes = &rest[1 + headers.len()..];

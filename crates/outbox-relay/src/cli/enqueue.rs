@@ -1,7 +1,6 @@
 //! `enqueue`: writes events into the outbox, in one transaction.
 
-use std::collections::BTreeSet;
-use std::fmt;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -9,9 +8,8 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use outbox_core::{EventId, InvalidEvent, NewEvent, Payload, parse_rfc3339};
+use outbox_core::{EventId, InvalidEvent, NewEvent, Payload, parse_headers, parse_rfc3339};
 use outbox_pg::{EnqueueError, Outbox};
-use serde::de::{MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use sqlx::{Connection as _, PgConnection};
@@ -36,7 +34,7 @@ Examples:
       | outbox-relay enqueue --stdin
 
 A line has aggregate_type, aggregate_id, event_type and one of payload (any JSON) and payload_base64 (bytes);
-optional are content_type (with payload_base64), headers (object of strings) and event_id (UUID).
+optional are content_type (with payload_base64), headers (a JSON object) and event_id (UUID).
 Prints the event ids, one a line, in the order of the events.";
 
 /// The most that is read from stdin or from a payload's file: all events of one transaction are held in memory.
@@ -79,51 +77,19 @@ pub(crate) struct EnqueueArgs {
     stdin: bool,
 }
 
-/// One line of stdin.
-#[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+/// One line of stdin. Values are converted one by one, so that errors can name the field without quoting its value.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields, bound(deserialize = "'de: 'a"))]
 struct Line<'a> {
-    aggregate_type: String,
-    aggregate_id: String,
-    event_type: String,
-    #[serde(borrow, default, deserialize_with = "present")]
+    aggregate_type: Option<&'a RawValue>,
+    aggregate_id: Option<&'a RawValue>,
+    event_type: Option<&'a RawValue>,
+    #[serde(deserialize_with = "present")]
     payload: Option<&'a RawValue>,
-    #[serde(default)]
-    payload_base64: Option<String>,
-    #[serde(default)]
-    content_type: Option<String>,
-    #[serde(default)]
-    headers: Pairs,
-    #[serde(default)]
-    event_id: Option<Uuid>,
-}
-
-/// The members of an object of strings, with those that come twice.
-#[derive(Default)]
-struct Pairs(Vec<(String, String)>);
-
-impl<'de> Deserialize<'de> for Pairs {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        deserializer.deserialize_map(Members)
-    }
-}
-
-struct Members;
-
-impl<'de> Visitor<'de> for Members {
-    type Value = Pairs;
-
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an object of strings")
-    }
-
-    fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<Pairs, A::Error> {
-        let mut pairs = Vec::new();
-        while let Some(pair) = members.next_entry()? {
-            pairs.push(pair);
-        }
-        Ok(Pairs(pairs))
-    }
+    payload_base64: Option<&'a RawValue>,
+    content_type: Option<&'a RawValue>,
+    headers: Option<&'a RawValue>,
+    event_id: Option<&'a RawValue>,
 }
 
 /// `"payload": null` is a payload.
@@ -241,41 +207,54 @@ fn with_headers(mut event: NewEvent, headers: Vec<(String, String)>) -> Result<N
 }
 
 pub(super) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, Failure> {
+    let input = input.strip_prefix("\u{feff}".as_bytes()).unwrap_or(input);
     let mut events = Vec::new();
     for (index, line) in input.split(|&byte| byte == b'\n').enumerate() {
         if line.trim_ascii().is_empty() {
             continue;
         }
-        let wrong = |problem: &str| Failure::Usage(format!("line {}: {problem}", index + 1));
-        let line: Line<'_> = serde_json::from_slice(line).map_err(|error| {
-            // The position alone: the message of a value of the wrong type repeats that value.
-            use serde_json::error::Category;
-            match error.classify() {
-                Category::Data => wrong(&format!("is not an event (at column {}): {}", error.column(), FIELDS)),
-                _ => wrong(&format!("is no JSON (at column {})", error.column())),
-            }
-        })?;
-        let payload = match (line.payload, line.payload_base64) {
-            (Some(json), None) if line.content_type.is_none() => Payload::raw_json(json.get().to_owned()),
-            (Some(_), None) => return Err(wrong("content_type goes with payload_base64 only")),
-            (None, Some(text)) => {
-                let data = STANDARD.decode(text).map_err(|_| wrong("payload_base64 is no base64 with padding"))?;
-                Payload::Bytes { data: data.into(), content_type: line.content_type }
-            }
-            _ => return Err(wrong("needs exactly one of payload and payload_base64")),
-        };
-        let event = NewEvent::new(line.aggregate_type, line.aggregate_id, line.event_type, payload);
-        let mut event = with_headers(event, line.headers.0).map_err(|problem| wrong(&problem))?;
-        if let Some(id) = line.event_id {
-            event = event.with_event_id(EventId::from_uuid(id));
-        }
-        events.push(event);
+        events.push(from_line(line).map_err(|problem| Failure::Usage(format!("line {}: {problem}", index + 1)))?);
     }
     if events.is_empty() { Err(Failure::Usage("stdin holds no event".to_owned())) } else { Ok(events) }
 }
 
-const FIELDS: &str = "known are aggregate_type, aggregate_id, event_type, payload, payload_base64, content_type, headers \
-                      (object of strings) and event_id (UUID)";
+fn from_line(json: &[u8]) -> Result<NewEvent, String> {
+    let line: Line<'_> = serde_json::from_slice(json).map_err(|error| {
+        match serde_json::from_slice::<BTreeMap<String, &RawValue>>(json) {
+            // An unknown or duplicate field. Other messages would quote a value.
+            Ok(_) => {
+                format!("is not an event: {}", harmless(&error.to_string(), Lines::One).replace(" at line 1 ", " at "))
+            }
+            Err(error) if error.is_data() => "is not an event: expected a JSON object".to_owned(),
+            Err(error) => format!("is no JSON (at column {})", error.column()),
+        }
+    })?;
+    let optional = |name: &str, value: Option<&RawValue>| {
+        let text = value.map(|value| serde_json::from_str::<String>(value.get()));
+        text.transpose().map_err(|_| format!("{name} must be a string"))
+    };
+    let required = |name: &str, value| optional(name, value)?.ok_or_else(|| format!("{name} is missing"));
+    let (aggregate_type, aggregate_id) =
+        (required("aggregate_type", line.aggregate_type)?, required("aggregate_id", line.aggregate_id)?);
+    let (event_type, content_type) =
+        (required("event_type", line.event_type)?, optional("content_type", line.content_type)?);
+    let payload = match (line.payload.map(RawValue::get), optional("payload_base64", line.payload_base64)?) {
+        (Some(json), None) if content_type.is_none() => Payload::raw_json(json.to_owned()),
+        (Some(_), None) => return Err("content_type goes with payload_base64 only".to_owned()),
+        (None | Some("null"), Some(text)) => {
+            let data = STANDARD.decode(text).map_err(|_| "payload_base64 is no base64 with padding")?;
+            Payload::Bytes { data: data.into(), content_type }
+        }
+        _ => return Err("needs exactly one of payload and payload_base64".to_owned()),
+    };
+    let headers =
+        parse_headers(line.headers.map_or("null", RawValue::get).as_bytes()).map_err(|error| error.to_string())?;
+    let event = with_headers(NewEvent::new(aggregate_type, aggregate_id, event_type, payload), headers)?;
+    Ok(match optional("event_id", line.event_id)? {
+        Some(id) => event.with_event_id(id.parse().map_err(|_| "event_id must be a UUID")?),
+        None => event,
+    })
+}
 
 fn read(from: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
     let mut data = Vec::new();
@@ -292,6 +271,19 @@ mod tests {
     use outbox_core::Event as _;
 
     use super::*;
+
+    #[test]
+    fn null_is_accepted_for_optional_fields_and_errors_name_the_field() {
+        let line = |rest: &str| {
+            from_line(format!(r#"{{"aggregate_type":"a","event_type":"e","payload":null{rest}}}"#).as_bytes())
+        };
+        line(r#","aggregate_id":"1","headers":null,"event_id":null,"content_type":null,"payload_base64":null"#)
+            .unwrap();
+        line(r#","aggregate_id":"1","headers":{"version":2},"payload_base64":"AA==""#).unwrap();
+        assert_eq!(line("").unwrap_err(), "aggregate_id is missing");
+        assert_eq!(line(r#","aggregate_id":17"#).unwrap_err(), "aggregate_id must be a string");
+        assert!(line(r#","id":17"#).unwrap_err().contains("unknown field `id`"));
+    }
 
     #[test]
     fn lines_become_events() {
@@ -317,7 +309,7 @@ mod tests {
         let with = |rest: &str| format!(r#"{{"aggregate_type":"o","aggregate_id":"1","event_type":"e"{rest}}}"#);
         check("", "stdin holds no event");
         check("{geheim", "line 2: is no JSON");
-        check(r#"{"aggregate_type":"geheim"}"#, "line 2: is not an event");
+        check(r#"{"aggregate_type":"geheim"}"#, "line 2: aggregate_id is missing");
         check(&with(""), "line 2: needs exactly one of payload and payload_base64");
         check(&with(r#","payload":1,"payload_base64":"""#), "line 2: needs exactly one");
         check(&with(r#","payload":"geheim","content_type":"x""#), "line 2: content_type goes with payload_base64 only");
