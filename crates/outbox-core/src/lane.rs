@@ -24,6 +24,11 @@ pub struct Claimed {
     pub defect: Option<String>,
 }
 
+impl Claimed {
+    /// The start of the [`defect`](Self::defect) of an event that exceeds [`Lane::limit_event_bytes`].
+    pub const TOO_LARGE: &str = "the event is too large";
+}
+
 /// What earlier attempts left behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retrying {
@@ -143,4 +148,8 @@ pub trait Lane: fmt::Debug + Send {
     /// earlier one. That goes for what was dropped too, so the relay must not ask for it by its keys any more: what it
     /// has not told yet as dropped, it tells as forgotten, like what was returned of a bucket that was given back.
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets);
+
+    /// Declares the largest payload that the destination accepts. To bound memory, the lane may return a larger event without
+    /// its payload and headers, with a defect that starts with [`Claimed::TOO_LARGE`]. The default ignores the limit.
+    fn limit_event_bytes(&mut self, _max_bytes: usize) {}
 }

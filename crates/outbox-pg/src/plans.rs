@@ -72,8 +72,6 @@ impl Plans {
         let changes = [
             // What several statements return in one message comes as text. That of a time would depend on the role's settings.
             ("e.created_at", "timestamptz_send(e.created_at)"),
-            // The first event comes without its body too if it is large: it would be read in vain.
-            (" OR bytes_through = bytes", ""),
         ];
         let forward = filled(forward, &changes);
         let (note_name, forward_name) = (name(&note), name(&forward));
@@ -174,9 +172,9 @@ mod tests {
     fn the_kept_read_is_changed_where_it_has_to_be() {
         let sql = ReadSql::new(&SchemaName::default());
         let before = &sql.all.forward_sized;
-        assert!(before.contains("e.created_at") && before.contains(" OR bytes_through = bytes"));
+        assert!(before.contains("e.created_at"));
         let kept = &sql.plans.prepare;
-        assert!(kept.contains("timestamptz_send(e.created_at)") && !kept.contains(" OR bytes_through = bytes"));
+        assert!(kept.contains("timestamptz_send(e.created_at)"));
     }
 
     /// No test can bring it about that the sequence's row is read while it is ahead: that takes a debugger on two sessions.

@@ -55,6 +55,7 @@ pub(crate) struct PgLane {
     sweep_reach: Reach,
     keys_reach: Reach,
     pace: Pace,
+    max_payload: i64,
     /// Rows of the last page were too large, or too likely to be compressed, for a limit for each.
     large_rows: bool,
     /// The last read has found all that there was: the next one is likely to find little.
@@ -97,6 +98,7 @@ impl PgLane {
             large_rows,
             trickles,
             finds_again,
+            max_payload: i64::MAX,
             identity: None,
             identified: None,
         }
@@ -155,7 +157,8 @@ impl PgLane {
             }
             if self.large_rows {
                 let rows = self.rows(&reads.forward_sized, &start, max_events, max_bytes, filter);
-                page = Page::of(&rows.fetch_all(session.connection()).await?, max_events)?;
+                let rows = rows.fetch_all(session.connection()).await?;
+                page = Page::at_least_one(rows, max_events, session.connection(), &sql.large, self.max_payload).await?;
                 let is_large = |event: &Claimed| event.envelope.bytes() > max_row_bytes.min(NEVER_COMPRESSED_BYTES);
                 self.large_rows = page.is_cut || page.events.is_empty() || page.events.iter().any(is_large);
             }
@@ -263,7 +266,8 @@ impl PgLane {
                 .bind(signed(keys))
                 .bind(KEYS_SPAN);
             let rows = session.connection().fetch_all(self.matching(rows)).await?;
-            let page = Page::of(&rows, max_events)?;
+            let page =
+                Page::at_least_one(rows, max_events, session.connection(), &self.sql.large, self.max_payload).await?;
             let covered = match page.events.last() {
                 Some(last) if page.end == End::Limit => last.envelope.id,
                 _ => {
@@ -339,6 +343,10 @@ impl Lane for PgLane {
         let next = (is_full || through < end).then_some(covered);
         let unknown = page.into_iter().filter(|(id, _, own)| *own && self.memory.is_unknown(*id));
         Ok(SweepPage { unknown: unknown.map(|(id, key, _)| (id, key.cast_unsigned())).collect(), next })
+    }
+
+    fn limit_event_bytes(&mut self, max_bytes: usize) {
+        self.max_payload = limit(max_bytes);
     }
 
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {

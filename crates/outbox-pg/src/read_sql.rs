@@ -11,6 +11,7 @@ pub(crate) struct ReadSql {
     pub(crate) begin: Arc<str>,
     pub(crate) patience: Arc<str>,
     pub(crate) span: Arc<str>,
+    pub(crate) large: Arc<str>,
     pub(crate) passed_over: Arc<str>,
     /// Where each row is to be returned.
     pub(crate) all: Reads,
@@ -46,6 +47,7 @@ impl ReadSql {
             plans: Plans::new(schema, &begin, &all.forward_sized),
             begin,
             patience: schema.sql(include_str!("sql/read_patience.sql")),
+            large: schema.sql(include_str!("sql/read_large.sql")),
             span: schema.sql(include_str!("sql/read_span.sql")),
             passed_over: schema.sql(include_str!("sql/read_passed_over.sql")),
             all,

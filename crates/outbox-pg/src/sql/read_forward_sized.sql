@@ -1,12 +1,12 @@
 -- Called by: Lane::read, forward, where rows are too large for read_forward.sql. $1 start (exclusive), $2 known ids
 -- above it, $3 most rows, $4 most bytes of all rows, $5 end (inclusive).
 -- Index: events_pkey and retries_pkey from $1 on, merged. Locks: AccessShareLock.
--- `Plans::new` changes two places of it by their text, for reads of a few events by a plan that is kept.
+-- `Plans::new` changes one place of it by their text, for reads of a few events by a plan that is kept.
 --
 -- `IS NOT TRUE` instead of NOT lets PostgreSQL 14 hash the array too. A stored value that is not compressed tells its
 -- length without being fetched; a compressed one must be unpacked to know it. `page`: 1 for a row that fits; 2 for one
 -- that fits and reaches the limit of bytes, so that rows after it, if any, were left out; 0 for one that would exceed
--- the limit and is not the first: it comes without its body, to be read as the first of the next page.
+-- the limit: it comes without its body, to be read with the next page or, if it is the first, by read_large.sql.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,
        CASE WHEN e.fits THEN e.payload_bytes END AS payload_bytes, e.content_type,
@@ -16,7 +16,7 @@ SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN r.id IS NOT NULL
             THEN (extract(epoch FROM r.next_attempt_at) - extract(epoch FROM clock_timestamp()))::float8 END AS due_in,
        CASE WHEN NOT e.fits THEN 0 WHEN e.bytes_through >= $4 THEN 2 ELSE 1 END AS page
-  FROM (SELECT *, bytes_through <= $4 OR bytes_through = bytes AS fits
+  FROM (SELECT *, bytes_through <= $4 AS fits
           FROM (SELECT *, sum(bytes) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS bytes_through
           FROM (SELECT *,
                        256

@@ -21,6 +21,7 @@ mod migrations_live;
 mod migrations_rows;
 mod odd_rows;
 mod old_snapshot;
+mod oversized;
 mod payloads;
 mod plans;
 mod plans_matching;

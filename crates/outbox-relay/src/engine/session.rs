@@ -137,7 +137,10 @@ pub(super) struct Session<'a> {
 
 impl<'a> Session<'a> {
     /// `acquired` is a moment before the ownership began.
-    pub(super) fn new(parts: Parts<'a>, ownership: Ownership, lane: Box<dyn Lane>, acquired: Instant) -> Self {
+    pub(super) fn new(parts: Parts<'a>, ownership: Ownership, mut lane: Box<dyn Lane>, acquired: Instant) -> Self {
+        if let Some(max_bytes) = parts.publisher.capabilities().max_event_bytes {
+            lane.limit_event_bytes(max_bytes);
+        }
         let config = parts.config;
         let now = Instant::now();
         parts.destination.session_begins(now);

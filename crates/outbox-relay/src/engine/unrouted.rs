@@ -69,6 +69,7 @@ impl Watcher {
     /// From zero on until something stands in the way, or no route is owned any more.
     async fn search(&mut self) -> Result<(), StoreError> {
         let mut lane = self.store.open_unrouted_lane(&self.routes).await?;
+        lane.limit_event_bytes(0);
         let mut found = None;
         while self.owners.iter().any(|status| status.borrow().owner) {
             let behind = match self.look(&mut *lane, &mut found).await {

@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use outbox_core::{
-    Change as RowChange, ErrorKind, PublishError, RetryState, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+    Change as RowChange, Claimed, ErrorKind, PublishError, RetryState, StoreError, StoreErrorKind, WriteBack,
+    WriteBackStatus,
 };
 use tokio::time::Instant;
 
@@ -69,7 +70,8 @@ impl Session<'_> {
     /// The row can't be published as it stands.
     pub(super) fn give_up_defect(&mut self, pending: Pending) {
         let reason = pending.defect.clone().unwrap_or_default();
-        self.give_up(pending, KIND_DEFECT, &reason);
+        let too_large = reason.starts_with(Claimed::TOO_LARGE);
+        self.give_up(pending, if too_large { ErrorKind::Rejected.as_str() } else { KIND_DEFECT }, &reason);
     }
 
     fn log_event(&mut self, pending: &Pending, kind: &str, error: &str, message: &str) {
