@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The longest time for a read of ordinary size: 16 MiB over a slow link, or a page through many dead rows.
-const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
 
 /// Doublings of the patience: up to 10 minutes, in which a link of 2 MB/s brings the largest row there can be.
 const MAX_DOUBLINGS: u32 = 5;
@@ -20,6 +20,8 @@ const READS_PER_STEP: u32 = 16;
 pub(crate) struct Pace {
     steps: u32,
     in_time: u32,
+    /// The server has responded during the current read. Without that, a timeout means a dead socket and not a slow link.
+    responded: bool,
 }
 
 impl Pace {
@@ -36,16 +38,22 @@ impl Pace {
         self.steps > 0
     }
 
+    pub(crate) fn responded(&mut self) {
+        self.responded = true;
+    }
+
     /// A read has failed after this long. Only one that ran out of time says something about the size, be it ours or that of
     /// the server, which `was_ended` by then.
     pub(crate) fn failed(&mut self, after: Duration, was_ended: bool) {
-        if was_ended || after >= self.patience() - self.patience() / 10 {
+        let responded = std::mem::take(&mut self.responded);
+        if was_ended || (responded && after >= self.patience() - self.patience() / 10) {
             self.steps = (self.steps + 1).min(MAX_STEPS);
             self.in_time = 0;
         }
     }
 
     pub(crate) fn succeeded(&mut self) {
+        self.responded = false;
         if self.steps > 0 {
             self.in_time += 1;
             if self.in_time >= READS_PER_STEP {
@@ -60,14 +68,27 @@ mod tests {
     use super::*;
 
     #[test]
+    fn dead_socket_does_not_grow_the_timeout() {
+        let mut pace = Pace::default();
+        for _ in 0..3 {
+            pace.responded();
+            pace.succeeded();
+            pace.failed(PATIENCE, false);
+            assert_eq!(pace.patience(), PATIENCE);
+        }
+    }
+
+    #[test]
     fn slower_and_smaller_until_reads_are_in_time() {
         const MIB: usize = 1024 * 1024;
         let mut pace = Pace::default();
         pace.failed(Duration::from_secs(1), false);
         assert_eq!((pace.bytes(16 * MIB), pace.patience(), pace.is_slow()), (16 * MIB, PATIENCE, false));
+        pace.responded();
         pace.failed(PATIENCE, false);
         assert_eq!((pace.bytes(16 * MIB), pace.patience(), pace.is_slow()), (4 * MIB, 2 * PATIENCE, true));
         for _ in 0..50 {
+            pace.responded();
             pace.failed(Duration::from_secs(3600), false);
         }
         assert_eq!((pace.bytes(16 * MIB), pace.patience()), (1, 32 * PATIENCE));

@@ -17,7 +17,7 @@ use self::begin::Begun;
 use crate::identity::Identity;
 use crate::matching::Matching;
 use crate::memory::{End, Memory, Start};
-use crate::pace::Pace;
+use crate::pace::{PATIENCE, Pace};
 use crate::page::Page;
 use crate::plans::Guess;
 use crate::reach::Reach;
@@ -128,7 +128,11 @@ impl PgLane {
         let read = async {
             let mut session = sessions.open().await?;
             let guess = if filtered { None } else { self.guess(max_events, max_bytes) };
-            let snapshot = match self.note_and_begin(&mut session, guess.as_ref()).await? {
+            // Opening transfers little data, so its timeout never grows.
+            let opened =
+                sessions.within("reading events", PATIENCE, self.note_and_begin(&mut session, guess.as_ref())).await?;
+            self.pace.responded();
+            let snapshot = match opened {
                 Begun::NothingNew => {
                     session.keep();
                     return Ok(None);
@@ -253,7 +257,8 @@ impl PgLane {
         let end = through.min(after.saturating_add(self.keys_reach.ids()));
         let read = async {
             let mut session = sessions.open().await?;
-            self.begin(session.connection()).await?;
+            sessions.within("reading events again", PATIENCE, self.begin(session.connection())).await?;
+            self.pace.responded();
             let start = self.memory.keys(after);
             let sql = &self.reads().keys;
             let rows = sqlx::query(AssertSqlSafe(&**sql))

@@ -343,6 +343,7 @@ impl Session<'_> {
     /// Tells the status as it is now.
     pub(super) fn report(&mut self, now: Instant) {
         self.parts.reporter.turn(now);
+        self.parts.reporter.reading((self.lane.is_none() && !self.swept_last).then_some(self.read_begun), now);
         if self.holds_nothing() {
             // The events that met with an outage are gone: no confirm can end it any more.
             self.parts.destination.cleared(now);

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Buckets, StoreError};
+use outbox_core::{Buckets, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -31,7 +31,12 @@ pub(super) enum StoreCall {
     Share,
     /// Writing down what others have locked, when it leaves no room for anything else.
     Locked,
+    /// A read that has neither finished nor timed out yet.
+    Overdue,
 }
+
+/// The route is not ready while a read has been running for this long.
+const READ_OVERDUE: Duration = Duration::from_secs(5);
 
 /// How often it is said that events are locked.
 const LOCKED_LINES: Duration = Duration::from_secs(60);
@@ -135,6 +140,20 @@ impl Reporter {
         self.store_log.failed(Instant::now(), error.kind().as_str(), &text);
         self.failing.insert(call, text);
         self.tell_store();
+    }
+
+    /// Reports an overdue read as an outage that began with the read. `started` is `None` if no read is in flight.
+    pub(super) fn reading(&mut self, started: Option<Instant>, now: Instant) {
+        match started.filter(|started| now - *started >= READ_OVERDUE) {
+            None => self.store_works(StoreCall::Overdue),
+            Some(_) if self.failing.contains_key(&StoreCall::Overdue) => {}
+            Some(started) => {
+                let text = format!("reading events: no response for more than {READ_OVERDUE:?}");
+                self.store_log.failed(started, StoreErrorKind::Unavailable.as_str(), &text);
+                self.failing.insert(StoreCall::Overdue, text);
+                self.tell_store();
+            }
+        }
     }
 
     pub(super) fn store_works(&mut self, call: StoreCall) {

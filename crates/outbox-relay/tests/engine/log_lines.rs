@@ -25,6 +25,8 @@ impl Visit for Message {
     fn record_debug(&mut self, field: &Field, value: &dyn std::fmt::Debug) {
         if field.name() == "message" {
             self.0 = format!("{value:?}");
+        } else if field.name() == "seconds" {
+            self.0 += &format!(" seconds={value:?}");
         }
     }
 }
@@ -139,4 +141,18 @@ async fn very_many_paused_topics_are_counted() {
     assert!((1..=60).contains(&paused), "{paused} lines");
     assert!(told.len() < 70, "{} lines", told.len());
     running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn overdue_read_fails_readiness_and_logs_its_whole_duration() {
+    let (lines, _guard) = Lines::begin();
+    let store = MemoryStore::new();
+    let running = run(config(), &store, &Arc::new(MemoryPublisher::new()));
+    elapse(SECOND).await;
+    store.script(Call::Read, Fault::Delay(19 * SECOND));
+    elapse(8 * SECOND).await;
+    assert!(running.health.status().not_ready().unwrap().contains("no response"));
+    elapse(12 * SECOND).await;
+    assert_eq!(running.health.status().not_ready(), None);
+    assert!(lines.0.lock().unwrap().iter().any(|line| line.contains("seconds=19.")), "{lines:?}");
 }
