@@ -61,6 +61,18 @@ pub(crate) const STEPS: &[Step] = &[
         up: include_str!("../migrations/20261223000001_doorbell_condition.up.sql"),
         down: include_str!("../migrations/20261223000001_doorbell_condition.down.sql"),
     },
+    Step {
+        version: 20_261_225_000_001,
+        name: "replica_identity",
+        up: include_str!("../migrations/20261225000001_replica_identity.up.sql"),
+        down: include_str!("../migrations/20261225000001_replica_identity.down.sql"),
+    },
+    Step {
+        version: 20_261_225_000_002,
+        name: "enqueue_jsonb",
+        up: include_str!("../migrations/20261225000002_enqueue_jsonb.up.sql"),
+        down: include_str!("../migrations/20261225000002_enqueue_jsonb.down.sql"),
+    },
 ];
 
 impl Step {

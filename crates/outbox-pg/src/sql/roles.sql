@@ -35,7 +35,8 @@ REVOKE SELECT (event_id), DELETE ON {schema}.scheduled FROM {producer};
 GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, due_at)
   ON {schema}.scheduled TO {producer};
 -- By default everybody may call functions, but not where somebody has changed that (ALTER DEFAULT PRIVILEGES).
-GRANT EXECUTE ON FUNCTION {schema}.cancel(uuid), {schema}.enqueue(text, text, text, json, json, uuid, bytea, text) TO {producer};
+GRANT EXECUTE ON FUNCTION {schema}.cancel(uuid), {schema}.enqueue_jsonb(text, text, text, jsonb, jsonb, uuid),
+  {schema}.enqueue(text, text, text, json, json, uuid, bytea, text) TO {producer};
 
 -- A relay never updates events and never reads bodies that were given up or published.
 GRANT SELECT, INSERT, DELETE ON {schema}.events, {schema}.scheduled TO {relay};
@@ -91,7 +92,7 @@ BEGIN
       UNION ALL
       SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
         FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n ON n.oid = p.pronamespace
-       WHERE n.nspname = current_schema() AND p.proname IN ('enqueue', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions', 'extend_history',
+       WHERE n.nspname = current_schema() AND p.proname IN ('enqueue', 'enqueue_jsonb', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions', 'extend_history',
                                                            'purge_history')
     ) AS ours
      WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)

@@ -1,0 +1,1 @@
+DROP FUNCTION enqueue_jsonb(text, text, text, jsonb, jsonb, uuid);
