@@ -5,13 +5,16 @@
 //!
 //! The bookkeeping table `_sqlx_migrations` stands in the outbox's schema and is laid out as that of sqlx.
 
+mod restore;
+mod script;
+
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::time::{Duration, Instant};
 
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
 use thiserror::Error;
 
+pub use self::script::{sql, sql_from};
 use crate::migrate_steps::{STEPS, Step};
 use crate::{SchemaName, session};
 
@@ -132,9 +135,20 @@ pub enum MigrateError {
     /// Something else failed at the database.
     #[error("the migrations could not be run")]
     Database(#[from] sqlx::Error),
+    /// The schema has outbox tables but no migration records, and does not match a known version.
+    #[error("schema {schema} has no migration records and cannot be verified: {reason}")]
+    Unverified {
+        /// The schema, quoted.
+        schema: String,
+        /// The first difference, with the remedy.
+        reason: String,
+    },
 }
 
 /// Applies all pending migrations, creating the schema if it is missing. Returns the versions that it applied.
+///
+/// If the tables exist without their bookkeeping rows, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the schema
+/// and restores the rows.
 ///
 /// Run again it does nothing. The connection must not be inside a transaction.
 /// Services go on writing meanwhile: none of them waits for more than about two seconds, whatever stands in the way.
@@ -161,16 +175,20 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
     }
     let applied = applied(&mut tx, schema).await?;
     verify(&applied, schema)?;
+    let existing = if has_schema && applied.is_empty() { restore::existing_steps(&mut tx, schema).await? } else { &[] };
     let (mut done, begun) = (Vec::new(), Instant::now());
     for step in STEPS.iter().filter(|step| !applied.contains_key(&step.version)) {
         let version = step.version;
         wait_at_most(&mut tx, schema, left(begun)).await?;
-        let ran = sqlx::raw_sql(step.up).execute(&mut *tx).await;
-        ran.map_err(|source| MigrateError::Step { version, source })?;
+        if existing.iter().all(|existing| existing.version != version) {
+            let ran = sqlx::raw_sql(step.up).execute(&mut *tx).await;
+            ran.map_err(|source| MigrateError::Step { version, source })?;
+        }
         let record = sqlx::query(AssertSqlSafe(schema.sql(RECORD))).persistent(false);
         record.bind(version).bind(step.name).bind(step.checksum()).execute(&mut *tx).await?;
         done.push(version);
     }
+    restore::config_row(&mut tx, schema).await?;
     tx.commit().await?;
     Ok(done)
 }
@@ -271,36 +289,6 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Migr
         unknown: finished.iter().copied().filter(|version| !known(version)).collect(),
         applied: finished,
     })
-}
-
-/// The whole text of [`up`] for an empty database, for administrators who run SQL themselves.
-///
-/// Run a second time it fails at its first step and changes nothing.
-#[must_use]
-pub fn sql(schema: &SchemaName) -> String {
-    let mut text = String::from("BEGIN;\n");
-    // Writing to a String can't fail.
-    let _ = writeln!(text, "CREATE SCHEMA IF NOT EXISTS {};", schema.quoted());
-    let _ = writeln!(text, "SET LOCAL search_path TO {};", search_path(schema));
-    let _ = writeln!(text, "{};", schema.sql(CREATE_TABLE).trim_end());
-    for step in STEPS {
-        let checksum = step.checksum().iter().fold(String::new(), |mut hex, byte| {
-            let _ = write!(hex, "{byte:02x}");
-            hex
-        });
-        // tidy: this is text for a DBA to read and run, not a statement that is sent
-        let _ = write!(
-            text,
-            "\n-- Migration {version} {name}\n\
-             INSERT INTO _sqlx_migrations (version, description, success, checksum, execution_time)\n  \
-             VALUES ({version}, '{name}', true, decode('{checksum}', 'hex'), -1);\n{up}",
-            version = step.version,
-            name = step.name,
-            up = step.up,
-        );
-    }
-    text.push_str("COMMIT;\n");
-    text
 }
 
 /// Statements that create the schema's roles, such as `outbox_producer` (see [`Role`](crate::Role)), and give each the rights

@@ -155,6 +155,9 @@ pub(crate) enum Migrate {
     /// Prints the SQL of all migrations, for administrators who run it themselves; connects to nothing
     #[command(after_help = "Example:\n  outbox-relay migrate sql | psql -v ON_ERROR_STOP=1 app")]
     Sql {
+        /// Print only the upgrade from VERSION, the latest applied migration in `migrate status`
+        #[arg(long, value_name = "VERSION")]
+        from: Option<i64>,
         /// Leaves out the trigger that rings
         #[arg(long)]
         no_doorbell: bool,

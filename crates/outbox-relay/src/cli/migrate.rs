@@ -66,9 +66,13 @@ pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), Failure> 
     print(output, &text, &Sql { sql })
 }
 
-pub(crate) fn sql(settings: &Settings, no_doorbell: bool, output: Output) -> Result<(), Failure> {
+pub(crate) fn sql(settings: &Settings, from: Option<i64>, no_doorbell: bool, output: Output) -> Result<(), Failure> {
     let schema = &settings.database.schema;
-    let mut sql = migrate::sql(schema);
+    let mut sql = match from {
+        None => migrate::sql(schema),
+        Some(version) => migrate::sql_from(schema, version)
+            .ok_or_else(|| Failure::Usage(format!("--from: unknown migration {version}; see `migrate status`")))?,
+    };
     if no_doorbell {
         sql.push('\n');
         sql.push_str(&migrate::no_doorbell_sql(schema));

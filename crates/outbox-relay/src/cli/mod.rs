@@ -113,7 +113,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
                 migrate::up(&settings, wanted, output).await
             }
             Command::Migrate(Migrate::Status) => migrate::status(&settings, output).await,
-            Command::Migrate(Migrate::Sql { no_doorbell }) => migrate::sql(&settings, no_doorbell, output),
+            Command::Migrate(Migrate::Sql { from, no_doorbell }) => migrate::sql(&settings, from, no_doorbell, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Check { connect, show } => check::check(&settings, connect, show, output).await,
             Command::Status => status::status(&settings, output).await,

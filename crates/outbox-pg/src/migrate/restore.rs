@@ -1,0 +1,61 @@
+//! Restores the bookkeeping rows that a schema-only dump or a test cleaner's TRUNCATE leaves out.
+
+use std::collections::BTreeSet;
+
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+
+use super::{CREATE_SCHEMA, MigrateError, WAIT_FOR_TABLES, wait_at_most};
+use crate::SchemaName;
+use crate::migrate_steps::{STEPS, Step};
+
+/// Returns the migrations whose objects the schema already has.
+///
+/// The reference is built by running the migrations in a scratch schema that is rolled back, so it cannot go out of date.
+/// Additional objects in the schema are allowed.
+pub(super) async fn existing_steps(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+) -> Result<&'static [Step], MigrateError> {
+    let actual = objects(conn, schema).await?;
+    if !actual.iter().any(|object| object.starts_with("column config_in_force.")) {
+        return Ok(&[]);
+    }
+    let unverified = |reason| MigrateError::Unverified { schema: schema.quoted().to_owned(), reason };
+    let scratch = SchemaName::new(format!("outbox_verify_{:x}", fastrand::u64(..)))
+        .map_err(|error| unverified(error.to_string()))?;
+    let mut savepoint = conn.begin().await?;
+    let created = sqlx::raw_sql(AssertSqlSafe(scratch.sql(CREATE_SCHEMA))).execute(&mut *savepoint).await;
+    created
+        .map_err(|error| unverified(format!("verification needs the CREATE privilege on the database ({error})")))?;
+    wait_at_most(&mut savepoint, &scratch, WAIT_FOR_TABLES).await?;
+    let mut versions = Vec::new();
+    for step in STEPS {
+        sqlx::raw_sql(step.up).execute(&mut *savepoint).await?;
+        versions.push(objects(&mut savepoint, &scratch).await?);
+    }
+    savepoint.rollback().await?;
+    let closest =
+        versions.iter().enumerate().min_by_key(|(_, expected)| expected.symmetric_difference(&actual).count());
+    let Some((index, expected)) = closest else { return Ok(&[]) };
+    match expected.difference(&actual).next() {
+        None => Ok(&STEPS[..=index]),
+        Some(object) => Err(unverified(format!("{object} is missing or altered; restore it from `migrate sql`"))),
+    }
+}
+
+async fn objects(conn: &mut PgConnection, schema: &SchemaName) -> Result<BTreeSet<String>, sqlx::Error> {
+    let query = sqlx::query_scalar(include_str!("../sql/migrate_objects.sql")).persistent(false).bind(schema.as_str());
+    Ok(query.fetch_all(conn).await?.into_iter().collect())
+}
+
+/// Inserts the row of `config_in_force` if it is missing.
+pub(super) async fn config_row(conn: &mut PgConnection, schema: &SchemaName) -> Result<(), sqlx::Error> {
+    let mut savepoint = conn.begin().await?;
+    let insert = sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("../sql/migrate_config_row.sql"))));
+    match insert.execute(&mut *savepoint).await {
+        Ok(_) => savepoint.commit().await,
+        // Services call `up` on a current schema without any privilege on this table.
+        Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42501") => savepoint.rollback().await,
+        Err(error) => Err(error),
+    }
+}

@@ -1,0 +1,2 @@
+-- Called by: migrate::up. Index: none (one row). Locks: RowExclusiveLock on config_in_force.
+INSERT INTO {schema}.config_in_force (one_row) SELECT true WHERE NOT EXISTS (SELECT FROM {schema}.config_in_force)
