@@ -7,7 +7,7 @@ use sqlx::{Connection as _, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::migrate::{self, MigrateError, MigrationStatus};
-use crate::session;
+use crate::{sequence, session};
 
 /// The server versions that are supported, by major number.
 const SERVER_VERSIONS: std::ops::RangeInclusive<u32> = 14..=18;
@@ -40,6 +40,8 @@ pub struct Facts {
     pub table: Option<TableFacts>,
     /// Rights that a relay needs and this role lacks.
     pub missing_rights: Vec<MissingRight>,
+    /// Problems with the data that prevent ordered delivery, each with its fix.
+    pub data_problems: Vec<String>,
 }
 
 /// What the database says about the table `events` and its neighbours.
@@ -129,7 +131,7 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Asks a database whether it is fit. Reads the catalog only, so it needs no rights but to connect.
+/// Asks a database whether it is fit. Needs only the right to connect; checks of tables that the role cannot read are skipped.
 ///
 /// # Errors
 /// What the database said, for example that it is not PostgreSQL.
@@ -154,8 +156,17 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let hidden = |right: &MissingRight| right.right == "USAGE" || right.object.ends_with("._sqlx_migrations");
     let visible = !missing_rights.iter().any(hidden);
     let migrations = if visible { Some(migrate::status(conn, schema).await?) } else { None };
+    let mut data_problems = Vec::new();
+    if table.is_some() && !in_recovery {
+        data_problems = sequence::problems(conn, schema).await?;
+        if sequence::holds(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await? {
+            data_problems
+                .push(format!("{}.config_in_force is empty, so no relay can start: run `migrate up`", schema.quoted()));
+        }
+    }
     looking.commit().await?;
     Ok(Facts {
+        data_problems,
         server_major: u32::try_from(version / 10_000).unwrap_or(0),
         in_recovery,
         read_only,
@@ -221,6 +232,9 @@ impl Facts {
                 add(warning, format!("schema {} has migrations {unknown:?} of a newer program", self.schema));
             }
             _ => {}
+        }
+        for problem in &self.data_problems {
+            add(error, problem.clone());
         }
         for right in &self.missing_rights {
             add(error, format!("role {} lacks {} ON {}: {}", self.role, right.right, right.object, right.grant));

@@ -45,6 +45,7 @@ mod row;
 mod sampler;
 pub mod scheduled;
 mod schema;
+mod sequence;
 mod session;
 mod settle;
 pub mod status;

@@ -55,6 +55,8 @@ pub(crate) struct PgLane {
     sweep_reach: Reach,
     keys_reach: Reach,
     pace: Pace,
+    /// The highest id read so far, to compare with the sequence. `None` once a lagging sequence has been logged.
+    highest_id: Option<i64>,
     max_payload: i64,
     /// Rows of the last page were too large, or too likely to be compressed, for a limit for each.
     large_rows: bool,
@@ -99,6 +101,7 @@ impl PgLane {
             trickles,
             finds_again,
             max_payload: i64::MAX,
+            highest_id: Some(0),
             identity: None,
             identified: None,
         }
@@ -192,6 +195,7 @@ impl PgLane {
             self.trickles = true;
             return Ok(ReadBatch { complete: true, covered_through: self.memory.cursor(), ..ReadBatch::default() });
         };
+        self.highest_id = self.highest_id.map(|id| events.last().map_or(id, |last| id.max(last.envelope.id)));
         let late = self.memory.forward_made(&snapshot, &ids(&events), end);
         let complete = matches!(end, End::Nothing | End::NothingOfOurs);
         self.trickles = complete && events.len() < TRICKLE;

@@ -7,6 +7,7 @@ use crate::plans::Plans;
 
 #[derive(Debug)]
 pub(crate) struct ReadSql {
+    pub(crate) schema: SchemaName,
     pub(crate) plans: Plans,
     pub(crate) begin: Arc<str>,
     pub(crate) patience: Arc<str>,
@@ -44,6 +45,7 @@ impl ReadSql {
             sweep: schema.sql(include_str!("sql/sweep_matching.sql")),
         };
         Self {
+            schema: schema.clone(),
             plans: Plans::new(schema, &begin, &all.forward_sized),
             begin,
             patience: schema.sql(include_str!("sql/read_patience.sql")),

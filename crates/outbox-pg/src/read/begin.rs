@@ -74,6 +74,9 @@ impl PgLane {
             return Err(StoreError::new(StoreErrorKind::Restarted, detail).into());
         }
         let value = identity.value;
+        if self.highest_id.take_if(|id| *id > value).is_some() {
+            tracing::error!(error = crate::sequence::problem(&self.sql.schema, "events"), "the id sequence is behind");
+        }
         if !identity.processes.is_empty() {
             self.identified = Some(asked);
         } else if let Some(before) = self.identity.take() {

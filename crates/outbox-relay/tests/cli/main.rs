@@ -12,6 +12,7 @@ mod deploy;
 mod help;
 mod history;
 mod kubernetes;
+mod lifecycle;
 mod roles;
 mod run;
 mod running;
