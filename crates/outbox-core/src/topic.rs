@@ -9,8 +9,8 @@ use crate::Envelope;
 /// How one broker writes topics: what separates tokens, what is a wildcard, how long a topic may be.
 ///
 /// A field's value never leaves its token: separators, wildcards, `%`, white space and control characters in data
-/// are percent-encoded byte by byte, so `{aggregate_id}` = `a.b` becomes `a%2Eb` where `.` separates. Only
-/// `{event_type:tokens}` gives each part of a dotted name a token of its own: `order.placed` stays `order.placed`.
+/// are percent-encoded byte by byte, so `{aggregate_id}` = `a.b` becomes `a%2Eb` where `.` separates. The suffix
+/// `:tokens` on any placeholder gives each part of a dotted name a token of its own: `order.placed` stays `order.placed`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicSyntax {
@@ -55,8 +55,12 @@ pub struct TopicTemplate {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Part {
     Literal(String),
+    Field { field: Field, tokens: bool },
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Field {
     EventType,
-    EventTypeTokens,
     AggregateType,
     AggregateId,
     Header(String),
@@ -75,7 +79,7 @@ pub enum TopicError {
     /// A placeholder that does not exist.
     #[error(
         "unknown placeholder `{{{name}}}` in a topic template; known are {{event_type}}, \
-         {{event_type:tokens}}, {{aggregate_type}}, {{aggregate_id}} and {{header:NAME}}"
+         {{aggregate_type}}, {{aggregate_id}} and {{header:NAME}}, each with an optional `:tokens`"
     )]
     UnknownPlaceholder {
         /// What stood between the braces.
@@ -171,15 +175,8 @@ impl TopicTemplate {
         for part in &self.parts {
             match part {
                 Part::Literal(text) => topic.push_str(text),
-                Part::EventType => escape(&mut topic, &event.event_type),
-                Part::EventTypeTokens => self.push_tokens(&mut topic, &event.event_type, &escape),
-                Part::AggregateType => escape(&mut topic, &event.aggregate_type),
-                Part::AggregateId => escape(&mut topic, &event.aggregate_id),
-                Part::Header(name) => {
-                    let value = event.header(name).filter(|value| !value.is_empty());
-                    let missing = || TopicError::MissingHeader { name: name.clone() };
-                    escape(&mut topic, value.ok_or_else(missing)?);
-                }
+                Part::Field { field, tokens: false } => escape(&mut topic, field.value(event)?),
+                Part::Field { field, tokens: true } => self.push_tokens(&mut topic, field.value(event)?, &escape),
             }
         }
         self.bounded(topic)
@@ -229,17 +226,33 @@ impl TopicTemplate {
     }
 }
 
-fn placeholder(name: &str) -> Result<Part, TopicError> {
-    match name {
-        "event_type" => Ok(Part::EventType),
-        "event_type:tokens" => Ok(Part::EventTypeTokens),
-        "aggregate_type" => Ok(Part::AggregateType),
-        "aggregate_id" => Ok(Part::AggregateId),
-        _ => match name.strip_prefix("header:") {
-            Some(header) if !header.is_empty() => Ok(Part::Header(header.to_owned())),
-            _ => Err(TopicError::UnknownPlaceholder { name: name.to_owned() }),
-        },
+impl Field {
+    fn value<'a>(&self, event: &'a Envelope) -> Result<&'a str, TopicError> {
+        match self {
+            Self::EventType => Ok(&event.event_type),
+            Self::AggregateType => Ok(&event.aggregate_type),
+            Self::AggregateId => Ok(&event.aggregate_id),
+            Self::Header(name) => event
+                .header(name)
+                .filter(|value| !value.is_empty())
+                .ok_or_else(|| TopicError::MissingHeader { name: name.clone() }),
+        }
     }
+}
+
+fn placeholder(name: &str) -> Result<Part, TopicError> {
+    // `{header:tokens}` is the header named `tokens`.
+    let stripped = name.strip_suffix(":tokens").filter(|field| *field != "header");
+    let field = match stripped.unwrap_or(name) {
+        "event_type" => Field::EventType,
+        "aggregate_type" => Field::AggregateType,
+        "aggregate_id" => Field::AggregateId,
+        other => match other.strip_prefix("header:") {
+            Some(header) if !header.is_empty() => Field::Header(header.to_owned()),
+            _ => return Err(TopicError::UnknownPlaceholder { name: name.to_owned() }),
+        },
+    };
+    Ok(Part::Field { field, tokens: stripped.is_some() })
 }
 
 #[cfg(test)]
@@ -260,6 +273,25 @@ mod tests {
             payload: Payload::raw_json("{}"),
             headers: Headers::from([("tenant".into(), "a b".into())]),
             created_at: SystemTime::UNIX_EPOCH,
+        }
+    }
+
+    #[test]
+    fn tokens_keeps_dots_in_every_placeholder() {
+        let event = crate::NewEvent::new("shop.order", "eu.1", "placed", crate::Payload::raw_json("{}"));
+        let event = Envelope::new(
+            1,
+            uuid::Uuid::nil().into(),
+            event.with_header("key", "order.eu.*").with_header("tokens", "a.b"),
+        );
+        let syntax = TopicSyntax::new(255).with_separator('.').with_wildcards(&['*']);
+        for (template, topic) in [
+            ("{header:key:tokens}", "order.eu.%2A"),
+            ("{header:tokens}", "a%2Eb"),
+            ("{aggregate_id:tokens}", "eu.1"),
+            (crate::wire::DEBEZIUM_TOPIC, "outbox.event.shop.order"),
+        ] {
+            assert_eq!(TopicTemplate::parse(template, syntax).unwrap().render(&event).unwrap(), topic);
         }
     }
 
@@ -317,8 +349,7 @@ mod tests {
         check("a}b", "unbalanced braces in topic template `a}b`");
         check(
             "{evnt}",
-            "unknown placeholder `{evnt}` in a topic template; known are {event_type}, {event_type:tokens}, \
-             {aggregate_type}, {aggregate_id} and {header:NAME}",
+            "unknown placeholder `{evnt}` in a topic template; known are {event_type}, {aggregate_type}, {aggregate_id} and {header:NAME}, each with an optional `:tokens`",
         );
         check("orders.#", "topic template `orders.#` contains '#', which is reserved for subscribers or unprintable");
         check(&"x".repeat(41), "the topic has 41 bytes, the broker allows 40");

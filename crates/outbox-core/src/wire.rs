@@ -62,7 +62,7 @@ const PLAIN: [&str; 5] = ["event-id", "event-type", "aggregate-type", "aggregate
 const DEBEZIUM_HEADERS: [&str; 2] = ["id", "eventType"];
 
 /// The topic of Debezium's outbox event router in its default configuration, as a template of this project.
-pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type}";
+pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type:tokens}";
 
 /// A text that names no [`Format`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
