@@ -71,6 +71,9 @@ pub struct RabbitMqConfig {
     /// How events are written. Not a key of this table: a route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
+    /// Headers that are also set as the AMQP property of the same name: any of `correlation_id`, `reply_to`, `priority`,
+    /// `expiration` (milliseconds) and `app_id`. An event with an invalid value is rejected. Default none.
+    pub properties_from_headers: Vec<String>,
     /// PEM file of authorities to trust beside the system's. Needs feature `tls` and `amqps://`. Default none.
     pub ca_file: Option<PathBuf>,
     /// PEM file of the client certificate and its chain; goes with `key_file`. Default none.
@@ -91,6 +94,7 @@ impl Default for RabbitMqConfig {
             heartbeat: DEFAULT_HEARTBEAT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             format: Format::default(),
+            properties_from_headers: Vec::new(),
             ca_file: None,
             cert_file: None,
             key_file: None,
@@ -124,6 +128,13 @@ impl RabbitMqConfig {
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
+        self
+    }
+
+    /// Sets the headers that are copied into AMQP properties.
+    #[must_use]
+    pub fn with_properties_from_headers(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
+        self.properties_from_headers = names.into_iter().map(Into::into).collect();
         self
     }
 
@@ -211,6 +222,14 @@ impl RabbitMqConfig {
             "max_message_bytes",
             format!("must be 1B to 512MiB, got {} bytes", self.max_message_bytes),
         );
+        for name in &self.properties_from_headers {
+            let known = crate::properties::NAMES;
+            need(
+                known.contains(&name.as_str()),
+                "properties_from_headers",
+                format!("{name:?} is not one of {}", known.join(", ")),
+            );
+        }
         let topic = TopicTemplate::parse(&self.topic, ROUTING_KEY);
         if let Err(error) = &topic {
             need(false, "topic", error.to_string());

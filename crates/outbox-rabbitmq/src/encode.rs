@@ -101,7 +101,7 @@ pub(crate) fn encode(
     Ok(Message { routing_key, message_id, properties, body, header_frame_bytes })
 }
 
-fn short(what: &str, text: &str) -> Result<ShortString, PublishError> {
+pub(crate) fn short(what: &str, text: &str) -> Result<ShortString, PublishError> {
     ShortString::try_new(text).map_err(|_| {
         let shown: String = text.chars().take(40).collect();
         rejected(format!("the {what} `{shown}...` has {} bytes, AMQP allows {MAX_SHORT_STRING_BYTES}", text.len()))

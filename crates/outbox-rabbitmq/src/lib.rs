@@ -5,6 +5,7 @@ mod connection;
 mod encode;
 mod error;
 mod nodes;
+mod properties;
 mod publisher;
 mod queue;
 mod receive;

@@ -17,6 +17,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::config::RabbitMqConfig;
 use crate::connection::{Link, blocked, unavailable};
 use crate::encode::{Message, encode, rejected};
+use crate::properties;
 use crate::queue::{Job, Queue};
 use crate::transmit::transmit;
 
@@ -137,7 +138,9 @@ impl Publisher for RabbitMqPublisher {
         let config = &self.shared.config;
         let (mut indices, mut messages) = (Vec::new(), Vec::new());
         for (index, event) in events.iter().enumerate() {
-            match encode(event, &self.topic, &config.format, config.max_message_bytes) {
+            let message = encode(event, &self.topic, &config.format, config.max_message_bytes);
+            match message.and_then(|message| properties::from_headers(message, event, &config.properties_from_headers))
+            {
                 Ok(message) => {
                     indices.push(index);
                     messages.push(message);

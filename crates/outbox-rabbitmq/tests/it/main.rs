@@ -10,6 +10,7 @@ mod latency;
 mod limits;
 mod logs;
 mod pressure;
+mod properties;
 mod restart;
 mod routing;
 #[cfg(feature = "tls")]

@@ -19,7 +19,7 @@ const KEYS: &[Key] = &[
         "url",
         Kind::SecretUrl,
         Default::Required("amqp://localhost"),
-        "RabbitMQ, as `amqp://user:password@host/vhost` or `amqps://…`.",
+        "RabbitMQ, as `amqp://user:password@host/vhost` or `amqps://…`. Separate the URLs of several nodes with commas.",
     ),
     key(
         RABBITMQ,
@@ -34,6 +34,13 @@ const KEYS: &[Key] = &[
         Kind::Text,
         Default::Is("{aggregate_type}.{event_type}"),
         "Routing key: text with `{event_type}`, `{event_type:tokens}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in data are `%2E`, but with `tokens`: `order.placed`.",
+    ),
+    key(
+        RABBITMQ,
+        "properties_from_headers",
+        Kind::List,
+        Default::Absent("none"),
+        "Headers that are also set as AMQP properties: any of `correlation_id`, `reply_to`, `priority`, `expiration` and `app_id`.",
     ),
     key(
         RABBITMQ,

@@ -45,6 +45,8 @@ pub(crate) enum Kind {
     Size,
     /// A list of patterns. As a variable or flag: separated by commas, or a JSON array.
     Patterns,
+    /// A list of strings, written in the same way.
+    List,
 }
 
 /// Which field of [`RouteConfig`] a key sets, so that its default stands in one place only.
@@ -109,6 +111,7 @@ pub(crate) enum Value {
     /// `None` is `off`.
     Address(Option<SocketAddr>),
     Patterns(Vec<Pattern>),
+    List(Vec<String>),
 }
 
 impl Key {
@@ -148,6 +151,7 @@ impl Key {
             Kind::OptionalDuration => parse_duration(text).map(|duration| Value::OptionalDuration(Some(duration))),
             Kind::Size => parse_size(text).map(Value::Size),
             Kind::Address => parse_address(text).map(Value::Address),
+            Kind::List => parse_list(text).map(Value::List),
             Kind::Patterns => parse_patterns(text).map(Value::Patterns),
         }
     }
@@ -167,12 +171,16 @@ impl Key {
 }
 
 /// Reads `order.*,paid` and `["order.*", "paid"]`; the second for names with commas.
-fn parse_patterns(text: &str) -> Result<Vec<Pattern>, String> {
-    let texts: Vec<String> = if text.trim_start().starts_with('[') {
+fn parse_list(text: &str) -> Result<Vec<String>, String> {
+    Ok(if text.trim_start().starts_with('[') {
         serde_json::from_str(text).map_err(|_| "is no list of texts such as [\"order.*\", \"paid\"]".to_owned())?
     } else {
         text.split(',').map(|pattern| pattern.trim().to_owned()).collect()
-    };
+    })
+}
+
+fn parse_patterns(text: &str) -> Result<Vec<Pattern>, String> {
+    let texts = parse_list(text)?;
     if texts.is_empty() {
         return Err("is an empty list, which matches nothing; leave the key out to match all".to_owned());
     }

@@ -82,10 +82,11 @@ type Wrong = (String, Option<String>);
 fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, Wrong> {
     let bare_number = matches!(key.kind, Kind::Number) && !is_file;
     let unit = matches!(key.kind, Kind::Duration | Kind::OptionalDuration | Kind::Size);
-    if matches!(key.kind, Kind::Patterns) {
+    if matches!(key.kind, Kind::Patterns | Kind::List) {
         return match raw {
             Raw::Bare(text) => Ok(text.clone()),
             Raw::List(texts) => serde_json::to_string(texts).map_err(|error| (error.to_string(), None)),
+            _ if matches!(key.kind, Kind::List) => Err(("must be a list of strings".to_owned(), None)),
             _ => Err(("must be a list of texts".to_owned(), Some("for example [\"order.*\", \"paid\"]".to_owned()))),
         };
     }

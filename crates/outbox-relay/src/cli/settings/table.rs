@@ -121,6 +121,7 @@ fn written(value: &Value) -> Result<serde_json::Value, &'static str> {
     Ok(match value {
         Value::Text(text) => text.as_str().into(),
         Value::SecretFile(source) => source.current().into(),
+        Value::List(items) => items.clone().into(),
         Value::Number(number) => (*number).into(),
         Value::Switch(switch) => (*switch).into(),
         Value::Duration(duration) => format_duration(*duration).into(),
