@@ -113,6 +113,9 @@ pub struct KafkaConfig {
     /// How events are written. Not a key of this table: a route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
+    /// An event whose header of this name is `true` is sent as a tombstone: a record with a null value, which deletes its key
+    /// from a compacted topic. Default `None`: no tombstones.
+    pub tombstone_header: Option<String>,
 }
 
 impl Default for KafkaConfig {
@@ -132,6 +135,7 @@ impl Default for KafkaConfig {
             username: None,
             password: None,
             format: Format::default(),
+            tombstone_header: None,
         }
     }
 }
@@ -234,6 +238,13 @@ impl KafkaConfig {
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.format = format;
+        self
+    }
+
+    /// Sets the header that marks an event as a tombstone.
+    #[must_use]
+    pub fn with_tombstone_header(mut self, name: impl Into<String>) -> Self {
+        self.tombstone_header = Some(name.into());
         self
     }
 

@@ -42,6 +42,9 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
     }
     let mut record = Record::new(topic, message.body).key(Bytes::copy_from_slice(event.aggregate_id.as_bytes()));
     record.headers = headers;
+    if config.tombstone_header.as_deref().and_then(|name| event.header(name)) == Some("true") {
+        record.value = None;
+    }
     let bytes = batch_bytes(&record);
     if bytes > max {
         return Err(rejected(format!(

@@ -141,3 +141,15 @@ fn the_partition_is_the_one_that_javas_client_chooses() {
     check("lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8", -58_897_971, 2, 5);
     check("abc", 479_470_107, 0, 3);
 }
+
+#[test]
+fn tombstone_needs_both_the_setting_and_the_header() {
+    let (template, enabled) = (topic::parse("orders").unwrap(), config().with_tombstone_header("deleted"));
+    for (config, value, is_tombstone) in
+        [(&enabled, "true", true), (&enabled, "false", false), (&config(), "true", false)]
+    {
+        let event = event().with_headers(Headers::from([("deleted".into(), value.into())]));
+        let record = encode(&event, &template, config).unwrap();
+        assert_eq!((record.value.is_none(), record.key), (is_tombstone, Some("42".into())));
+    }
+}

@@ -28,6 +28,13 @@ const KEYS: &[Key] = &[
         Default::Is("{aggregate_type}"),
         "Topic: text with `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. It must exist. Order holds within a topic.",
     ),
+    key(
+        KAFKA,
+        "tombstone_header",
+        Kind::Text,
+        Default::Absent("no tombstones"),
+        "An event whose header of this name is `true` is sent with a null value, which deletes its key from a compacted topic.",
+    ),
     key(KAFKA, "tls", Kind::Switch, Default::Is("false"), "Whether connections use TLS, always verified."),
     key(
         KAFKA,
