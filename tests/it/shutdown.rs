@@ -202,10 +202,12 @@ async fn a_second_signal_does_not_wait_for_a_silent_database() {
         until(seconds(20), "it waits", || std::future::ready(relay.logged("asked to stop") == 1)).await;
         scene.consumer.wait_for(WINDOW + 1, seconds(20)).await;
         assert!(relay.is_alive());
-        relay.signal("TERM");
-        let second = Instant::now();
-        assert_eq!(relay.exit_code().await, Some(1));
-        assert!(second.elapsed() < seconds(2), "{:?}", second.elapsed());
+        until(seconds(20), "a later signal ends it", async || {
+            relay.signal("TERM");
+            !relay.is_alive()
+        })
+        .await;
+        assert_eq!((relay.exit_code().await, relay.logged("exiting at once")), (Some(1), 1));
         scene.rest_is_delivered().await;
     })
     .await;

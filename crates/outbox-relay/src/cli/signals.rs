@@ -1,10 +1,14 @@
 //! SIGTERM, SIGINT and a terminal that is closed (SIGHUP): the first asks to stop, the second ends the process at once.
 
 use std::io;
+use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
 use super::failure::EXIT_FAILED;
+
+/// Signals this close to the first are the same request: `timeout` signals both the process and its group.
+const DEBOUNCE: Duration = Duration::from_millis(500);
 
 /// Cancels `shutdown` at the first signal. Signals count from the return of this call on.
 pub(crate) fn watch(shutdown: CancellationToken) -> io::Result<()> {
@@ -13,11 +17,17 @@ pub(crate) fn watch(shutdown: CancellationToken) -> io::Result<()> {
         let name = signals.next().await;
         tracing::info!(signal = name, "asked to stop: waiting for the broker's answers; once more to exit at once");
         shutdown.cancel();
-        let name = signals.next().await;
+        let name = after_debounce(&mut signals).await;
         tracing::warn!(signal = name, "exiting at once: what is unconfirmed may be sent again by the next run");
         std::process::exit(i32::from(EXIT_FAILED));
     });
     Ok(())
+}
+
+async fn after_debounce(signals: &mut Signals) -> &'static str {
+    let debounced = tokio::time::Instant::now() + DEBOUNCE;
+    while tokio::time::timeout_at(debounced, signals.next()).await.is_ok() {}
+    signals.next().await
 }
 
 #[cfg(unix)]
@@ -76,5 +86,27 @@ impl Signals {
             std::future::pending::<()>().await;
         }
         "Ctrl-C"
+    }
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::{DEBOUNCE, Signals, after_debounce};
+
+    #[tokio::test(start_paused = true)]
+    async fn immediately_repeated_signal_does_not_force_an_exit() {
+        let (mut signals, mut witness) = (Signals::new().unwrap(), Signals::new().unwrap());
+        let mut raise = async || {
+            std::process::Command::new("sh").args(["-c", "kill -TERM $PPID"]).status().unwrap();
+            witness.next().await
+        };
+        raise().await;
+        let mut forced = Box::pin(after_debounce(&mut signals));
+        assert!(tokio::time::timeout(2 * DEBOUNCE, &mut forced).await.is_err());
+        raise().await;
+        assert_eq!(forced.now_or_never(), Some("SIGTERM"));
     }
 }

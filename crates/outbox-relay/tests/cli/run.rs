@@ -221,10 +221,12 @@ fn a_second_signal_exits_at_once() {
     running.signal("-TERM");
     let asked = running.stderr.iter().find(|line| line.contains("asked to stop"));
     assert!(asked.is_some());
-    let second = Instant::now();
-    running.signal("-TERM");
+    assert!(wait_until(PATIENCE, || {
+        running.signal("-TERM");
+        running.child.try_wait().unwrap().is_some()
+    }));
     assert_eq!(running.exit_code(), Some(1));
-    assert!(second.elapsed() < Duration::from_secs(5), "an orderly stop takes 10 s here");
+    assert!(running.stderr.iter().any(|line| line.contains("exiting at once")));
 }
 
 /// A run that was killed, or had no more room, leaves a piece of a line: the next one's first event must not become part of it.
