@@ -6,6 +6,7 @@ use std::time::Duration;
 use outbox_pg::{Doorbell, PgConfig, PgStore, Retention, Sampler};
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 
 use super::admin::{self, Probes};
 use super::failure::{Failure, with_causes};
@@ -72,20 +73,18 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     let names: Vec<&str> = settings.routes.iter().map(|route| route.config.name.as_str()).collect();
     tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, "the relay starts");
 
-    // Tasks of their own: a panic in one of them is an error to report, not the end of `main`.
-    // The listening session ends when this set does.
-    let mut listening = JoinSet::new();
+    // Dropping the set ends these tasks and closes their connections.
+    let mut background = JoinSet::new();
     if let Some(doorbell) = doorbell {
-        listening.spawn(doorbell.run());
+        background.spawn(supervised(doorbell.run(), "the doorbell panicked; idle routes poll until a restart"));
     }
-    // So does the sampler's; nobody asks for its figures without a listener.
-    let mut sampling = JoinSet::new();
     if listener.is_some() {
-        sampling.spawn(sampler.run());
+        background
+            .spawn(supervised(sampler.run(), "the sampler panicked; database gauges are missing until a restart"));
     }
-    let mut retaining = JoinSet::new();
     if let Some(retention) = retention {
-        retaining.spawn(retention.run());
+        background
+            .spawn(supervised(retention.run(), "retention panicked; nothing is purged or partitioned until a restart"));
     }
     let mut running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
     let answering = async {
@@ -96,21 +95,6 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     };
     let ended = tokio::select! {
         ended = &mut running => ended,
-        Some(Err(died)) = listening.join_next() => {
-            let error = with_causes(&died);
-            tracing::error!(error, "the doorbell has died: idle routes poll until the relay is restarted");
-            running.await
-        }
-        Some(Err(died)) = sampling.join_next() => {
-            let error = with_causes(&died);
-            tracing::error!(error, "the sampler has died: gauges of the database are left out until a restart");
-            running.await
-        }
-        Some(Err(died)) = retaining.join_next() => {
-            let error = with_causes(&died);
-            tracing::error!(error, "this relay removes nothing that is old, and makes no partitions, until it is restarted");
-            running.await
-        }
         probes = answering => {
             let why = match probes {
                 Ok(Ok(())) => "it ended".to_owned(),
@@ -139,6 +123,13 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     }
 }
 
+/// Runs a task that delivery can do without. A panic is logged with its consequence and affects no other task.
+async fn supervised(task: impl Future<Output: Send + 'static> + Send + 'static, consequence: &'static str) {
+    if let Err(panic) = AbortOnDropHandle::new(tokio::spawn(task)).await {
+        tracing::error!(error = with_causes(&panic), "{consequence}");
+    }
+}
+
 /// What removes events that are older than they are kept; `None` where all are kept for ever, or not at all.
 fn retention(settings: &Settings, pg: &PgConfig) -> Result<Option<Retention>, Failure> {
     if settings.history.is_none() && settings.dead_letters.is_none() {
@@ -152,4 +143,18 @@ fn retention(settings: &Settings, pg: &PgConfig) -> Result<Option<Retention>, Fa
         retention = retention.with_dead_letters(keep);
     }
     Ok(Some(retention))
+}
+
+#[cfg(test)]
+mod tests {
+    #[tokio::test]
+    async fn every_background_panic_is_logged() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let _guard =
+            tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish());
+        let tasks = ["first", "second"].map(|name| super::supervised(async { panic!("a defect") }, name));
+        tokio::task::JoinSet::from_iter(tasks).join_all().await;
+        let log = std::fs::read_to_string(log).unwrap();
+        assert!(log.contains("first") && log.contains("second"), "{log}");
+    }
 }
