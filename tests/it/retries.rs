@@ -29,7 +29,7 @@ async fn what_comes_after_a_failing_event_of_its_aggregate_waits_and_nobody_else
         };
         let publisher = Arc::new(MemoryPublisher::new().with_script(script));
         let mut config = config();
-        (config.retry_initial, config.retry_max) = (Duration::from_secs(2), Duration::from_secs(3));
+        (config.retry_initial, config.retry_max) = (Duration::from_secs(3), Duration::from_secs(3));
         let relay = Embedded::start(&db.url(), config, &publisher).await;
         let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
         let one_waits = "SELECT count(*) FROM outbox.retries WHERE aggregate_id = 'a' AND attempts BETWEEN 1 AND 2";

@@ -31,7 +31,11 @@ impl RetryPolicy {
         if attempts >= self.max_attempts {
             return Disposition::Dead { attempts };
         }
-        Disposition::Retry { attempts, delay: backoff(self.initial, self.max, attempts, random) }
+        if self.initial == self.max {
+            return Disposition::Retry { attempts, delay: self.max };
+        }
+        // Starting one doubling lower gives the first retry a range too: from half of `initial` up to `initial`.
+        Disposition::Retry { attempts, delay: backoff(self.initial / 2, self.max, attempts.saturating_add(1), random) }
     }
 }
 
@@ -68,10 +72,21 @@ mod tests {
     }
 
     #[test]
+    fn first_retry_is_jittered_up_to_its_bound() {
+        let policy = RetryPolicy { max_attempts: 9, initial: SECOND, max: 300 * SECOND };
+        for (used, random, millis) in [(0, 0.0, 500), (0, 0.5, 750), (0, 1.0, 1_000), (2, 1.0, 4_000)] {
+            assert_eq!(
+                policy.charge(used, random),
+                Disposition::Retry { attempts: used + 1, delay: Duration::from_millis(millis) }
+            );
+        }
+    }
+
+    #[test]
     fn the_last_attempt_kills() {
         let policy = RetryPolicy { max_attempts: 3, initial: SECOND, max: SECOND };
-        assert_eq!(policy.charge(0, 0.0), Disposition::Retry { attempts: 1, delay: SECOND });
-        assert_eq!(policy.charge(1, 0.0), Disposition::Retry { attempts: 2, delay: SECOND });
+        assert_eq!(policy.charge(0, 1.0), Disposition::Retry { attempts: 1, delay: SECOND });
+        assert_eq!(policy.charge(1, 1.0), Disposition::Retry { attempts: 2, delay: SECOND });
         assert_eq!(policy.charge(2, 0.0), Disposition::Dead { attempts: 3 });
         assert_eq!(policy.charge(u32::MAX, 0.0), Disposition::Dead { attempts: u32::MAX });
     }

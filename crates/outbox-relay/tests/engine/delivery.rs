@@ -128,7 +128,7 @@ async fn without_an_order_nothing_is_held_back() {
     });
     insert(&store, ["a"; 40]);
     let mut config = config();
-    (config.ordering, config.retry_initial) = (Ordering::None, 5 * SECOND);
+    (config.ordering, config.retry_initial, config.retry_max) = (Ordering::None, 5 * SECOND, 5 * SECOND);
     let running = run(config, &store, &publisher);
     let begun = Instant::now();
     publisher.wait_for(39).await;

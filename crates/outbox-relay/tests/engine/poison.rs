@@ -67,7 +67,7 @@ async fn followers_of_a_failed_event_do_not_stop_the_destination() {
         let publisher = Arc::new(publisher);
         insert(&store, ["a", "a", "b", "a", "a", "b"]);
         let mut config = config();
-        (config.ordering, config.retry_initial) = (ordering, 5 * SECOND);
+        (config.ordering, config.retry_initial, config.retry_max) = (ordering, 5 * SECOND, 5 * SECOND);
         let running = run(config, &store, &publisher);
         let begun = Instant::now();
         store.wait_until(|view| view.retry(1).is_some()).await;

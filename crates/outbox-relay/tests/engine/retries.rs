@@ -21,7 +21,7 @@ async fn a_retry_is_not_overtaken() {
     }));
     let [a1, a2, a3, b1] = insert(&store, ["a", "a", "a", "b"])[..] else { panic!("four events") };
     let mut config = config();
-    config.retry_initial = 5 * SECOND;
+    (config.retry_initial, config.retry_max) = (5 * SECOND, 5 * SECOND);
     let running = run(config, &store, &publisher);
     let begun = Instant::now();
     publisher.wait_for(1).await;
@@ -164,7 +164,7 @@ async fn any_number_of_attempts_is_survived() {
     store.view(|view| {
         for (row, attempts) in view.retries().iter().zip(numbers).skip(1).take(6) {
             let delay = row.due - view.now();
-            assert!((10 * SECOND..=60 * SECOND).contains(&delay), "{delay:?} after {attempts}");
+            assert!((5 * SECOND..=60 * SECOND).contains(&delay), "{delay:?} after {attempts}");
             assert_eq!(row.attempts, attempts.saturating_add(1));
         }
         // The last number allowed was the last attempt.

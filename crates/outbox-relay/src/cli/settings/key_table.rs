@@ -85,7 +85,7 @@ pub(crate) const KEYS: &[Key] = &[
         "retry_initial",
         Kind::Duration,
         Default::Of(Field::Duration(|c| &mut c.retry_initial)),
-        "Bound of the first delay after a charged attempt; doubles with each further one, with full jitter.",
+        "Upper bound of the first retry delay; the bound doubles with each attempt. Each delay is random, between half of `retry_initial` and the bound.",
     ),
     key(BOTH, "retry_max", Kind::Duration, Default::Of(Field::Duration(|c| &mut c.retry_max)), "Largest such bound."),
     key(
