@@ -133,7 +133,7 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     let in_force = in_force(conn, schema).await.map_err(|error| denied(error, schema, "config_in_force"))?;
     let pending = pending(conn, schema, 0).await.map_err(|error| denied(error, schema, "events"))?;
     let scheduled = scheduled(conn, schema).await.map_err(|error| denied(error, schema, "scheduled"))?;
-    let (retries, blocked) = retries(conn, schema).await.map_err(|error| denied(error, schema, "retries"))?;
+    let [retries, blocked, _] = retry_counts(conn, schema).await.map_err(|error| denied(error, schema, "retries"))?;
     let dead_letters = dead_letters(conn, schema).await.map_err(|error| denied(error, schema, "dead_letters"))?;
     looking.commit().await?;
     Ok(Status { migrations, owners, in_force, pending, scheduled, retries, blocked, dead_letters })
@@ -155,18 +155,23 @@ pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -
     Ok(Pending { count: Count { rows, exact: counted.exact }, first, oldest_age: oldest.map(micros) })
 }
 
-/// Counts the events that have failed and wait, and those of them that wait for an operator, up to [`COUNT_LIMIT`].
+/// Counts the failed events, including blocked ones, and the blocked aggregates, up to [`COUNT_LIMIT`].
 ///
 /// # Errors
 /// What the database said.
 pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Count, Count), sqlx::Error> {
+    retry_counts(conn, schema).await.map(|[retrying, blocked, aggregates]| {
+        (Count { rows: (retrying.rows + blocked.rows).min(COUNT_LIMIT), ..retrying }, aggregates)
+    })
+}
+
+/// Retrying events, blocked events and blocked aggregates.
+async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<[Count; 3], sqlx::Error> {
     let mut looking = session::looking(conn).await?;
     let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/status_retries.sql")))).persistent(false);
-    let (retries, blocked): (i64, i64) = query.bind(COUNT_LIMIT.cast_signed()).fetch_one(&mut *looking).await?;
+    let (all, retrying, blocked, aggregates) = query.bind(COUNT_LIMIT.cast_signed()).fetch_one(&mut *looking).await?;
     looking.commit().await?;
-    let retries = capped(retries);
-    // When the rows were cut off, how many of them are blocked is cut off too.
-    Ok((retries, Count { rows: capped(blocked).rows, exact: retries.exact }))
+    Ok([retrying, blocked, aggregates].map(|rows| Count { rows: capped(rows).rows, exact: capped(all).exact }))
 }
 
 /// Counts the dead letters, up to [`COUNT_LIMIT`].

@@ -1,4 +1,7 @@
--- Caller: status. Events with a retry row, and aggregates of those that are blocked, each counted up to $1. The table is
--- empty in the steady state. Reads at most $1 + 1 rows of it.
-SELECT count(*), count(DISTINCT (aggregate_type, aggregate_id)) FILTER (WHERE blocked)
-  FROM (SELECT blocked, aggregate_type, aggregate_id FROM {schema}.retries LIMIT $1 + 1) AS capped
+-- Caller: status. Counts up to $1 + 1 retry rows: all, retrying events, blocked events and blocked aggregates. As in the
+-- lists, a row counts only while its event exists.
+-- Index: events_pkey for each row; retries is empty in the steady state. Locks: AccessShareLock.
+SELECT count(*), count(*) FILTER (WHERE NOT blocked), count(*) FILTER (WHERE blocked),
+       count(DISTINCT (aggregate_type, aggregate_id)) FILTER (WHERE blocked)
+  FROM (SELECT blocked, aggregate_type, aggregate_id FROM {schema}.retries AS r
+         WHERE r.event_id = (SELECT e.event_id FROM {schema}.events AS e WHERE e.id = r.id) LIMIT $1 + 1) AS capped

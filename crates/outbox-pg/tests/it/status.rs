@@ -43,7 +43,7 @@ async fn it_tells_what_is_there() {
     assert_eq!(told.pending.count, exactly(3));
     assert_eq!(told.pending.oldest_age.unwrap().as_secs() / 60, 60);
     assert_eq!((told.scheduled, told.in_force), (exactly(0), None));
-    assert_eq!((told.retries, told.blocked, told.dead_letters), (exactly(2), exactly(1), exactly(1)));
+    assert_eq!((told.retries, told.blocked, told.dead_letters), (exactly(1), exactly(1), exactly(1)));
     let [owned, free, waits] = told.owners.as_slice() else { panic!("{:?}", told.owners) };
     assert_eq!((owned.buckets, owned.name.as_deref(), owned.deaths), (60, Some("one"), 1));
     // As a relay of before tells it, and one without buckets.
