@@ -8,6 +8,7 @@ mod api_hostile;
 mod binary;
 mod changes;
 mod commands;
+mod config_mistakes;
 mod deploy;
 mod help;
 mod history;

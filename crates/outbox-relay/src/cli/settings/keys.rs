@@ -1,6 +1,8 @@
 //! What a key is: where it may stand, how its value is read, what a later version will know.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use outbox_core::{Pattern, SecretSource};
@@ -213,7 +215,10 @@ pub(crate) fn later_key(path: &str) -> Option<&'static str> {
 
 /// The key at a path, and whether the path is its `_file` form.
 pub(crate) fn find(path: &str) -> Option<(&'static Key, bool)> {
-    let at = |path: &str| key_table::all().find(|key| key.paths().iter().any(|known| known == path));
+    static BY_PATH: LazyLock<BTreeMap<String, &Key>> = LazyLock::new(|| {
+        key_table::all().flat_map(|key| key.paths().into_iter().map(move |path| (path, key))).collect()
+    });
+    let at = |path: &str| BY_PATH.get(path).copied();
     if let Some(key) = at(path) {
         return Some((key, false));
     }

@@ -9,7 +9,7 @@ use toml::de::{DeArray, DeTable, DeValue};
 use super::key_table;
 use super::keys::{Key, Place, find, later_key};
 use super::path::{Path, place};
-use super::problem::{Origin, Problem};
+use super::problem::{MAX_PROBLEMS, Origin, Problem};
 
 /// The prefix of all variables that are read.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";
@@ -58,11 +58,14 @@ pub(crate) struct Layers {
 impl Layers {
     /// Reads the text of a config file. No message repeats the text: it may hold a secret.
     pub(crate) fn add_file(&mut self, path: &str, text: &str) {
-        let line = |offset: usize| text.as_bytes().iter().take(offset).filter(|&&byte| byte == b'\n').count() + 1;
+        let breaks: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
+        let line = |offset: usize| breaks.partition_point(|at| *at < offset) + 1;
         let (document, errors) = DeTable::parse_recoverable(text);
         for error in &errors {
             let origin = Origin::File(path.to_owned(), error.span().map_or(1, |span| line(span.start)));
-            self.problems.push(Problem::new("syntax", format!("is no TOML: {}", error.message())).at(&origin));
+            let key = error.span().and_then(|span| text.get(span)).filter(|_| error.message() == "duplicate key");
+            let key = key.map(|key| format!(" `{}`", key.escape_debug())).unwrap_or_default();
+            self.problems.push(Problem::new("syntax", format!("is no TOML: {}{key}", error.message())).at(&origin));
         }
         if !errors.is_empty() {
             self.is_torn = true;
@@ -70,6 +73,9 @@ impl Layers {
         }
         let origin = |spanned: usize| Origin::File(path.to_owned(), line(spanned));
         for (table, content) in document.get_ref() {
+            if self.problems.len() > MAX_PROBLEMS {
+                break;
+            }
             let (name, at) = (table.get_ref().as_ref(), origin(table.span().start));
             match content.get_ref() {
                 _ if !tables().any(|known| known == name) => self.unknown_table(name, content.get_ref(), &at),

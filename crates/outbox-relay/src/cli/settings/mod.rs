@@ -176,6 +176,11 @@ fn load_with(inputs: &Inputs, needs: Needs, compiled_in: &[&str]) -> Result<Sett
     let (mut values, problems) = resolve(&layers, compiled_in);
     model::choose_topics(&mut values, &layers);
     let mut problems: Vec<Problem> = layers.problems.iter().cloned().chain(problems).collect();
+    if problems.len() > problem::MAX_PROBLEMS {
+        problems.truncate(problem::MAX_PROBLEMS);
+        problems.push(Problem::new("config", "has more problems").remedy("fix these first"));
+        return Err(problems);
+    }
     if layers.is_torn {
         return Err(problems);
     }

@@ -4,6 +4,12 @@ use std::fmt;
 
 use serde::Serialize;
 
+/// Validation stops after this many problems, because suggesting a fix for each is expensive.
+pub(super) const MAX_PROBLEMS: usize = 50;
+
+/// Longer than any known name.
+const MAX_COMPARED_CHARS: usize = 100;
+
 /// Where a value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Origin {
@@ -85,7 +91,7 @@ impl fmt::Display for Problem {
 
 /// The known name that a wrong one most probably means: at most a third of its letters differ.
 pub(crate) fn nearest<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let wrong = wrong.to_lowercase();
+    let wrong = wrong.chars().take(MAX_COMPARED_CHARS).collect::<String>().to_lowercase();
     let distance = |name: &'a str| (strsim::damerau_levenshtein(&wrong, &name.to_lowercase()), name);
     let (distance, name) = known.into_iter().map(distance).min_by_key(|(distance, _)| *distance)?;
     (distance * 3 <= name.len().max(3)).then_some(name)

@@ -7,7 +7,7 @@ use crate::cli::brokers;
 use super::keys::{Key, Kind, Place, Value, find, later_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::Path;
-use super::problem::{Origin, Problem, nearest};
+use super::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
 use super::refusal::refusal;
 use super::{key_table, secret_file};
 
@@ -19,6 +19,9 @@ pub(crate) fn resolve(layers: &Layers, compiled_in: &[&str]) -> (Values, Vec<Pro
     let mut problems = Vec::new();
     let mut refused = Vec::new();
     for ((route, name), origin) in &layers.brokers {
+        if problems.len() > MAX_PROBLEMS {
+            break;
+        }
         if let Some(problem) = refusal(&Path::of_route(*route, name), name, compiled_in) {
             problems.push(problem.at(origin));
             refused.push((*route, format!("route.{name}.")));
@@ -26,6 +29,9 @@ pub(crate) fn resolve(layers: &Layers, compiled_in: &[&str]) -> (Values, Vec<Pro
     }
     let mut values = Values::new();
     for (path, found) in &layers.values {
+        if problems.len() > MAX_PROBLEMS {
+            break;
+        }
         let below = |(route, broker): &(usize, String)| path.route == Some(*route) && path.key.starts_with(broker);
         if refused.iter().any(below) {
             continue; // said once for the whole table

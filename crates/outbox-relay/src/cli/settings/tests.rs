@@ -74,7 +74,7 @@ fn a_problem_names_key_place_and_remedy() {
         "[log]\nlevel = 'loud'",
         &["log.level (outbox.toml:6): `loud` is not one of `error`, `warn`, `info`, `debug` and `trace`"],
     );
-    check("[relay]\nwindow = 5\nwindow = 6", &["syntax (outbox.toml:7): is no TOML: duplicate key"]);
+    check("[relay]\nwindow = 5\nwindow = 6", &["syntax (outbox.toml:7): is no TOML: duplicate key `window`"]);
     check(
         "[relay]\nwindow = 0\nwindo = 1\nlease = 5",
         &[
