@@ -15,6 +15,7 @@ pub mod check;
 mod config;
 mod connect;
 pub mod dead_letters;
+mod destination;
 mod doorbell;
 mod enqueue;
 mod enqueue_later;

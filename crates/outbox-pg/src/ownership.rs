@@ -26,6 +26,7 @@ use sqlx::{AssertSqlSafe, Executor as _, Postgres};
 use uuid::Uuid;
 
 use crate::SchemaName;
+use crate::destination::Destination;
 use crate::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sessions};
 
 /// The longest time for a call on a few rows. A renewal has at most a third of its lease.
@@ -268,22 +269,30 @@ pub(crate) async fn renew(
     sql: &OwnershipSql,
     ownership: &Ownership,
     condition: &Condition,
+    destination: Option<&Destination>,
 ) -> Result<Renewal, StoreError> {
     // Two more are left before the lease ends.
     let deadline = DEADLINE.min(ownership.lease / 3);
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;
         session.begin(&sql.begin, deadline).await?;
-        let standing: Option<(i64, i64, Option<i64>, i64)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
+        let standing: Option<(i64, i64, Option<i64>, i64, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
             .persistent(false)
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
             .bind(numbers(ownership))
-            .bind(condition.to_json())
+            .bind(
+                destination
+                    .map_or_else(|| condition.to_json(), |destination| destination.added_to(&condition.to_json())),
+            )
+            .bind(destination.map(|destination| &destination.digest))
             .fetch_optional(session.connection())
             .await?;
         session.commit().await?;
-        let standing = standing.map(|(relays, sharing, before, free)| {
+        let standing = standing.map(|(relays, sharing, before, free, differs)| {
+            if let Some(destination) = destination {
+                destination.compared(ownership.route(), differs);
+            }
             let share = fair_share(count(sharing), before.map(count), ownership.tokens.len());
             Standing { relays: count(relays), share, free: count(free) }
         });

@@ -91,7 +91,7 @@ async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
     let began = tokio::time::Instant::now();
-    let given_up = ownership::renew(&sessions, &sql, &owned, &Condition::default()).await.unwrap_err();
+    let given_up = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None).await.unwrap_err();
     assert_eq!(given_up.kind(), StoreErrorKind::Unavailable);
     assert!(began.elapsed() < lease, "given up after {:?}", began.elapsed());
     no_one_waits(&mut watch).await;
@@ -108,7 +108,7 @@ async fn a_renewal_never_waits_for_other_work() {
     let (_read, _settle) = (sessions.open().await.unwrap(), sessions.open().await.unwrap());
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
     assert!(third.is_err(), "no more than was allowed");
-    assert!(ownership::renew(&sessions, &sql, &owned, &Condition::default()).await.unwrap().is_held());
+    assert!(ownership::renew(&sessions, &sql, &owned, &Condition::default(), None).await.unwrap().is_held());
     ownership::release(&sessions, &sql, &owned).await.unwrap();
 }
 
@@ -127,7 +127,7 @@ async fn a_route_that_hangs_takes_no_connection_from_another() {
     assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "no more than was allowed");
     let sql = OwnershipSql::new(&SchemaName::default());
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
-    assert!(ownership::renew(&hanging, &sql, &owned, &Condition::default()).await.unwrap().is_held());
+    assert!(ownership::renew(&hanging, &sql, &owned, &Condition::default(), None).await.unwrap().is_held());
     held.pop().unwrap().roll_back().await.unwrap();
     other.open().await.unwrap().keep();
 }

@@ -14,6 +14,7 @@ use sqlx::AssertSqlSafe;
 use uuid::Uuid;
 
 use crate::config::{PgConfig, default_connections, least_connections};
+use crate::destination::Destination;
 use crate::matching::Matching;
 use crate::ownership::{self, Newcomer, OwnershipSql};
 use crate::promote::{self, PromoteSql};
@@ -47,6 +48,7 @@ pub struct PgStore {
     unrouted: Arc<Sessions>,
     is_shared_out: AtomicBool,
     relay_name: String,
+    destinations: HashMap<String, Destination>,
     history: History,
     ownership: OwnershipSql,
     settle: SettleSql,
@@ -71,6 +73,7 @@ impl PgStore {
             routes: Mutex::default(),
             is_shared_out: AtomicBool::new(false),
             relay_name: relay_name.into(),
+            destinations: HashMap::new(),
             history: History::Off,
             ownership: OwnershipSql::new(&config.schema),
             settle: SettleSql::new(&config.schema),
@@ -87,6 +90,14 @@ impl PgStore {
     #[must_use]
     pub const fn with_history(mut self) -> Self {
         self.history = History::Kept;
+        self
+    }
+
+    /// Describes where a route publishes to. A warning is logged if a live relay describes the same route differently. Only a
+    /// short hash of the description is stored.
+    #[must_use]
+    pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
+        self.destinations.insert(route.into(), Destination::new(description));
         self
     }
 
@@ -165,7 +176,9 @@ impl Store for PgStore {
     }
 
     async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
-        ownership::renew(&self.sessions(ownership.route()), &self.ownership, ownership, condition).await
+        let route = ownership.route();
+        ownership::renew(&self.sessions(route), &self.ownership, ownership, condition, self.destinations.get(route))
+            .await
     }
 
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError> {

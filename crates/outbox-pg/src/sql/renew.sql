@@ -2,6 +2,8 @@
 -- operators. No row: another relay has declared this one dead. Besides: how many live relays the route has; as standing.sql
 -- counts, how many share it and how many of them come before this one, null while this one is new; and how many buckets it
 -- might take, as take_buckets.sql counts.
+-- $5 is the digest of its destination; the last column tells whether a live relay has another. The digest is matched as text,
+-- because JSON operators fail on escapes that the database's encoding lacks.
 -- A relay is new for the first third of its lease and seems alive for half of it after a renewal, of which it makes three
 -- in that time: one that dies again and again takes no share from the others.
 -- Index: relays_pkey, buckets_pkey (64 rows). Locks: the relay's row.
@@ -16,7 +18,8 @@ WITH own AS (
   RETURNING id, route, config_fingerprint, started_at, shares_until
 ), others AS (
   SELECT other.shares_until >= clock_timestamp() AS shares,
-         (other.started_at, other.id) < (own.started_at, own.id) AS is_before
+         (other.started_at, other.id) < (own.started_at, own.id) AS is_before,
+         substring(other.condition::text FROM '^."destination":"([0-9a-f]+)"') <> $5::text AS differs
     FROM own JOIN {schema}.relays AS other
       ON other.route = own.route AND other.config_fingerprint = own.config_fingerprint AND other.id <> own.id
    WHERE other.lease_end >= clock_timestamp()
@@ -29,5 +32,6 @@ SELECT (SELECT count(*) + 1 FROM others),
            AND CASE b.owner = own.id
                WHEN true THEN b.bucket <> ALL ($3::smallint[])
                ELSE NOT EXISTS (SELECT FROM {schema}.relays AS r
-                                 WHERE r.id = b.owner AND r.lease_end >= clock_timestamp()) END)
+                                 WHERE r.id = b.owner AND r.lease_end >= clock_timestamp()) END),
+       EXISTS (SELECT FROM others WHERE differs)
   FROM own

@@ -1,6 +1,6 @@
 //! `check`: is the configuration right, and with `--connect`, could a relay run?
 
-use outbox_core::{ErrorKind, Publisher, Routes};
+use outbox_core::{Envelope, ErrorKind, NewEvent, Payload, Publisher, Routes};
 use outbox_pg::check::{Facts, Finding, Severity, facts, is_same_database};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
 use outbox_pg::{Doorbell, PgConfig};
@@ -42,6 +42,15 @@ pub(crate) async fn check(settings: &Settings, connect: bool, show: bool, output
     let publishers = super::brokers::connect(&settings.routes)?;
     report.findings.push(Item::new("config", "ok", "the configuration is valid".to_owned()));
     report.splits(settings);
+    let warnings = super::warnings::of_routes(&settings.routes);
+    report.findings.extend(warnings.into_iter().map(|text| Item::new("config", "warning", text)));
+    report.findings.extend(
+        settings
+            .routes
+            .iter()
+            .zip(&publishers)
+            .filter_map(|(route, publisher)| sample_topic(route, publisher.as_ref())),
+    );
     if connect {
         report.database(settings).await;
         for (route, publisher) in settings.routes.iter().zip(&publishers) {
@@ -58,6 +67,21 @@ pub(crate) async fn check(settings: &Settings, connect: bool, show: bool, output
         1 => Err(Failure::Failed("1 check failed".to_owned())),
         _ => Err(Failure::Failed(format!("{errors} checks failed"))),
     }
+}
+
+/// Renders a topic from values with dots, which makes escaping visible before the first event is sent.
+fn sample_topic(route: &RouteSettings, publisher: &dyn Publisher) -> Option<Item> {
+    let template = route.broker.text("topic")?;
+    let headers = template.split("{header:").skip(1).filter_map(|rest| rest.split('}').next());
+    let event = NewEvent::new("order", "42", "order.placed", Payload::raw_json("{}"));
+    let event = headers.fold(event, |event, name| event.with_header(name.trim_end_matches(":tokens"), "header.value"));
+    let event = Envelope::new(1, uuid::Uuid::nil().into(), event);
+    let (name, topic) = (&route.config.name, publisher.topic(&event));
+    Some(Item::new(
+        "config",
+        "ok",
+        format!("route `{name}`: sample topic for event `order.placed` of order 42: `{topic}`"),
+    ))
 }
 
 impl Report {

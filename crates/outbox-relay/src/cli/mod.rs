@@ -32,6 +32,7 @@ mod signals;
 mod status;
 mod traces;
 mod visitors;
+mod warnings;
 
 use std::ffi::OsString;
 use std::io::Write as _;

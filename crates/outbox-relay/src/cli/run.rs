@@ -31,6 +31,10 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     let missing = |key: &str| Failure::Config(vec![Problem::new(key, "is missing")]);
     let pg = settings.database.pg.as_ref().ok_or_else(|| missing("database.url"))?;
     let store = PgStore::new(pg, settings.name.as_str()).map_err(|error| Failure::failed(&error))?;
+    let store = settings
+        .routes
+        .iter()
+        .fold(store, |store, route| store.with_destination(&route.config.name, &route.broker.destination()));
     let store = Arc::new(if settings.history.is_some() { store.with_history() } else { store });
     let retention = retention(&settings, pg)?;
     let doorbell = match settings.wakeup {
@@ -72,6 +76,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     let listen = listen.map_or_else(|| "off".to_owned(), |address| address.to_string());
     let names: Vec<&str> = settings.routes.iter().map(|route| route.config.name.as_str()).collect();
     tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, "the relay starts");
+    for warning in super::warnings::of_routes(&settings.routes) {
+        tracing::warn!("{warning}");
+    }
 
     // Dropping the set ends these tasks and closes their connections.
     let mut background = JoinSet::new();

@@ -22,3 +22,17 @@ fn duplicate_key_is_named() {
     let refused = check("[admin]\ntoken = 's3cret'\ntoken = 's3cret'").stderr;
     assert!(refused.contains("duplicate key `token`") && !refused.contains("s3cret"), "{refused}");
 }
+
+#[cfg(feature = "rabbitmq")]
+#[test]
+fn check_warns_of_overlaps_and_literal_exchanges_and_shows_a_topic() {
+    let checked = check(
+        "[[route]]\nname = 'a'\nmatch.aggregate_type = ['order']\n[route.stdout]\n\
+         [[route]]\nname = 'b'\nmatch.aggregate_type = ['order', 'user']\n[route.rabbitmq]\nurl = 'amqp://localhost'\n\
+         exchange = '{aggregate_type}'\ntopic = '{header:key:tokens}.{event_type}'\nproperties_from_headers = ['priority']",
+    );
+    assert_eq!(checked.code, Some(0), "{checked:?}");
+    for expected in ["not fanned out", "exchange is not a template", "`header.value.order%2Eplaced`"] {
+        assert!(checked.stdout.contains(expected), "{checked:?}");
+    }
+}

@@ -63,6 +63,13 @@ impl Table {
         digest.finish()
     }
 
+    /// Describes where events go. It omits credentials, so rotating them does not change it.
+    pub(crate) fn destination(&self) -> String {
+        let values = ["url", "brokers", "queue_url", "exchange", "topic"].map(|key| self.text(key).unwrap_or_default());
+        let values = values.iter().filter_map(|value| value.split('?').next()?.rsplit('@').next());
+        values.fold(self.name().to_owned(), |all, value| all + " " + value)
+    }
+
     /// A redactor for the current secrets.
     pub(crate) fn redactor(&self) -> Redactor {
         let mut redactor = Redactor::default();
