@@ -1,4 +1,4 @@
-//! A dump is restored: into a cluster that knows nothing, and over an outbox in use. `docs/operating.md` has the commands.
+//! Restores a dump into a new cluster and over a live outbox, with the commands in `docs/operations/backup.md`.
 
 use std::path::Path;
 use std::process::Command;
@@ -53,9 +53,9 @@ async fn a_dump_is_restored_into_a_new_cluster() {
     let Some(url) = broker() else { return };
     let Some(mut db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&as_relay(&db)) else { return };
-    let page = page("operating.md");
-    let [move_all] = below(&page, "### Dump and restore", "sh");
-    let [dump_outbox, restore_outbox] = below(&page, "### The outbox alone", "sh");
+    let page = page("operations/backup.md");
+    let [move_all] = below(&page, "## Dump and restore", "sh");
+    let [dump_outbox, restore_outbox] = below(&page, "## Restoring only the outbox", "sh");
     within(seconds(120), async {
         let directory = tempfile::tempdir().unwrap();
         let queue = Queue::declared(&url).await;

@@ -15,13 +15,13 @@ const TABLES: &[(&str, &str)] = &[
         "relay",
         "The relay. Keys marked * can also stand in `[[route]]`, where they win over `[relay]` wherever that is set.",
     ),
-    ("history", "Copies of published events, in the table `history`. See [operating](operating.md#published-events)."),
-    ("dead_letters", "Events that were given up. See [operating](operating.md#dead-letters)."),
+    ("history", "Copies of published events, in the table `history`. See [history](operations/redrive.md#history)."),
+    ("dead_letters", "Events that were given up. See [redrive](operations/redrive.md#dead-letters)."),
     ("admin", "Probes, metrics and the [API](api.md), on one address."),
     ("log", "Logs, on stderr. Payloads and credentials are never logged."),
     (
         "traces",
-        "Spans for an [OpenTelemetry collector](operating.md#traces) (feature `traces`), by OTLP over HTTP. Off without an endpoint.",
+        "Spans for an [OpenTelemetry collector](operations/monitoring.md#traces) (feature `traces`), by OTLP over HTTP. Off without an endpoint.",
     ),
     (
         "route",
