@@ -10,8 +10,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxPendingHigh.md
-          summary: "{{ $value }} events wait in the outbox"
-          description: More than 1000 events have been pending for two minutes. Look at /readyz of the owner, which names what stands in the way, and at the broker's pace.
+          summary: "{{ $value }} events are pending"
+          description: The backlog has exceeded 1,000 events for two minutes. Check outbox-relay status and broker throughput.
 
       - alert: OutboxPendingGrowing
         # Above 1000, so that the ups and downs of an outbox at work don't count.
@@ -20,8 +20,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxPendingGrowing.md
-          summary: The outbox grows faster than it is delivered
-          description: The backlog has grown for ten minutes. Look at outbox_publish_duration_seconds and at the broker; more relays help only when the relay is the bottleneck.
+          summary: The outbox backlog is growing
+          description: The backlog has grown for ten minutes. Check outbox_publish_duration_seconds and the broker. Add relays only if they are the bottleneck.
 
       - alert: OutboxOldestPendingOld
         expr: max by (job) (outbox_oldest_pending_age_seconds) > 60
@@ -29,8 +29,8 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxOldestPendingOld.md
-          summary: "An event has been waiting for {{ $value | humanizeDuration }}"
-          description: Nothing is delivered, or one aggregate is stuck. Look at /readyz of the owner and at the table retries.
+          summary: "The oldest pending event is {{ $value | humanizeDuration }} old"
+          description: Delivery has stopped or an aggregate is stuck. Check outbox-relay status and outbox-relay retries list.
 
       - alert: OutboxDeadLetters
         expr: max by (job) (outbox_dead_letters) > 0
@@ -38,7 +38,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxDeadLetters.md
           summary: "{{ $value }} dead letters"
-          description: Events were given up. Their reasons are in the table dead_letters; mend the cause, then redrive or discard them.
+          description: Events failed permanently. Run outbox-relay dead-letters list, fix the cause, then redrive or discard them.
 
       - alert: OutboxBatchSlow
         expr: histogram_quantile(0.95, sum by (job, route, le) (rate(outbox_batch_duration_seconds_bucket[5m]))) > 5
@@ -46,8 +46,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxBatchSlow.md
-          summary: "Route {{ $labels.route }}: a batch takes {{ $value | humanizeDuration }} (p95)"
-          description: From the read to the last settle. Compare outbox_publish_duration_seconds (the broker) and outbox_read_duration_seconds (the database).
+          summary: "Route {{ $labels.route }}: p95 batch duration is {{ $value | humanizeDuration }}"
+          description: Compare outbox_publish_duration_seconds (broker) with outbox_read_duration_seconds (database).
 
       - alert: OutboxBreakerOpen
         expr: max by (job, route) (outbox_breaker_state) > 0
@@ -55,8 +55,8 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxBreakerOpen.md
-          summary: "Route {{ $labels.route }}: the destination is away"
-          description: Events wait, nothing is lost and no attempt is charged. /readyz names the error.
+          summary: "Route {{ $labels.route }}: destination unavailable"
+          description: Events remain in the outbox without consuming attempts. See /readyz for the error.
 
       - alert: OutboxTopicsPaused
         expr: max by (job, route) (outbox_paused_topics) > 0
@@ -65,15 +65,15 @@ groups:
         annotations:
           runbook: docs/operations/OutboxTopicsPaused.md
           summary: "Route {{ $labels.route }}: {{ $value }} topics are paused"
-          description: An exchange, stream or queue is missing or refuses the relay. /readyz names the first; delivery goes on by itself when it is mended.
+          description: A topic is missing, denies writes or does not acknowledge. See /readyz. Delivery resumes automatically once it is fixed.
 
       - alert: OutboxBlockedAggregates
         expr: max by (job) (outbox_blocked_aggregates) > 0
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxBlockedAggregates.md
-          summary: "{{ $value }} aggregates wait for an operator"
-          description: Their first event has failed for good and everything behind it waits. See them with outbox-relay blocked list, then retry or skip.
+          summary: "{{ $value }} aggregates are blocked"
+          description: A permanently failed event is blocking its successors. Run outbox-relay blocked list, then retry or skip it.
 
       - alert: OutboxLookBackMissed
         # Not increase(): it needs two samples, and one event found this way is a defect already.
@@ -81,8 +81,8 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxLookBackMissed.md
-          summary: "Route {{ $labels.route }}: the look-back has missed {{ $value }} events"
-          description: The full sweep found and delivered them, perhaps after their successors. This is a defect; please report it.
+          summary: "Route {{ $labels.route }}: normal reads missed {{ $value }} events"
+          description: The full sweep delivered them, possibly out of order. Report a bug unless the table or sequence was changed manually.
 
       - alert: OutboxUnrouted
         expr: max by (job) (outbox_unrouted_oldest_age_seconds) > 60
@@ -90,8 +90,8 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxUnrouted.md
-          summary: "No route takes an event that is {{ $value | humanizeDuration }} old"
-          description: It stays in the outbox. /readyz names the first such event; add a route, or remove it.
+          summary: "An event has matched no route for {{ $value | humanizeDuration }}"
+          description: The event remains in the outbox and is identified in /readyz. Add a route or delete the event.
 
       - alert: OutboxListenerDown
         expr: min by (job, instance) (outbox_listener_up) == 0
@@ -99,16 +99,16 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxListenerDown.md
-          summary: "{{ $labels.instance }} does not hear the doorbell"
-          description: Events are delivered all the same; idle routes poll every 50 ms. Behind a pooler set database.listen_url to a direct connection.
+          summary: "{{ $labels.instance }} is not receiving commit notifications"
+          description: Delivery continues by polling every 50 ms. Behind a pooler, set database.listen_url to a direct connection.
 
       - alert: OutboxHistoryLost
         expr: sum by (job, route) (increase(outbox_history_lost_total[15m])) > 0
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxHistoryLost.md
-          summary: "Route {{ $labels.route }}: the history refuses copies of published events"
-          description: The events were delivered. What they were can't be looked up or sent again; the log of the relay says why.
+          summary: "Route {{ $labels.route }}: history writes failed"
+          description: The events were delivered but cannot be replayed. See the relay log for the database error.
 
       - alert: OutboxNoOwner
         expr: sum by (job, route) (outbox_buckets_owned) < 64
@@ -116,16 +116,16 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxNoOwner.md
-          summary: "Route {{ $labels.route }}: {{ $value }} of 64 buckets have an owner"
-          description: Events of the others wait. Is every relay scraped and running, and does none stand by (outbox_config_standby)?
+          summary: "Route {{ $labels.route }}: only {{ $value }} of 64 buckets have an owner"
+          description: Events in unowned buckets are waiting. Check that every relay is running, scraped and not on standby (outbox_config_standby).
 
       - alert: OutboxOldWriter
         expr: max by (job) (outbox_oldest_writer_age_seconds) > 600
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxOldWriter.md
-          summary: "A transaction has been writing to the outbox for {{ $value | humanizeDuration }}"
-          description: Its events come late, and vacuum can't clean up behind it. Find it in pg_stat_activity, or in pg_prepared_xacts.
+          summary: "A producer transaction has been open for {{ $value | humanizeDuration }}"
+          description: The transaction delays its events and blocks vacuum. Find it in pg_stat_activity or pg_prepared_xacts.
 
       - alert: OutboxGaugesMissing
         expr: (count by (job) (outbox_buckets_owned) > 0) unless (count by (job) (outbox_events_pending) > 0)
@@ -133,5 +133,5 @@ groups:
         labels: { severity: warning }
         annotations:
           runbook: docs/operations/OutboxGaugesMissing.md
-          summary: No relay could ask the database for its gauges
-          description: Alerts about the backlog are blind meanwhile. The log of the relay says why; /readyz tells whether the database is away.
+          summary: Outbox database gauges are missing
+          description: Backlog alerts cannot fire. Check the relay log and /readyz for database errors.

@@ -54,8 +54,8 @@ tests:
           - exp_labels: { job: relay, severity: warning }
             exp_annotations:
               runbook: docs/operations/OutboxPendingHigh.md
-              summary: 1001 events wait in the outbox
-              description: More than 1000 events have been pending for two minutes. Look at /readyz of the owner, which names what stands in the way, and at the broker's pace.
+              summary: 1001 events are pending
+              description: The backlog has exceeded 1,000 events for two minutes. Check outbox-relay status and broker throughput.
       - { eval_time: 20m, alertname: OutboxPendingGrowing }
       - { eval_time: 2m, alertname: OutboxOldestPendingOld }
     promql_expr_test:
