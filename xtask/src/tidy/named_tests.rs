@@ -3,7 +3,7 @@
 use super::Finding;
 
 /// The documents whose tables name tests.
-const DOCUMENTS: [&str; 3] = ["SECURITY.md", "docs/failure-modes.md", "docs/guarantees.md"];
+const DOCUMENTS: [&str; 4] = ["SECURITY.md", "docs/failure-modes.md", "docs/guarantees.md", "docs/test-map.md"];
 
 pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     for (path, text) in files.iter().filter(|(path, _)| DOCUMENTS.contains(path)) {

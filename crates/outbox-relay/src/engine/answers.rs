@@ -1,4 +1,4 @@
-//! What the session makes of each result: the table of `docs/lifecycle.md` in code.
+//! What the session makes of each result: the table of `docs/retries.md` in code.
 
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
