@@ -46,6 +46,7 @@ mod locked;
 mod long_outages;
 mod metrics;
 mod migrating;
+mod migrating_types;
 mod missing_destinations;
 mod monolith;
 mod names_and_ids;

@@ -127,7 +127,7 @@ fn inserted(messages: &[Vec<u8>], table: &str) -> Vec<Uuid> {
     events
 }
 
-/// One round of the other relay: the transaction is open while it publishes, as in the articles.
+/// One round of the other relay: the transaction is open while it publishes.
 async fn publish(conn: &mut PgConnection, other: &Other, seen: &Mutex<Vec<EventId>>) -> sqlx::Result<()> {
     let mut seen = seen.lock().await;
     let mut tx = conn.begin().await?;
@@ -217,6 +217,9 @@ async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&s
         let mut conn = db.connect().await;
         load::prepare(&db).await;
         run(&mut conn, other.table).await;
+        let guide = page("migrating.md");
+        let [functions] = below(&guide, "## Cut-over functions", "sql");
+        run(&mut conn, functions).await;
         run(
             &mut conn,
             "CREATE ROLE service LOGIN;
