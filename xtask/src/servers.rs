@@ -199,10 +199,8 @@ fn download_postgres(major: u32) -> Outcome<PathBuf> {
 
 /// Starts RabbitMQ, after downloading it where it is absent.
 pub(crate) fn start_rabbitmq() -> Outcome<RabbitMq> {
-    if rabbitmq::Binaries::find().is_err() {
-        install::rabbitmq(&progress).map_err(text)?;
-    }
-    println!("RabbitMQ: starting (4 to 20 s)");
+    let binaries = install::rabbitmq(&progress).map_err(text)?;
+    println!("RabbitMQ: starting version {} (4 to 20 s)", binaries.version);
     RabbitMq::start().map_err(text)
 }
 

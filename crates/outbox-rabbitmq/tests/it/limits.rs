@@ -66,9 +66,10 @@ async fn headers_up_to_the_last_byte_of_the_frame_pass() {
 async fn an_event_over_the_brokers_own_limit_is_found_among_its_neighbours() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
-    tokio::task::block_in_place(|| {
-        node.ctl(&["eval", "application:set_env(rabbit, max_message_size, 50000)."]).unwrap();
-    });
+    // RabbitMQ 3.10 reads the limit from the application environment; RabbitMQ 4 caches it in a persistent term.
+    let set_limit =
+        "application:set_env(rabbit, max_message_size, 50000), persistent_term:put(max_message_size, 50000).";
+    tokio::task::block_in_place(|| node.ctl(&["eval", set_limit])).unwrap();
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
     let publisher = RabbitMqPublisher::connect(broker.config().with_channels(1)).unwrap();
     let mut batch = events(40);

@@ -74,6 +74,9 @@ async fn outlived(broker: &Broker, publisher: &RabbitMqPublisher, node: &RabbitM
 
 /// Nothing counts as published while there is nowhere to put it, and the rest goes out once there is.
 async fn waits_for_a_new_queue(broker: &Broker, publisher: &RabbitMqPublisher, node: &RabbitMq, after: &[Envelope]) {
+    let again = Broker::existing(broker, &node.url()).await;
+    // RabbitMQ 4.2 drops the transient queue on restart but keeps the transient exchange; 3.10 drops both.
+    again.delete_exchange().await;
     until(|| async { publisher.check().await.is_err_and(|error| error.kind() == ErrorKind::Misconfigured) }).await;
     let left = publish_parts(publisher, after).await;
     assert_eq!(left.len(), after.len(), "none may count as published");
@@ -82,7 +85,6 @@ async fn waits_for_a_new_queue(broker: &Broker, publisher: &RabbitMqPublisher, n
     }
 
     // The exchange alone is not enough.
-    let again = Broker::existing(broker, &node.url()).await;
     let options = ExchangeDeclareOptions { durable: false, ..ExchangeDeclareOptions::default() };
     let name = || again.exchange.as_str().into();
     again.channel.exchange_declare(name(), ExchangeKind::Topic, options, FieldTable::default()).await.unwrap();
@@ -96,7 +98,7 @@ async fn waits_for_a_new_queue(broker: &Broker, publisher: &RabbitMqPublisher, n
     assert_eq!(arrived_ids(&arrived), ids(after));
 }
 
-/// An exchange and a queue that the broker forgets when it ends.
+/// Declares a non-durable exchange and queue, and binds them.
 async fn declare_transient(broker: &Broker) {
     let (exchange, queue) = (|| broker.exchange.as_str().into(), || broker.queue.as_str().into());
     let options = ExchangeDeclareOptions { durable: false, ..ExchangeDeclareOptions::default() };

@@ -6,7 +6,10 @@ use std::path::{Path, PathBuf};
 use super::URL_VARIABLE;
 use crate::{Result, ServiceError, install};
 
-/// The root of a tree that holds `usr/lib/rabbitmq` and `usr/lib/erlang`, to use before any other.
+/// The version installed from conda-forge.
+pub const VERSION: &str = "4.2.5";
+
+/// Selects an installation: a conda prefix, or a tree containing `usr/lib/rabbitmq` and `usr/lib/erlang`.
 pub const ROOT_VARIABLE: &str = "OUTBOX_TEST_RABBITMQ_ROOT";
 
 /// The scripts and the Erlang that run a broker.
@@ -18,17 +21,19 @@ pub struct Binaries {
     pub erlang_bin: PathBuf,
     /// Holds `epmd`.
     pub epmd: PathBuf,
+    /// The server version, for example `4.2.5`.
+    pub version: String,
 }
 
 impl Binaries {
-    /// Looks, in this order, at [`ROOT_VARIABLE`], the system's packages and what `cargo xtask services up` has
-    /// downloaded.
+    /// Searches [`ROOT_VARIABLE`], the conda-forge download, the system packages and the Debian download, in order.
     ///
     /// # Errors
     /// When there are none.
     pub fn find() -> Result<Self> {
         let roots = [
             std::env::var_os(ROOT_VARIABLE).map(PathBuf::from),
+            Some(conda_prefix()),
             Some(PathBuf::from("/")),
             Some(install::base_dir().join("rabbitmq")),
         ];
@@ -41,13 +46,24 @@ impl Binaries {
     }
 
     fn in_root(root: &Path) -> Option<Self> {
-        let releases = children(&root.join("usr/lib/rabbitmq/lib"));
-        let sbin = releases.map(|release| release.join("sbin")).find(|sbin| sbin.join("rabbitmq-server").is_file())?;
-        let erlang = root.join("usr/lib/erlang");
+        let lib = ["usr/lib", "lib"].into_iter().map(|lib| root.join(lib)).find(|lib| lib.join("rabbitmq").is_dir())?;
+        // Debian nests the release in a versioned directory; conda-forge does not.
+        let mut releases = children(&lib.join("rabbitmq/lib")).chain([lib.join("rabbitmq")]);
+        let release = releases.find(|release| release.join("sbin/rabbitmq-server").is_file())?;
+        let version = children(&release.join("plugins")).find_map(|plugin| {
+            let version = plugin.file_name()?.to_str()?.strip_prefix("rabbit_common-")?;
+            Some(version.trim_end_matches(".ez").to_owned())
+        })?;
+        let erlang = lib.join("erlang");
         let erlang_bin = Some(erlang.join("bin")).filter(|bin| bin.join("erl").is_file())?;
         let epmd = children(&erlang).map(|dir| dir.join("bin/epmd")).find(|epmd| epmd.is_file())?;
-        Some(Self { sbin, erlang_bin, epmd })
+        Some(Self { sbin: release.join("sbin"), erlang_bin, epmd, version })
     }
+}
+
+/// The location of the conda-forge download.
+pub(crate) fn conda_prefix() -> PathBuf {
+    install::base_dir().join(format!("rabbitmq-{VERSION}"))
 }
 
 fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

@@ -6,7 +6,7 @@ use outbox_services::kafka::{self, Kafka};
 use outbox_services::nats::{self, Binary, Nats, Version};
 use outbox_services::postgres::{Binaries, Options, Postgres};
 use outbox_services::process::Identity;
-use outbox_services::rabbitmq::{self, RabbitMq};
+use outbox_services::rabbitmq::RabbitMq;
 use outbox_services::sqs::{self, Emulator, Sqs};
 use outbox_services::{ServiceError, install};
 use sqlx::{Connection as _, PgConnection};
@@ -55,9 +55,7 @@ impl Servers {
 
     pub(crate) fn rabbitmq(&self) -> Outcome<&RabbitMq> {
         started(&self.rabbitmq, || {
-            if rabbitmq::Binaries::find().is_err() {
-                install::rabbitmq(&progress)?;
-            }
+            install::rabbitmq(&progress)?;
             RabbitMq::start()
         })
     }
