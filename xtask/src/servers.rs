@@ -234,16 +234,13 @@ fn find_sqs(emulator: Emulator) -> Outcome {
 /// Starts Kafka, after downloading it where it is absent.
 pub(crate) fn start_kafka() -> Outcome<Kafka> {
     find_kafka()?;
-    println!("Kafka: starting");
+    println!("Kafka: starting (3 to 10 s)");
     Kafka::start(kafka::Options::default()).map_err(text)
 }
 
 /// Downloads a Kafka broker where there is none.
 fn find_kafka() -> Outcome {
-    if kafka::find().is_err() {
-        install::kafka(&progress).map_err(text)?;
-    }
-    Ok(())
+    install::kafka(&progress).map(drop).map_err(text)
 }
 
 /// A variable that is set and not empty.

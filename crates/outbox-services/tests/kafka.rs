@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use outbox_services::kafka::{Kafka, Options};
+use outbox_services::kafka::{Kafka, Options, record_count};
 use outbox_services::require_or_skip;
 
 /// Whether the broker answers a request for its API versions.
@@ -21,28 +21,29 @@ fn answers(address: &str, within: Duration) -> bool {
 
 #[test]
 fn a_broker_is_paused_killed_and_leaves_nothing() {
-    for options in [Options::default(), Options::default().durable()] {
-        let Some(mut broker) = require_or_skip("kafka", Kafka::start(options)) else { return };
-        let (address, long) = (broker.address(), Duration::from_secs(20));
-        assert!(answers(&address, long));
-        broker.create_topic("orders", 3).unwrap();
-        broker.pause().unwrap();
-        assert!(!answers(&address, Duration::from_millis(300)));
-        broker.resume().unwrap();
-        assert!(answers(&address, long));
+    let Some(mut broker) = require_or_skip("kafka", Kafka::start(Options::default())) else { return };
+    let (address, long) = (broker.address(), Duration::from_secs(20));
+    assert!(answers(&address, long));
+    broker.create_topic("orders", 3).unwrap();
+    broker.pause().unwrap();
+    assert!(!answers(&address, Duration::from_millis(300)));
+    broker.resume().unwrap();
+    assert!(answers(&address, long));
 
-        broker.kill9().unwrap();
-        assert!(!answers(&address, Duration::from_millis(100)));
-        assert!(broker.pause().is_err(), "nothing to pause");
-        broker.start_again().unwrap();
-        assert!(answers(&address, long));
-        broker.stop().unwrap();
-        broker.start_again().unwrap();
+    broker.kill9().unwrap();
+    assert!(!answers(&address, Duration::from_millis(100)));
+    assert!(broker.pause().is_err(), "nothing to pause");
+    broker.start_again().unwrap();
+    assert!(answers(&address, long));
+    assert_eq!(record_count(&address, "orders", 3), Ok(0), "the topic survives a crash");
+    let duplicate = broker.create_topic("orders", 3).unwrap_err();
+    assert!(duplicate.to_string().contains("already exists"), "{duplicate}");
+    broker.stop().unwrap();
+    broker.start_again().unwrap();
 
-        let process = broker.process().unwrap();
-        let log = broker.log();
-        drop(broker);
-        assert!(!process.is_alive());
-        assert!(!log.exists());
-    }
+    let process = broker.process().unwrap();
+    let log = broker.log();
+    drop(broker);
+    assert!(!process.is_alive());
+    assert!(!log.exists());
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use krafka::admin::{CreateTopicsOptions, DeleteTopicsOptions, NewTopic};
+use krafka::admin::{CreateTopicsOptions, DeleteTopicsOptions, DescribeTopicsOptions, NewTopic};
 use krafka::consumer::AutoOffsetReset;
 use krafka::{ConsumerRecord, Record};
 
@@ -14,6 +14,9 @@ const PARTITIONS: i32 = 3;
 
 /// How long an empty poll waits for a record.
 const POLL: Duration = Duration::from_millis(200);
+
+/// How long a new topic may take to appear in the broker's metadata.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The header of the records by which the reader knows that it has seen everything before them, one in each partition.
 const END: &str = "example-end";
@@ -39,6 +42,9 @@ impl Kafka {
         for (name, outcome) in &created {
             outcome.as_ref().map_err(|error| format!("the topic {name} was not created: {error}"))?;
         }
+        tokio::time::timeout(CREATE_TIMEOUT, wait_for_topic(&client, topic))
+            .await
+            .map_err(|_| format!("the topic {topic} did not appear within {CREATE_TIMEOUT:?}"))??;
         Ok(Self { client, broker: broker.to_owned(), topic: topic.to_owned() })
     }
 }
@@ -90,6 +96,15 @@ impl Destination for Kafka {
         }
         Ok(())
     }
+}
+
+/// Kafka acknowledges a new topic before the brokers have applied the metadata change.
+async fn wait_for_topic(client: &krafka::Kafka, topic: &str) -> krafka::Result<()> {
+    let admin = client.admin();
+    while admin.describe_topics([topic], DescribeTopicsOptions::default()).await?.values().any(Result::is_err) {
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(())
 }
 
 fn header<'a>(record: &'a ConsumerRecord, name: &str) -> Option<&'a str> {

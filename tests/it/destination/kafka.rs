@@ -3,12 +3,11 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use krafka::admin::{CreateTopicsOptions, NewTopic};
+use krafka::Kafka as Client;
 use krafka::consumer::{AutoOffsetReset, ConsumerRecord};
-use krafka::{Kafka as Client, Record};
 use outbox_core::EventId;
 use outbox_core::wire::{Format, Received};
-use outbox_testkit::services::kafka::{Kafka, Options, shared_or_skip};
+use outbox_testkit::services::kafka::{Kafka, Options, create_topic, record_count, shared_or_skip};
 use outbox_testkit::services::require_or_skip;
 use tokio::task::block_in_place;
 use uuid::Uuid;
@@ -16,10 +15,7 @@ use uuid::Uuid;
 use super::{Destination, Mortal, event_id, own};
 use crate::relay::RelayConfig;
 
-const PARTITIONS: i32 = 3;
-
-/// The header of records that only say "up to here": Tansu's answer to "what is the last offset" is too low.
-const MARKER: &str = "marker";
+const PARTITIONS: u32 = 3;
 
 pub(crate) struct KafkaTopic {
     broker: Option<Kafka>,
@@ -41,37 +37,22 @@ impl KafkaTopic {
 
     /// On a broker of its own that keeps its data over a kill.
     pub(crate) fn own() -> Option<Self> {
-        let broker = block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default().durable())))?;
+        let broker = block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default())))?;
         let name = format!("it-{}", Uuid::now_v7().simple());
         Some(Self { address: broker.address(), broker: Some(broker), name })
     }
 
-    async fn client(&self) -> Client {
-        Client::builder(&self.address).connect().await.unwrap()
-    }
-
-    /// Everything that is in the topic, without markers.
+    /// Reads every partition up to its high watermark.
     pub(crate) async fn records(&self) -> Vec<ConsumerRecord> {
+        let count = block_in_place(|| record_count(&self.address, &self.name, PARTITIONS)).unwrap();
         // A client of its own for each look: the broker may have been restarted since the last.
-        let client = self.client().await;
+        let client = Client::builder(&self.address).connect().await.unwrap();
         let consumer = client.consumer_without_group().auto_offset_reset(AutoOffsetReset::Earliest);
         let consumer = consumer.build().await.unwrap();
-        consumer.assign(&self.name, (0..PARTITIONS).collect()).await.unwrap();
-        let producer = client.producer().build().await.unwrap();
-        let marker = Uuid::now_v7().to_string();
-        for partition in 0..PARTITIONS {
-            let record = Record::new(&self.name, marker.clone()).partition(partition).header(MARKER, "");
-            assert_eq!(producer.send(record).await.unwrap().partition, partition);
-        }
-        let (mut open, mut records) = (PARTITIONS, Vec::new());
-        while open > 0 {
-            for record in consumer.poll(Duration::from_secs(1)).await.unwrap() {
-                if header(&record, MARKER).is_some() {
-                    open -= i32::from(record.value.as_deref() == Some(marker.as_bytes()));
-                } else {
-                    records.push(record);
-                }
-            }
+        consumer.assign(&self.name, (0..PARTITIONS.cast_signed()).collect()).await.unwrap();
+        let mut records = Vec::new();
+        while records.len() < count {
+            records.extend(consumer.poll(Duration::from_secs(1)).await.unwrap());
         }
         records
     }
@@ -98,9 +79,7 @@ impl Destination for KafkaTopic {
     }
 
     async fn make(&mut self) {
-        let topic = NewTopic::new(&self.name, PARTITIONS, 1).unwrap();
-        let created = self.client().await.admin().create_topics([topic], CreateTopicsOptions::default()).await.unwrap();
-        created[&self.name].as_ref().unwrap();
+        block_in_place(|| create_topic(&self.address, &self.name, PARTITIONS, &[])).unwrap();
     }
 
     async fn arrived(&mut self) -> Vec<EventId> {

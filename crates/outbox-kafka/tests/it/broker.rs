@@ -3,18 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use krafka::admin::{CreateTopicsOptions, DeleteTopicsOptions, NewTopic};
+use krafka::admin::{DeleteTopicsOptions, DescribeTopicsOptions};
 use krafka::consumer::{AutoOffsetReset, Consumer};
-use krafka::producer::Producer;
-use krafka::{ConsumerRecord, Kafka, ProxyConfig, Record};
+use krafka::{ConsumerRecord, Kafka};
 use outbox_core::{Envelope, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIENCE};
-use outbox_testkit::services::kafka::shared_or_skip;
+use outbox_testkit::services::kafka::{create_topic, record_count, shared_or_skip};
 use tokio::sync::Mutex;
 use uuid::Uuid;
-
-use crate::detour::Detour;
 
 pub(crate) const PARTITIONS: i32 = 3;
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
@@ -25,32 +22,26 @@ pub(crate) fn address() -> Option<String> {
     Some(url.trim_start_matches("kafka://").to_owned())
 }
 
-/// A reader of one topic that reaches its broker whatever stands before it.
+/// A uniquely named topic, read directly from the broker so that proxy faults do not affect the reader.
 pub(crate) struct Topic {
     pub(crate) name: String,
+    broker: String,
     client: Kafka,
     reader: Mutex<Reader>,
-    _detour: Detour,
 }
-
-/// The end of a partition is where a record of our own stands: Tansu's answer to "what is the last offset" is too low
-/// (that of the last batch's first record).
-const MARKER: &str = "marker";
 
 #[derive(Default)]
 struct Reader {
-    ends: Option<(Producer, Consumer)>,
-    markers: u64,
+    consumer: Option<Consumer>,
     records: Vec<ConsumerRecord>,
 }
 
 impl Topic {
-    /// A name only; nothing is created. `broker` is where it listens itself.
+    /// Picks a name without creating the topic.
     pub(crate) async fn bare(broker: &str) -> Self {
-        let detour = Detour::to(broker.to_owned()).await;
-        let client = Kafka::builder(broker).proxy(ProxyConfig::new(&detour.address)).connect().await.unwrap();
+        let client = Kafka::builder(broker).connect().await.unwrap();
         let name = format!("t-{}", Uuid::now_v7().simple());
-        Self { name, client, reader: Mutex::default(), _detour: detour }
+        Self { name, broker: broker.to_owned(), client, reader: Mutex::default() }
     }
 
     /// A topic that exists.
@@ -61,15 +52,21 @@ impl Topic {
     }
 
     pub(crate) async fn create(&self, name: &str) {
-        let topic = NewTopic::new(name, PARTITIONS, 1).unwrap();
-        let created = self.client.admin().create_topics([topic], CreateTopicsOptions::default()).await.unwrap();
-        created[name].as_ref().unwrap();
+        let (broker, name) = (self.broker.clone(), name.to_owned());
+        let create = move || create_topic(&broker, &name, PARTITIONS.cast_unsigned(), &[]);
+        tokio::task::spawn_blocking(create).await.unwrap().unwrap();
     }
 
     pub(crate) async fn delete(&self) {
         let name = [self.name.as_str()];
         let deleted = self.client.admin().delete_topics(name, DeleteTopicsOptions::default()).await.unwrap();
         deleted[&self.name].as_ref().unwrap();
+        // The controller responds before the broker has applied the deletion.
+        until(|| async {
+            let found = self.client.admin().describe_topics(name, DescribeTopicsOptions::default()).await.unwrap();
+            found[&self.name].is_err()
+        })
+        .await;
     }
 
     /// Everything since the beginning, once there are at least `count` records; what there is after [`PATIENCE`].
@@ -87,32 +84,19 @@ impl Topic {
     }
 
     async fn read_to_the_end(&self, reader: &mut Reader) {
-        let Reader { ends, markers, records } = reader;
-        if ends.is_none() {
+        let count = || record_count(&self.broker, &self.name, PARTITIONS.cast_unsigned());
+        let count = tokio::task::block_in_place(count).unwrap();
+        if reader.consumer.is_none() {
             let consumer = self.client.consumer_without_group();
             let consumer = consumer.auto_offset_reset(AutoOffsetReset::Earliest).build().await.unwrap();
             consumer.assign(&self.name, (0..PARTITIONS).collect()).await.unwrap();
-            *ends = Some((self.client.producer().build().await.unwrap(), consumer));
+            reader.consumer = Some(consumer);
         }
-        let (producer, consumer) = ends.as_ref().unwrap();
-        *markers += 1;
-        let marker = markers.to_string();
-        for partition in 0..PARTITIONS {
-            let record = Record::new(&self.name, marker.clone()).partition(partition).header(MARKER, "");
-            let written = producer.send(record).await.unwrap();
-            assert_eq!(written.partition, partition);
-        }
-        let mut open = PARTITIONS;
+        let consumer = reader.consumer.as_ref().unwrap();
         let deadline = tokio::time::Instant::now() + PATIENCE;
-        while open > 0 {
-            assert!(tokio::time::Instant::now() < deadline, "what was just written can't be read");
-            for record in consumer.poll(Duration::from_secs(1)).await.unwrap() {
-                if record.headers.iter().any(|(name, _)| name == MARKER) {
-                    open -= i32::from(record.value.as_deref() == Some(marker.as_bytes()));
-                } else {
-                    records.push(record);
-                }
-            }
+        while reader.records.len() < count {
+            assert!(tokio::time::Instant::now() < deadline, "read {} of {count} records", reader.records.len());
+            reader.records.extend(consumer.poll(Duration::from_secs(1)).await.unwrap());
         }
     }
 

@@ -8,11 +8,9 @@ use outbox_core::{Capabilities, Publisher};
 use outbox_kafka::{Compression, KafkaConfig};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
-use outbox_testkit::services::kafka::{Kafka, Options};
-use outbox_testkit::services::process::free_port;
-use outbox_testkit::services::require_or_skip;
 
-use crate::broker::{Topic, connect};
+use crate::broker::{Topic, address, connect};
+use crate::gateway::Gateway;
 
 mod uncompressed {
     outbox_testkit::publisher_suite!(super::none);
@@ -33,22 +31,22 @@ async fn lz4_compression() -> Option<Proxied> {
     proxied(Compression::Lz4).await
 }
 
-/// A broker of its own that sends its clients through the proxy.
+/// A topic on the shared broker, which publishers reach only through the proxy.
 pub(crate) async fn proxied(compression: Compression) -> Option<Proxied> {
-    let port = free_port().unwrap();
-    let proxy = FaultProxy::start(format!("127.0.0.1:{port}")).await.unwrap();
-    let options = Options::default().on_port(port).advertising(proxy.addr().to_string());
-    let broker = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(options)))?;
-    let topic = Topic::created(&broker.address()).await;
+    let broker = address()?;
+    let proxy = FaultProxy::start(&broker).await.unwrap();
+    let gateway = Gateway::start(&broker, &proxy.addr().to_string()).await;
+    proxy.set_upstream(&gateway.address);
+    let topic = Topic::created(&broker).await;
     let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
-    Some(Proxied { topic, proxy, config, _broker: broker })
+    Some(Proxied { topic, proxy, config, _gateway: gateway })
 }
 
 pub(crate) struct Proxied {
     pub(crate) topic: Topic,
     pub(crate) proxy: FaultProxy,
     pub(crate) config: KafkaConfig,
-    pub(crate) _broker: Kafka,
+    pub(crate) _gateway: Gateway,
 }
 
 impl Proxied {

@@ -5,7 +5,7 @@
 mod answers;
 mod broker;
 mod contract;
-mod detour;
+mod gateway;
 mod limits;
 mod outage;
 mod tls;

@@ -18,10 +18,10 @@ const EVENTS: usize = 20_000;
 const KILLS: usize = 3;
 
 /// What a relay does: of one aggregate the next event only when the one before it is confirmed. Twenty thousand events,
-/// three kills, the data in a store that outlives the broker.
+/// three kills.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
-    let started = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default().durable())));
+    let started = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default())));
     let Some(mut broker) = started else { return };
     let topic = Topic::created(&broker.address()).await;
     let second = Duration::from_secs(1);

@@ -1,5 +1,4 @@
-//! Whom the publisher trusts, whom brokers trust, and how soon a refusal is known. The broker has no TLS of its own:
-//! an end of TLS stands before it and leads on.
+//! Certificate validation in both directions. Each test puts its own TLS terminator in front of the shared broker.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,9 +8,6 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_kafka::KafkaConfig;
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
-use outbox_testkit::services::kafka::{Kafka, Options};
-use outbox_testkit::services::process::free_port;
-use outbox_testkit::services::require_or_skip;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -24,6 +20,7 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::broker::{Topic, arrived_ids, connect, error, events, ids, publish, until};
+use crate::gateway::Gateway;
 
 /// A refusal must be known well before an operator looks for it.
 const SOON: Duration = Duration::from_secs(10);
@@ -33,7 +30,7 @@ struct Secured {
     address: String,
     topic: Topic,
     files: TempDir,
-    _broker: Kafka,
+    _gateway: Gateway,
     accepting: JoinHandle<()>,
 }
 
@@ -43,13 +40,13 @@ impl Secured {
         let acceptor = acceptor(identity, clients);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
-        let port = free_port().unwrap();
-        let options = Options::default().on_port(port).advertising(&address);
-        let broker = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(options)))?;
-        let topic = Topic::created(&broker.address()).await;
+        let broker = crate::broker::address()?;
+        let gateway = Gateway::start(&broker, &address).await;
+        let upstream = gateway.address.clone();
+        let topic = Topic::created(&broker).await;
         let accepting = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let acceptor = acceptor.clone();
+                let (acceptor, upstream) = (acceptor.clone(), upstream.clone());
                 tokio::spawn(async move {
                     let mut client = match acceptor.accept(client).into_fallible().await {
                         Ok(client) => client,
@@ -61,12 +58,12 @@ impl Secured {
                             return;
                         }
                     };
-                    let mut server = TcpStream::connect(("127.0.0.1", port)).await.unwrap();
+                    let mut server = TcpStream::connect(upstream).await.unwrap();
                     let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
                 });
             }
         });
-        Some(Self { address, topic, files: TempDir::new().unwrap(), _broker: broker, accepting })
+        Some(Self { address, topic, files: TempDir::new().unwrap(), _gateway: gateway, accepting })
     }
 
     fn file(&self, name: &str, text: &str) -> PathBuf {

@@ -44,8 +44,7 @@ async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
     assert_eq!(arrived, ids(&lost));
 }
 
-/// The broker here goes on confirming what is sent to a topic that was deleted, which Apache Kafka does not; so it is
-/// the check that notices. What the refusals of Apache Kafka lead to is tested in `answers`.
+/// The health check detects the deletion first. Produce errors for unknown topics are covered in `answers`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_that_vanishes_is_misconfigured_until_it_is_back() {
     let Some(address) = address() else { return };

@@ -1,61 +1,35 @@
 //! A private broker: started, stopped, killed and paused by its owner.
 
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::Child;
+use std::time::Duration;
 
-use super::{Objects, find};
-use crate::process::{
-    Guard, Identity, free_port, is_listening, log_tail, private_dir, run, spawn_server, tail, wait_until,
-};
+use super::config::Ports;
+use super::{Options, admin, find, java};
+use crate::process::{Guard, Identity, log_tail, private_dir, run, spawn_server, wait_until};
 use crate::{Result, ServiceError};
 
-/// It listens within 0.1 s on a free machine.
-const START_LIMIT: Duration = Duration::from_secs(60);
+/// A start takes about 3 s on an idle machine.
+const START_LIMIT: Duration = Duration::from_secs(120);
 
-/// A killed process is gone at once, a polite end takes it no time either.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+/// A graceful shutdown takes under 1 s, or about 5 s when the JVM writes a class archive.
+const STOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// How a broker is started.
-#[derive(Debug, Clone, Default)]
-#[non_exhaustive]
-pub struct Options {
-    advertised: Option<String>,
-    port: Option<u16>,
-    durable: bool,
-}
+const CONFIG_FILE: &str = "server.properties";
+const CLUSTER_ID: &str = "b3V0Ym94LXRlc3Qta2Fma2E";
 
-impl Options {
-    /// Tells clients to connect to this `host:port`, behind which a proxy leads to [`Options::on_port`].
-    #[must_use]
-    pub fn advertising(mut self, address: impl Into<String>) -> Self {
-        self.advertised = Some(address.into());
-        self
-    }
-
-    /// Listens on this loopback port instead of any free one: a proxy has to know it before the broker starts.
-    #[must_use]
-    pub fn on_port(mut self, port: u16) -> Self {
-        self.port = Some(port);
-        self
-    }
-
-    /// Keeps data over a kill, for as long as the launcher lives.
-    #[must_use]
-    pub fn durable(mut self) -> Self {
-        self.durable = true;
-        self
-    }
-}
+/// The controller rejects a restarted broker until the session of the previous process has expired.
+const RESTART_ARGUMENTS: [&str; 2] = ["--override", "broker.session.timeout.ms=1500"];
 
 /// A broker on a loopback port with its own directory. `Drop` kills it and removes the directory.
 #[derive(Debug)]
 pub struct Kafka {
-    binary: PathBuf,
+    home: PathBuf,
     options: Options,
     dir: PathBuf,
-    port: u16,
-    objects: Option<Objects>,
+    ports: Ports,
     server: Option<Child>,
     guard: Option<Guard>,
 }
@@ -75,15 +49,15 @@ impl Kafka {
     /// Starts a broker and waits until it accepts connections.
     ///
     /// # Errors
-    /// When there is no binary ([`find`]) or it does not come up; the text holds its log's end.
+    /// When Kafka is not installed ([`find`]) or it does not come up; the text holds its log's end.
     pub fn start(options: Options) -> Result<Self> {
-        let binary = find()?;
-        let objects = if options.durable { Some(Objects::start()?) } else { None };
+        let home = find()?;
         let dir = private_dir("outbox-kafka")?;
         let guard = Some(Guard::new(&dir)?);
-        let port = options.port.map_or_else(free_port, Ok)?;
-        let mut broker = Self { binary, options, dir, port, objects, server: None, guard };
-        broker.start_again()?;
+        let ports = Ports::pick(options.port)?;
+        let mut broker = Self { home, options, dir, ports, server: None, guard };
+        broker.format_storage()?;
+        broker.launch(&[])?;
         Ok(broker)
     }
 
@@ -96,7 +70,7 @@ impl Kafka {
     /// Where the broker listens, `host:port`; it stays the same over restarts.
     #[must_use]
     pub fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
+        format!("127.0.0.1:{}", self.ports.client)
     }
 
     /// What the broker prints.
@@ -111,31 +85,20 @@ impl Kafka {
         self.server.as_ref().and_then(|child| Identity::of(child.id()))
     }
 
-    /// Creates a topic.
+    /// Creates a topic and waits until its partitions accept writes.
     ///
     /// # Errors
     /// When the broker does not take the command.
     pub fn create_topic(&self, name: &str, partitions: u32) -> Result<()> {
-        let mut command = Command::new(&self.binary);
-        let broker = format!("tcp://{}", self.address());
-        command.args(["topic", "create", "--broker", &broker, "--partitions", &partitions.to_string(), name]);
-        run(&mut command).map(|_| ())
+        admin::create_topic(&self.address(), name, partitions, &[])
     }
 
-    /// Kills the broker as the kernel would. What it acknowledged survives if it is durable: then the kill falls behind
-    /// an append, before its answer.
+    /// Kills the broker with `SIGKILL`. Acknowledged records survive.
     ///
     /// # Errors
     /// When it can't be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        match self.objects.take() {
-            Some(objects) => {
-                let ended = objects.kill_behind_append(|| self.end("KILL"));
-                self.objects = Some(objects);
-                ended
-            }
-            None => self.end("KILL"),
-        }
+        self.end("KILL")
     }
 
     /// Stops the broker politely and waits until it is gone.
@@ -154,45 +117,7 @@ impl Kafka {
         if self.server.is_some() {
             return Err(ServiceError::new("Kafka runs already"));
         }
-        let begun = Instant::now();
-        let advertised = self.options.advertised.clone().unwrap_or_else(|| self.address());
-        let mut command = Command::new(&self.binary);
-        let (storage, environment) = match &self.objects {
-            Some(objects) => {
-                let (engine, environment) = objects.storage();
-                (engine, environment.to_vec())
-            }
-            None => ("memory://outbox/".to_owned(), Vec::new()),
-        };
-        command
-            .arg("broker")
-            .args(["--listener-url", &format!("tcp://{}", self.address())])
-            .args(["--advertised-listener-url", &format!("tcp://{advertised}")])
-            .args(["--storage-engine", &storage])
-            .envs(environment)
-            .env("RUST_LOG", "warn")
-            .current_dir(&self.dir);
-        let log = self.log();
-        let mut child = spawn_server(&mut command, &log)?;
-        if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(child.id())) {
-            guard.watch(&process)?;
-        }
-        let port = self.port;
-        let mut ended = None;
-        let up = wait_until(START_LIMIT, || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some() || is_listening(port)
-        });
-        if let Some(status) = ended {
-            return Err(ServiceError::new(format!("Kafka ended at its start ({status}): {}", log_tail(&log))));
-        }
-        // Kept before the answer: `Drop` must see a broker that hangs too.
-        self.server = Some(child);
-        if up {
-            return Ok(());
-        }
-        let (waited, said) = (begun.elapsed(), log_tail(&log));
-        Err(ServiceError::new(format!("Kafka was not ready within {waited:?}: {}", tail(&said, 1500))))
+        self.launch(&RESTART_ARGUMENTS)
     }
 
     /// Stops the broker in its tracks: connections stay open, nothing is answered.
@@ -214,17 +139,48 @@ impl Kafka {
     /// Lets the broker outlive this process.
     ///
     /// # Errors
-    /// When it is stopped, or durable: its store lives in this process.
+    /// When it is stopped.
     pub fn detach(mut self) -> Result<Detached> {
-        if self.objects.is_some() {
-            return Err(ServiceError::new("a durable broker can't outlive the process that holds its store"));
-        }
         let process = self.running()?;
         if let Some(guard) = self.guard.take() {
             guard.release()?;
         }
         self.server = None;
         Ok(Detached { process, dir: self.dir.clone(), url: self.url() })
+    }
+
+    fn format_storage(&self) -> Result<()> {
+        fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o700))
+            .and_then(|()| fs::write(self.dir.join(CONFIG_FILE), self.options.properties(self.ports)))
+            .map_err(|error| ServiceError::while_doing("can't write the broker's configuration", error))?;
+        let mut command = java::command(&self.home, &self.dir, &java::Profile::FastStart, "kafka.tools.StorageTool");
+        command.args(["format", "--cluster-id", CLUSTER_ID, "--config", CONFIG_FILE]);
+        run(&mut command)
+            .map(drop)
+            .map_err(|error| ServiceError::while_doing("can't format Kafka's storage (needs Java 17 or newer)", error))
+    }
+
+    fn launch(&mut self, arguments: &[&str]) -> Result<()> {
+        let (log, address) = (self.log(), self.address());
+        let mut command = java::command(&self.home, &self.dir, &self.options.profile, "kafka.Kafka");
+        let mut child = spawn_server(command.arg(CONFIG_FILE).args(arguments), &log)?;
+        if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(child.id())) {
+            guard.watch(&process)?;
+        }
+        let mut exited = None;
+        let ready = wait_until(START_LIMIT, || {
+            exited = child.try_wait().ok().flatten();
+            exited.is_some() || admin::responds(&address)
+        });
+        if let Some(status) = exited {
+            return Err(ServiceError::new(format!("Kafka exited during start-up ({status}): {}", log_tail(&log))));
+        }
+        // Stored even after a timeout, so that `Drop` reaps the process.
+        self.server = Some(child);
+        if ready {
+            return Ok(());
+        }
+        Err(ServiceError::new(format!("Kafka was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
     }
 
     fn running(&self) -> Result<Identity> {

@@ -5,8 +5,8 @@ use std::sync::OnceLock;
 use super::{Kafka, Options};
 use crate::{Result, require_or_skip};
 
-/// The address of a running broker, `kafka://host:port`. Tests that put a proxy before their broker, or kill it, start
-/// their own all the same: a broker tells its clients where to connect, and must then name the proxy.
+/// The address of a running broker, `kafka://host:port`. It must be a single node that advertises exactly this host and
+/// port. Tests that stop or reconfigure a broker still start their own.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_KAFKA_URL";
 
 /// The address of the shared broker: [`URL_VARIABLE`], else one started for this process at the first call. Never stop

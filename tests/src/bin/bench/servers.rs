@@ -71,10 +71,8 @@ impl Servers {
 
     pub(crate) fn kafka(&self) -> Outcome<&Kafka> {
         started(&self.kafka, || {
-            if kafka::find().is_err() {
-                install::kafka(&progress)?;
-            }
-            Kafka::start(kafka::Options::default())
+            install::kafka(&progress)?;
+            Kafka::start(kafka::Options::default().for_benchmarks())
         })
     }
 

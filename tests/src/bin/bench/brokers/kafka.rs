@@ -10,10 +10,10 @@ use krafka::producer::{Acks, Producer};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, Publisher};
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
-use outbox_services::kafka::Kafka;
+use outbox_services::kafka::{Kafka, record_count};
 use outbox_services::process::Identity;
 
-use super::{ABOUT, Place, compare, pipeline};
+use super::{ABOUT, Place, compare, must_be, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -25,8 +25,7 @@ const PARTITIONS: u32 = 3;
 const LINGER: Duration = Duration::from_millis(5);
 const BATCH_BYTES: usize = 256 * 1024;
 
-const BROKER: &str =
-    "The broker is Tansu, which keeps its records in memory: figures tell about clients, not about a cluster.";
+const BROKER: &str = "The broker is a single Apache Kafka node: the figures include neither replication nor fsync.";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let report = Report::new("Kafka", format!("{ABOUT}\n{BROKER}"));
@@ -83,9 +82,10 @@ impl Place for Topic {
         pipeline(events, outstanding, send).await
     }
 
-    /// The records stay until the broker ends; it can't tell for certain how many they are.
-    async fn end(self, _events: i64) -> Outcome {
-        Ok(())
+    /// The topic stays on disk until the broker is dropped.
+    async fn end(self, events: i64) -> Outcome {
+        let arrived = tokio::task::block_in_place(|| record_count(&self.address, &self.name, PARTITIONS))?;
+        must_be(i64::try_from(arrived)?, events)
     }
 }
 

@@ -1,0 +1,87 @@
+//! Lets a test put its own proxy in front of the shared broker.
+//!
+//! After bootstrapping, a Kafka client connects to the address that the broker advertises, bypassing any proxy. The
+//! gateway sits between the proxy and the broker and replaces that address in responses with the proxy's.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{ReadHalf, WriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::JoinHandle;
+
+/// A TCP forwarder to one broker. It stops accepting connections when dropped.
+pub(crate) struct Gateway {
+    pub(crate) address: String,
+    accepting: JoinHandle<()>,
+}
+
+impl Gateway {
+    /// Forwards to `broker`, which then appears to advertise `advertised`. Both are `host:port`.
+    pub(crate) async fn start(broker: &str, advertised: &str) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let rewriter =
+            Arc::new(Rewriter { broker: broker.to_owned(), from: endpoint(broker), to: endpoint(advertised) });
+        let accepting = tokio::spawn(async move {
+            while let Ok((client, _)) = listener.accept().await {
+                let rewriter = Arc::clone(&rewriter);
+                tokio::spawn(async move { rewriter.serve(client).await });
+            }
+        });
+        Self { address, accepting }
+    }
+}
+
+impl Drop for Gateway {
+    fn drop(&mut self) {
+        self.accepting.abort();
+    }
+}
+
+struct Rewriter {
+    broker: String,
+    from: Vec<u8>,
+    to: Vec<u8>,
+}
+
+impl Rewriter {
+    async fn serve(&self, mut client: TcpStream) -> io::Result<()> {
+        let mut broker = TcpStream::connect(&self.broker).await?;
+        client.set_nodelay(true)?;
+        broker.set_nodelay(true)?;
+        let (mut from_client, to_client) = client.split();
+        let (from_broker, mut to_broker) = broker.split();
+        let requests = async {
+            tokio::io::copy(&mut from_client, &mut to_broker).await?;
+            to_broker.shutdown().await
+        };
+        tokio::try_join!(requests, self.forward_responses(from_broker, to_client)).map(drop)
+    }
+
+    /// Runs until either connection closes.
+    async fn forward_responses(&self, mut broker: ReadHalf<'_>, mut client: WriteHalf<'_>) -> io::Result<()> {
+        loop {
+            let length = broker.read_u32().await?;
+            let mut response = vec![0_u8; usize::try_from(length).unwrap()];
+            broker.read_exact(&mut response).await?;
+            if let Some(at) = response.windows(self.from.len()).position(|bytes| bytes == self.from.as_slice()) {
+                response = [&response[..at], self.to.as_slice(), &response[at + self.from.len()..]].concat();
+            }
+            let length = u32::try_from(response.len()).unwrap().to_be_bytes();
+            let frame = [length.as_slice(), response.as_slice()].concat();
+            client.write_all(&frame).await?;
+        }
+    }
+}
+
+/// Encodes `host:port` as responses do: a compact string followed by a 32-bit port.
+fn endpoint(address: &str) -> Vec<u8> {
+    let (host, port) = address.rsplit_once(':').unwrap();
+    // The length is a varint, which takes one byte up to 127.
+    let mut bytes = i8::try_from(host.len() + 1).unwrap().to_be_bytes().to_vec();
+    bytes.extend_from_slice(host.as_bytes());
+    bytes.extend(port.parse::<i32>().unwrap().to_be_bytes());
+    bytes
+}

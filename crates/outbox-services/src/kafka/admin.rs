@@ -1,0 +1,130 @@
+//! A minimal blocking admin client for a single plaintext broker. Kafka's own tools would start a JVM for each call.
+//!
+//! Message layouts: <https://kafka.apache.org/protocol>.
+
+use std::io::{self, Read, Write};
+use std::net::TcpStream;
+use std::time::Duration;
+
+use crate::process::wait_until;
+use crate::{Result, ServiceError};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// An API key and version. The versions used here have no tagged fields.
+type Api = (i16, i16);
+const LIST_OFFSETS: Api = (2, 1);
+const API_VERSIONS: Api = (18, 0);
+const CREATE_TOPICS: Api = (19, 4);
+
+/// Creates a topic on the broker at `host:port` and waits until its partitions accept writes.
+///
+/// `configs` holds topic settings such as `max.message.bytes`.
+///
+/// # Errors
+/// When the broker is unreachable or rejects the topic, for example because it already exists.
+pub fn create_topic(address: &str, name: &str, partitions: u32, configs: &[(&str, &str)]) -> Result<()> {
+    request_topic(address, name, partitions, configs)
+        .map_err(|error| ServiceError::while_doing(&format!("can't create topic {name}"), error))?;
+    // The controller responds before the broker has become the leader of the new partitions.
+    record_count(address, name, partitions).map(drop)
+}
+
+/// Returns the number of records written to a topic: the sum of its partitions' high watermarks.
+///
+/// # Errors
+/// When a partition is still unavailable after 60 s.
+pub fn record_count(address: &str, topic: &str, partitions: u32) -> Result<usize> {
+    let mut count: io::Result<usize> = Ok(0);
+    // After a timeout, `count` holds the last error.
+    let _ = wait_until(TIMEOUT, || {
+        count = (0..partitions).map(|partition| high_watermark(address, topic, partition)).sum();
+        count.is_ok()
+    });
+    count.map_err(|error| ServiceError::while_doing(&format!("can't list the offsets of topic {topic}"), error))
+}
+
+/// Whether the broker serves requests, which it does only after the controller has unfenced it.
+pub(super) fn responds(address: &str) -> bool {
+    call(address, API_VERSIONS, &[]).is_ok()
+}
+
+fn request_topic(address: &str, name: &str, partitions: u32, configs: &[(&str, &str)]) -> io::Result<()> {
+    let mut body = 1_i32.to_be_bytes().to_vec(); // topic count
+    write_string(&mut body, name)?;
+    body.extend(partitions.to_be_bytes());
+    body.extend(1_i16.to_be_bytes()); // replication factor
+    body.extend(0_i32.to_be_bytes()); // assignment count
+    body.extend(i32::try_from(configs.len()).map_err(io::Error::other)?.to_be_bytes());
+    for (key, value) in configs {
+        write_string(&mut body, key)?;
+        write_string(&mut body, value)?;
+    }
+    body.extend(30_000_i32.to_be_bytes()); // timeout in ms
+    body.push(0); // validate only
+
+    let mut response = call(address, CREATE_TOPICS, &body)?;
+    read_bytes::<8>(&mut response)?; // throttle time, topic count
+    read_string(&mut response)?; // topic
+    let code = i16::from_be_bytes(read_bytes(&mut response)?);
+    let message = read_string(&mut response)?;
+    if code == 0 { Ok(()) } else { Err(io::Error::other(format!("error code {code}: {message}"))) }
+}
+
+fn high_watermark(address: &str, topic: &str, partition: u32) -> io::Result<usize> {
+    let mut body = (-1_i32).to_be_bytes().to_vec(); // replica ID: none
+    body.extend(1_i32.to_be_bytes()); // topic count
+    write_string(&mut body, topic)?;
+    body.extend(1_i32.to_be_bytes()); // partition count
+    body.extend(partition.to_be_bytes());
+    body.extend((-1_i64).to_be_bytes()); // timestamp: latest
+
+    let mut response = call(address, LIST_OFFSETS, &body)?;
+    read_bytes::<4>(&mut response)?; // topic count
+    read_string(&mut response)?; // topic
+    read_bytes::<8>(&mut response)?; // partition count, partition
+    let code = i16::from_be_bytes(read_bytes(&mut response)?);
+    read_bytes::<8>(&mut response)?; // timestamp
+    let offset = i64::from_be_bytes(read_bytes(&mut response)?);
+    if code != 0 {
+        return Err(io::Error::other(format!("partition {partition}: error code {code}")));
+    }
+    usize::try_from(offset).map_err(io::Error::other)
+}
+
+/// Sends a request on a new connection and returns a reader positioned at the response body.
+fn call(address: &str, (key, version): Api, body: &[u8]) -> io::Result<io::BufReader<TcpStream>> {
+    let mut request = key.to_be_bytes().to_vec();
+    request.extend(version.to_be_bytes());
+    request.extend(1_i32.to_be_bytes()); // correlation ID
+    write_string(&mut request, "outbox-services")?;
+    request.extend_from_slice(body);
+    let length = i32::try_from(request.len()).map_err(io::Error::other)?.to_be_bytes();
+
+    let mut socket = TcpStream::connect(address)?;
+    socket.set_read_timeout(Some(TIMEOUT))?;
+    socket.write_all(&[length.as_slice(), request.as_slice()].concat())?;
+    let mut response = io::BufReader::new(socket);
+    read_bytes::<8>(&mut response)?; // length, correlation ID
+    Ok(response)
+}
+
+fn write_string(buffer: &mut Vec<u8>, text: &str) -> io::Result<()> {
+    buffer.extend(i16::try_from(text.len()).map_err(io::Error::other)?.to_be_bytes());
+    buffer.extend_from_slice(text.as_bytes());
+    Ok(())
+}
+
+fn read_bytes<const N: usize>(reader: &mut impl Read) -> io::Result<[u8; N]> {
+    let mut bytes = [0; N];
+    reader.read_exact(&mut bytes)?;
+    Ok(bytes)
+}
+
+/// Reads a nullable string, mapping null (length -1) to the empty string.
+fn read_string(reader: &mut impl Read) -> io::Result<String> {
+    let length = i16::from_be_bytes(read_bytes(reader)?);
+    let mut bytes = vec![0; usize::try_from(length).unwrap_or(0)];
+    reader.read_exact(&mut bytes)?;
+    String::from_utf8(bytes).map_err(io::Error::other)
+}

@@ -1,0 +1,71 @@
+//! Broker options and the `server.properties` generated from them.
+
+use super::java::Profile;
+use crate::Result;
+use crate::process::free_port;
+
+/// How a broker is started.
+#[derive(Debug, Clone, Default)]
+#[non_exhaustive]
+pub struct Options {
+    pub(super) advertised: Option<String>,
+    pub(super) port: Option<u16>,
+    pub(super) profile: Profile,
+}
+
+impl Options {
+    /// Tells clients to connect to this `host:port`, behind which a proxy leads to [`Options::on_port`].
+    #[must_use]
+    pub fn advertising(mut self, address: impl Into<String>) -> Self {
+        self.advertised = Some(address.into());
+        self
+    }
+
+    /// Listens on this loopback port instead of any free one: a proxy has to know it before the broker starts.
+    #[must_use]
+    pub fn on_port(mut self, port: u16) -> Self {
+        self.port = Some(port);
+        self
+    }
+
+    /// Has no effect: every broker keeps its data across restarts until it is dropped.
+    #[must_use]
+    pub fn durable(self) -> Self {
+        self
+    }
+
+    /// Tunes the JVM for sustained throughput instead of start-up time.
+    #[must_use]
+    pub fn for_benchmarks(mut self) -> Self {
+        self.profile = Profile::Throughput;
+        self
+    }
+
+    pub(super) fn properties(&self, ports: Ports) -> String {
+        let Ports { client, internal, controller, .. } = ports;
+        let advertised = self.advertised.clone().unwrap_or_else(|| format!("127.0.0.1:{client}"));
+        // A separate inter-broker listener keeps the broker's own connections away from an advertised proxy.
+        let direct = format!("INTERNAL://127.0.0.1:{internal}");
+        let settings = include_str!("server.properties");
+        format!(
+            "{settings}\n\
+             controller.quorum.voters=1@127.0.0.1:{controller}\n\
+             listeners=PLAINTEXT://127.0.0.1:{client},{direct},CONTROLLER://127.0.0.1:{controller}\n\
+             advertised.listeners=PLAINTEXT://{advertised},{direct}\n"
+        )
+    }
+}
+
+/// The loopback ports of a broker.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Ports {
+    pub(super) client: u16,
+    internal: u16,
+    controller: u16,
+}
+
+impl Ports {
+    pub(super) fn pick(client: Option<u16>) -> Result<Self> {
+        Ok(Self { client: client.map_or_else(free_port, Ok)?, internal: free_port()?, controller: free_port()? })
+    }
+}
