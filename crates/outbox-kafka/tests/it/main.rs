@@ -3,10 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
 
 mod answers;
+mod batches;
 mod broker;
 mod contract;
 mod gateway;
+mod java_client;
 mod limits;
 mod outage;
+mod security;
 mod tls;
 mod topics;

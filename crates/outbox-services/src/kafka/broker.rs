@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::config::Ports;
 use super::{Options, admin, find, java};
-use crate::process::{Guard, Identity, log_tail, private_dir, run, spawn_server, wait_until};
+use crate::process::{Guard, Identity, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
 use crate::{Result, ServiceError};
 
 /// A start takes about 3 s on an idle machine.
@@ -71,6 +71,18 @@ impl Kafka {
     #[must_use]
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.ports.client)
+    }
+
+    /// The `host:port` of the mutual TLS listener. Requires [`Options::with_security`].
+    #[must_use]
+    pub fn tls_address(&self) -> String {
+        format!("127.0.0.1:{}", self.ports.tls)
+    }
+
+    /// The `host:port` of the SASL over TLS listener. Requires [`Options::with_security`].
+    #[must_use]
+    pub fn sasl_address(&self) -> String {
+        format!("127.0.0.1:{}", self.ports.sasl)
     }
 
     /// What the broker prints.
@@ -155,6 +167,14 @@ impl Kafka {
             .map_err(|error| ServiceError::while_doing("can't write the broker's configuration", error))?;
         let mut command = java::command(&self.home, &self.dir, &java::Profile::FastStart, "kafka.tools.StorageTool");
         command.args(["format", "--cluster-id", CLUSTER_ID, "--config", CONFIG_FILE]);
+        if let Some(security) = &self.options.security {
+            security
+                .write_certificates(&self.dir)
+                .map_err(|error| ServiceError::while_doing("can't write the broker's certificates", error))?;
+            for credential in security.scram_credentials() {
+                command.arg("--add-scram").arg(credential);
+            }
+        }
         run(&mut command)
             .map(drop)
             .map_err(|error| ServiceError::while_doing("can't format Kafka's storage (needs Java 17 or newer)", error))
@@ -167,10 +187,11 @@ impl Kafka {
         if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(child.id())) {
             guard.watch(&process)?;
         }
+        let secured_ports = self.options.security.is_some().then_some([self.ports.tls, self.ports.sasl]);
         let mut exited = None;
         let ready = wait_until(START_LIMIT, || {
             exited = child.try_wait().ok().flatten();
-            exited.is_some() || admin::responds(&address)
+            exited.is_some() || (secured_ports.into_iter().flatten().all(is_listening) && admin::responds(&address))
         });
         if let Some(status) = exited {
             return Err(ServiceError::new(format!("Kafka exited during start-up ({status}): {}", log_tail(&log))));

@@ -1,5 +1,6 @@
 //! Broker options and the `server.properties` generated from them.
 
+use super::Security;
 use super::java::Profile;
 use crate::Result;
 use crate::process::free_port;
@@ -11,6 +12,7 @@ pub struct Options {
     pub(super) advertised: Option<String>,
     pub(super) port: Option<u16>,
     pub(super) profile: Profile,
+    pub(super) security: Option<Security>,
 }
 
 impl Options {
@@ -41,12 +43,23 @@ impl Options {
         self
     }
 
+    /// Adds TLS and SASL listeners and enforces ACLs on them.
+    #[must_use]
+    pub fn with_security(mut self, security: Security) -> Self {
+        self.security = Some(security);
+        self
+    }
+
     pub(super) fn properties(&self, ports: Ports) -> String {
-        let Ports { client, internal, controller, .. } = ports;
+        let Ports { client, internal, controller, tls, sasl } = ports;
         let advertised = self.advertised.clone().unwrap_or_else(|| format!("127.0.0.1:{client}"));
         // A separate inter-broker listener keeps the broker's own connections away from an advertised proxy.
-        let direct = format!("INTERNAL://127.0.0.1:{internal}");
-        let settings = include_str!("server.properties");
+        let mut direct = format!("INTERNAL://127.0.0.1:{internal}");
+        let mut settings = include_str!("server.properties").to_owned();
+        if let Some(security) = &self.security {
+            direct += &format!(",SSL://127.0.0.1:{tls},SASL_SSL://127.0.0.1:{sasl}");
+            settings += &security.properties();
+        }
         format!(
             "{settings}\n\
              controller.quorum.voters=1@127.0.0.1:{controller}\n\
@@ -62,10 +75,18 @@ pub(super) struct Ports {
     pub(super) client: u16,
     internal: u16,
     controller: u16,
+    pub(super) tls: u16,
+    pub(super) sasl: u16,
 }
 
 impl Ports {
     pub(super) fn pick(client: Option<u16>) -> Result<Self> {
-        Ok(Self { client: client.map_or_else(free_port, Ok)?, internal: free_port()?, controller: free_port()? })
+        Ok(Self {
+            client: client.map_or_else(free_port, Ok)?,
+            internal: free_port()?,
+            controller: free_port()?,
+            tls: free_port()?,
+            sasl: free_port()?,
+        })
     }
 }

@@ -6,12 +6,16 @@
 mod admin;
 mod broker;
 mod config;
+mod console;
 pub(crate) mod download;
 mod java;
+mod security;
 mod shared;
 
 pub use admin::{create_topic, record_count};
 pub use broker::{Detached, Kafka};
 pub use config::Options;
+pub use console::console_consumer;
 pub use download::{HOME_VARIABLE, VERSION, find};
+pub use security::Security;
 pub use shared::{URL_VARIABLE, shared, shared_or_skip};

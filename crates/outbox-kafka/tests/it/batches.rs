@@ -1,0 +1,74 @@
+//! Compression and size limits as Apache Kafka enforces them.
+
+use outbox_core::{Envelope, ErrorKind, Payload};
+use outbox_kafka::{Compression, KafkaConfig};
+
+use crate::broker::{address, connect, error, events, publish};
+use crate::java_client::VerifiedTopic;
+
+const TOPIC_LIMIT: usize = 50_000;
+
+fn limited_topic(broker: &str) -> VerifiedTopic {
+    VerifiedTopic::create(broker, &[("max.message.bytes", TOPIC_LIMIT.to_string().as_str())])
+}
+
+fn payload(bytes: usize) -> Payload {
+    Payload::bytes("x".repeat(bytes), "text/plain")
+}
+
+fn sized_events(count: i64, bytes: usize) -> Vec<Envelope> {
+    let mut batch = events(count);
+    for event in &mut batch {
+        event.payload = payload(bytes);
+    }
+    batch
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn java_client_reads_every_compression_codec() {
+    let Some(address) = address() else { return };
+    let mut topic = limited_topic(&address);
+    for codec in [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4] {
+        let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name).with_compression(codec));
+        let mut batch = events(20);
+        batch[0].aggregate_id = "ключ".to_owned();
+        batch[0].headers.insert("city".into(), "Zürich".into());
+        if codec != Compression::None {
+            // The topic accepts this event only if it is compressed.
+            batch[1].payload = payload(4 * TOPIC_LIMIT);
+        }
+        topic.deliver(&format!("{codec:?}"), &publisher, batch).await;
+    }
+    topic.verify();
+}
+
+/// The topic's limit is below the publisher's, so the broker rejects whole batches.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topic_size_limit_rejects_only_the_oversized_event() {
+    let Some(address) = address() else { return };
+    let mut topic = limited_topic(&address);
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    topic.deliver("events that fit only separately", &publisher, sized_events(8, TOPIC_LIMIT / 2)).await;
+
+    let mut batch = events(40);
+    batch[17].payload = payload(TOPIC_LIMIT);
+    let mut outcomes = publish(&publisher, &batch).await;
+    let oversized = outcomes.remove(17);
+    assert_eq!(error(&oversized).kind(), ErrorKind::Rejected, "{oversized:?}");
+    assert!(error(&oversized).report().contains("MessageTooLarge"), "{oversized:?}");
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    batch.remove(17);
+    topic.expected.extend(batch);
+
+    topic.deliver("after the rejection", &publisher, events(5)).await;
+    topic.verify();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn largest_default_payload_fits_the_default_broker_limit() {
+    let Some(address) = address() else { return };
+    let mut topic = VerifiedTopic::create(&address, &[]);
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    topic.deliver("largest payload", &publisher, sized_events(3, (1 << 20) - 1024)).await;
+    topic.verify();
+}
