@@ -10,6 +10,7 @@ mod brokers;
 mod chart;
 mod held_snapshot;
 mod hot_aggregate;
+mod isolation;
 mod latency;
 mod machine;
 mod memory;
@@ -85,6 +86,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "rabbitmq",
         about: "the same into RabbitMQ, classic and quorum queues",
         run: |settings, servers| Box::pin(brokers::rabbitmq::run(settings, servers)),
+    },
+    Scenario {
+        name: "isolation",
+        about: "healthy events beside a full queue, a refused aggregate or a 200 MB row",
+        run: |settings, servers| Box::pin(isolation::run(settings, servers)),
     },
     Scenario {
         name: "start",

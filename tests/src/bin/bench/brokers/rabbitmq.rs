@@ -78,6 +78,36 @@ impl Queue {
     pub(crate) fn route(&self) -> Vec<(&'static str, String)> {
         vec![("RABBITMQ__URL", self.url.clone()), ("RABBITMQ__EXCHANGE", NAME.to_owned())]
     }
+
+    /// Declares the queue `full`, which refuses everything, and returns a route that selects the queue by header.
+    pub(crate) async fn route_beside_full_queue(&self) -> Outcome<Vec<(&'static str, String)>> {
+        let mut limit = FieldTable::default();
+        limit.insert("x-max-length".into(), AMQPValue::LongInt(0));
+        limit.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+        self.channel
+            .queue_declare(
+                "full".into(),
+                QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() },
+                limit,
+            )
+            .await?;
+        for queue in [NAME, "full"] {
+            self.channel
+                .queue_bind(
+                    queue.into(),
+                    "amq.direct".into(),
+                    queue.into(),
+                    QueueBindOptions::default(),
+                    FieldTable::default(),
+                )
+                .await?;
+        }
+        Ok(vec![
+            ("RABBITMQ__URL", self.url.clone()),
+            ("RABBITMQ__EXCHANGE", "amq.direct".to_owned()),
+            ("RABBITMQ__TOPIC", "{header:queue}".to_owned()),
+        ])
+    }
 }
 
 impl Place for Queue {

@@ -43,13 +43,13 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
 
 /// A receiver, and the way to it. It ends when its input does, so also with us.
 #[derive(Debug)]
-struct Receiver {
+pub(crate) struct Receiver {
     child: Child,
-    url: String,
+    pub(crate) url: String,
 }
 
 impl Receiver {
-    fn start() -> Outcome<Self> {
+    pub(crate) fn start() -> Outcome<Self> {
         let mut command = Command::new(std::env::current_exe()?);
         let mut child = command.arg(RECEIVER).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut url = String::new();
@@ -123,9 +123,10 @@ pub(crate) async fn receive() -> Outcome {
 }
 
 async fn answer(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
+    let refused = request.headers().get("aggregate-id").is_some_and(|id| id == "refused");
     // A body that breaks off is answered too: only its sender could mind.
     let _ = request.into_body().collect().await;
     let mut response = Response::new(Empty::new());
-    *response.status_mut() = StatusCode::NO_CONTENT;
+    *response.status_mut() = if refused { StatusCode::NOT_FOUND } else { StatusCode::NO_CONTENT };
     Ok(response)
 }
