@@ -57,6 +57,7 @@ mod permissions;
 mod planted;
 mod pooler;
 mod producers;
+mod production;
 mod refusals;
 mod retries;
 mod routes;

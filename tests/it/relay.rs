@@ -61,6 +61,13 @@ impl RelayConfig {
         self
     }
 
+    /// Sets a secret through `<key>_file` instead of `<key>`.
+    pub(crate) fn with_file(self, key: &str, file: &Path) -> Self {
+        let mut config = self.with(key, "");
+        config.env.pop();
+        config.with(&format!("{key}_file"), file.to_str().unwrap())
+    }
+
     /// To an exchange.
     pub(crate) fn with_rabbitmq(self, url: &str, exchange: &str) -> Self {
         self.with("route.0.rabbitmq.url", url).with("route.0.rabbitmq.exchange", exchange)

@@ -16,7 +16,8 @@ const PROGRAMS: [(&str, &str); 7] = [
     ("python3", "Python 3.10 or later with pip"),
 ];
 
-const DOWNLOADS: [fn() -> Result<()>; 11] = [
+const DOWNLOADS: [fn() -> Result<()>; 12] = [
+    || outbox_services::nats::Binary::pinned("2.11.11").map(drop),
     || install::nextest(&progress).map(drop),
     || install::pgbouncer(&progress).map(drop),
     || install::faketime(&progress).map(drop),

@@ -4,10 +4,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use krafka::error::ErrorCode;
+use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Capabilities, Publisher};
 use outbox_kafka::{Compression, KafkaConfig};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
+use tokio::sync::OnceCell;
 
 use crate::broker::{Topic, address, connect};
 use crate::gateway::Gateway;
@@ -39,7 +42,7 @@ pub(crate) async fn proxied(compression: Compression) -> Option<Proxied> {
     proxy.set_upstream(&gateway.address);
     let topic = Topic::created(&broker).await;
     let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
-    Some(Proxied { topic, proxy, config, _gateway: gateway })
+    Some(Proxied { topic, proxy, config, _gateway: gateway, fake: OnceCell::new() })
 }
 
 pub(crate) struct Proxied {
@@ -47,6 +50,7 @@ pub(crate) struct Proxied {
     pub(crate) proxy: FaultProxy,
     pub(crate) config: KafkaConfig,
     pub(crate) _gateway: Gateway,
+    pub(crate) fake: OnceCell<FakeBroker>,
 }
 
 impl Proxied {
@@ -67,6 +71,18 @@ impl PublisherHarness for Proxied {
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
         Arc::new(connect(Self::impatient(self)))
+    }
+
+    /// A single real broker never lacks replicas, so the client library's fake cluster reports it.
+    async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
+        let cluster = self.fake.get_or_try_init(|| FakeBroker::start_cluster(2)).await.unwrap();
+        for (topic, leader) in [("changed", 0), ("full", 1)] {
+            assert!(cluster.create_topic(topic, 1) && cluster.set_leader(topic, 0, leader));
+        }
+        cluster.on(ApiKey::Produce, |request| {
+            if request.node_id == 1 { Control::Error(ErrorCode::NotEnoughReplicas) } else { Control::Pass }
+        });
+        Some(Arc::new(connect(KafkaConfig::new(cluster.bootstrap_servers()).with_topic("{event_type}"))))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {

@@ -65,13 +65,14 @@ impl Topics {
         Self { paused: BTreeMap::new(), refused, silent, calls: 0, asked_silent: None, lone_waited: None, probe_max }
     }
 
-    /// Pauses a topic or prolongs its pause after a probe. Returns `true` when it was not paused before.
+    /// Pauses a topic or prolongs its pause after a probe. Returns `true` if the pause is new or has changed its kind.
     pub(super) fn pause(&mut self, topic: &str, why: Pause, reason: &str, now: Instant, random: f64) -> bool {
         let Some(paused) = self.paused.get(topic) else {
             let paused = Paused { until: now, streak: 1, probing: false, why, reason: reason.to_owned() };
             self.wait(topic.into(), paused, now, random);
             return true;
         };
+        let changed = paused.why != why;
         // Events that were under way when it was paused answer late: they do not count again.
         if (paused.probing || paused.until <= now)
             && let Some((name, mut paused)) = self.remove(topic)
@@ -79,6 +80,7 @@ impl Topics {
             (paused.streak, paused.why) = (paused.streak.saturating_add(1), why);
             reason.clone_into(&mut paused.reason);
             self.wait(name, paused, now, random);
+            return changed;
         }
         false
     }

@@ -78,7 +78,24 @@ impl Nats {
     /// # Errors
     /// As [`Nats::start`].
     pub fn start_with(line: Version, options: Options) -> Result<Self> {
-        let binary = Binary::find(line)?;
+        Self::launch(Binary::find(line)?, options)
+    }
+
+    /// Starts three clustered servers. JetStream becomes available once they have elected a leader.
+    ///
+    /// # Errors
+    /// As [`Nats::start`].
+    pub fn start_cluster(binary: &Binary) -> Result<Vec<Self>> {
+        let ports = [free_port()?, free_port()?, free_port()?];
+        let routes = ports.map(|port| format!("nats://127.0.0.1:{port}"));
+        let node = |port| {
+            let extra = format!("cluster {{ name: outbox, listen: 127.0.0.1:{port}, routes: {routes:?} }}\n");
+            Self::launch(binary.clone(), Options { extra, ..Options::default() })
+        };
+        ports.into_iter().map(node).collect()
+    }
+
+    fn launch(binary: Binary, options: Options) -> Result<Self> {
         let dir = private_dir("outbox-nats")?;
         let guard = Some(Guard::new(&dir)?);
         let mut server = Self { binary, options, dir, port: free_port()?, server: None, guard };
