@@ -229,3 +229,27 @@ pub fn percent_decode(value: &[u8]) -> Vec<u8> {
 pub fn is_plain_in_http(c: char) -> bool {
     ('!'..='~').contains(&c) && c != '"' && c != '%'
 }
+
+/// Like [`percent_encode`], but leaves a well-formed W3C `baggage` or `tracestate` unchanged: tracing libraries read these
+/// headers directly, and `baggage` has its own percent-encoding.
+#[must_use]
+pub fn encode_header<'v>(name: &str, value: &'v str, carries: impl Fn(char) -> bool) -> Cow<'v, str> {
+    if !is_w3c_list(name) {
+        return percent_encode(value, carries);
+    }
+    if value.contains('=') && value.trim() == value && value.chars().all(|c| (' '..='~').contains(&c)) {
+        return Cow::Borrowed(value);
+    }
+    // The absence of `=` tells `decode_header` that this value is encoded.
+    percent_encode(value, |c| c != '=' && carries(c))
+}
+
+/// Reverses [`encode_header`].
+#[must_use]
+pub fn decode_header(name: &str, value: &[u8]) -> Vec<u8> {
+    if is_w3c_list(name) && value.contains(&b'=') { value.to_vec() } else { percent_decode(value) }
+}
+
+fn is_w3c_list(name: &str) -> bool {
+    name.eq_ignore_ascii_case("baggage") || name.eq_ignore_ascii_case("tracestate")
+}

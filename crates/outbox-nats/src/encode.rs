@@ -2,7 +2,7 @@
 
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
-use outbox_core::wire::{Format, is_plain_in_http, percent_encode};
+use outbox_core::wire::{Format, encode_header, is_plain_in_http, percent_encode};
 use outbox_core::{Envelope, ErrorKind, PublishError, TopicTemplate};
 
 use crate::config::NatsConfig;
@@ -138,7 +138,7 @@ impl Headers {
     fn add(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
         // Readers strip blanks at the ends; where there are any, all are encoded.
         let at_ends = value.starts_with(' ') || value.ends_with(' ');
-        self.add_encoded(name, &percent_encode(value, |c| c.is_ascii_graphic() || (c == ' ' && !at_ends)))
+        self.add_encoded(name, &encode_header(name, value, |c| c.is_ascii_graphic() || (c == ' ' && !at_ends)))
     }
 
     /// The conversions from texts to names and values panic for some; here only those that return an error are used.

@@ -2,7 +2,7 @@
 
 use async_nats::Message;
 use async_nats::header::HeaderMap;
-use outbox_core::wire::{Format, Received, Unreadable, percent_decode};
+use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
 use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_MARK};
 
@@ -26,7 +26,8 @@ pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadabl
         let name = name.to_string();
         let is_own = !name.to_ascii_lowercase().contains(CONTROL_MARK);
         let value = values.last().filter(|_| is_own)?;
-        Some((name, percent_decode(value.as_str().as_bytes())))
+        let value = decode_header(&name, value.as_str().as_bytes());
+        Some((name, value))
     });
     format.read(headers, message.payload.clone(), ATTRIBUTE_PREFIX)
 }

@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 
 use outbox_core::PublishError;
-use outbox_core::wire::{Message, percent_encode};
+use outbox_core::wire::{Message, encode_header};
 
 use crate::body::{escape_json, is_xml};
 use crate::encode::rejected;
@@ -76,7 +76,7 @@ pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attr
 
 /// An attribute with a value that SQS carries.
 fn attribute((name, value): (&str, &str)) -> Attribute {
-    (name.to_owned(), percent_encode(value, is_xml).into_owned())
+    (name.to_owned(), encode_header(name, value, is_xml).into_owned())
 }
 
 /// What the attributes count towards the size of their message, by the rules of SQS: names, types and values.

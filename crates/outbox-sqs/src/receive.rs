@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use aws_sdk_sqs::types::Message;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_core::wire::{Format, Received, Unreadable, percent_decode};
+use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
 use crate::attributes::{BASE64, CONTENT_ENCODING, HEADERS};
 use crate::encode::CLOUDEVENTS_PREFIX;
@@ -40,7 +40,8 @@ pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadabl
     let rest = attributes.remove(HEADERS).map(serde_json::from_str::<BTreeMap<String, String>>).transpose();
     let rest = rest
         .map_err(|error| Unreadable::new("the attribute `headers`", "is no JSON object of texts").with_source(error))?;
-    let attributes = attributes.into_iter().map(|(name, value)| (name.to_owned(), percent_decode(value.as_bytes())));
+    let attributes =
+        attributes.into_iter().map(|(name, value)| (name.to_owned(), decode_header(name, value.as_bytes())));
     let rest = rest.into_iter().flatten().map(|(name, value)| (name, value.into_bytes()));
     format.read(attributes.chain(rest), body.into(), CLOUDEVENTS_PREFIX)
 }

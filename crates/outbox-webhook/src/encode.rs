@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Uri};
-use outbox_core::wire::{Format, is_plain_in_http, percent_encode};
+use outbox_core::wire::{Format, encode_header, is_plain_in_http, percent_encode};
 use outbox_core::{Envelope, ErrorKind, PublishError};
 
 use crate::endpoint::Endpoint;
@@ -124,7 +124,7 @@ pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, Publis
         // Gateways (CGI, WSGI) give both forms to an application under one name.
         let dashed = own.as_str().replace('_', "-");
         if !is_control(&dashed) && !headers.contains_key(&own) && !headers.contains_key(&*dashed) {
-            own_headers.append(own, value(&percent_encode(text, is_plain_in_http))?);
+            own_headers.append(own, value(&encode_header(&dashed, text, is_plain_in_http))?);
         }
     }
     headers.extend(own_headers);

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use hyper::HeaderMap;
-use outbox_core::wire::{Format, Received, Unreadable, percent_decode};
+use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
 use crate::encode::{ATTRIBUTE_PREFIX, is_control};
 
@@ -26,7 +26,11 @@ use crate::encode::{ATTRIBUTE_PREFIX, is_control};
 /// [`Unreadable`] names the header, or what else it is, and what is wrong with it. To be answered with 400.
 pub fn receive(format: &Format, headers: &HeaderMap, body: Bytes) -> Result<Received, Unreadable> {
     let own = headers.iter().filter(|(name, _)| !is_control(name.as_str()));
-    format.read(own.map(|(name, value)| (name.as_str(), percent_decode(value.as_bytes()))), body, ATTRIBUTE_PREFIX)
+    format.read(
+        own.map(|(name, value)| (name.as_str(), decode_header(name.as_str(), value.as_bytes()))),
+        body,
+        ATTRIBUTE_PREFIX,
+    )
 }
 
 #[cfg(test)]
