@@ -19,3 +19,5 @@ mod run;
 mod running;
 mod scheduled;
 mod usage;
+#[cfg(feature = "webhook")]
+mod webhook;

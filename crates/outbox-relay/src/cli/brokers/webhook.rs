@@ -39,6 +39,13 @@ const KEYS: &[Key] = &[
     key(WEBHOOK, "authorization", Kind::Secret, Default::Absent("none"), "Header `authorization` of each request."),
     key(
         WEBHOOK,
+        "headers",
+        Kind::SecretTable,
+        Default::Absent("none"),
+        "Headers added to every request, such as `{ x-api-key = \"…\" }`. In a variable or file, a JSON object.",
+    ),
+    key(
+        WEBHOOK,
         "request_timeout",
         Kind::Duration,
         Default::Is("15s"),

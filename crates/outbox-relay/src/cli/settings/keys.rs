@@ -29,6 +29,8 @@ pub(crate) enum Kind {
     SecretUrl,
     /// A password or the like. Can also be given as `<key>_file`, and is never shown.
     Secret,
+    /// A secret table of strings. As a variable or in a `<key>_file`: a JSON object.
+    SecretTable,
     /// The path of a file.
     Path,
     /// `true` or `false`.
@@ -126,7 +128,7 @@ impl Key {
     }
 
     pub(crate) const fn is_secret(&self) -> bool {
-        matches!(self.kind, Kind::SecretUrl | Kind::Secret)
+        matches!(self.kind, Kind::SecretUrl | Kind::Secret | Kind::SecretTable)
     }
 
     /// Reads a value; `Err` says what is wrong without repeating a secret.
@@ -153,6 +155,7 @@ impl Key {
             Kind::OptionalDuration => parse_duration(text).map(|duration| Value::OptionalDuration(Some(duration))),
             Kind::Size => parse_size(text).map(Value::Size),
             Kind::Address => parse_address(text).map(Value::Address),
+            Kind::SecretTable => parse_table(text).map(|_| Value::Text(text.to_owned())).map_err(str::to_owned),
             Kind::List => parse_list(text).map(Value::List),
             Kind::Patterns => parse_patterns(text).map(Value::Patterns),
         }
@@ -188,6 +191,10 @@ fn parse_patterns(text: &str) -> Result<Vec<Pattern>, String> {
     }
     let pattern = |text: String| Pattern::new(text.as_str()).map_err(|error| format!("`{text}` {error}"));
     texts.into_iter().map(pattern).collect()
+}
+
+pub(super) fn parse_table(json: &str) -> Result<BTreeMap<String, String>, &'static str> {
+    serde_json::from_str(json).map_err(|_| "must be a table of strings, or a JSON object of strings")
 }
 
 fn parse_address(text: &str) -> Result<Option<SocketAddr>, String> {

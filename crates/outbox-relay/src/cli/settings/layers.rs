@@ -7,7 +7,7 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use super::key_table;
-use super::keys::{Key, Place, find, later_key};
+use super::keys::{Key, Kind, Place, find, later_key};
 use super::path::{Path, place};
 use super::problem::{MAX_PROBLEMS, Origin, Problem};
 
@@ -208,10 +208,18 @@ impl Layers {
         for (name, value) in entries {
             let path = table.beside(format!("{}.{}", table.key, name.get_ref()));
             let raw = match value.get_ref() {
+                DeValue::Table(below)
+                    if find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::SecretTable)) =>
+                {
+                    let members =
+                        below.iter().map(|(name, value)| (name.get_ref().to_string(), value.get_ref().as_str()));
+                    Raw::Bare(members.collect::<serde_json::Value>().to_string())
+                }
                 DeValue::Table(below) if path.key == "route.match" || broker_of(&path.key, &Raw::Table).is_some() => {
                     self.add_table(&path, below, origin);
                     Raw::Table
                 }
+
                 DeValue::String(text) => Raw::Quoted(text.clone().into_owned()),
                 DeValue::Integer(number) if number.radix() == 10 => Raw::Integer(number.as_str().to_owned()),
                 DeValue::Array(values) => texts(values),

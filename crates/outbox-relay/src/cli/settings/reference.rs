@@ -75,6 +75,7 @@ fn kind(key: &Key) -> String {
         Kind::Duration => "duration".to_owned(),
         Kind::OptionalDuration => "duration or `off`".to_owned(),
         Kind::Size => "size".to_owned(),
+        Kind::SecretTable => "table of strings, hidden".to_owned(),
         Kind::List => "list of strings".to_owned(),
         Kind::Patterns => "list of patterns".to_owned(),
     }

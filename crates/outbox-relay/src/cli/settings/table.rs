@@ -8,7 +8,7 @@ use std::time::Duration;
 use outbox_core::Redactor;
 use serde::de::DeserializeOwned;
 
-use super::keys::Kind;
+use super::keys::{Kind, parse_table};
 use super::path::Path;
 use super::quantity::{format_duration, format_size};
 use super::{Problem, Value, secret_file};
@@ -96,7 +96,13 @@ impl Table {
         expect(dead_code, reason = "stdout has no config")
     )]
     pub(crate) fn config<T: DeserializeOwned>(&self) -> Result<T, Failure> {
-        let written = self.values.iter().map(|(name, value)| Ok(((*name).to_owned(), written(value)?)));
+        let present = self.broker.keys.iter().filter_map(|key| Some((key, self.values.get(key.name)?)));
+        let written = present.map(|(key, value)| match (key.kind, written(value)?) {
+            (Kind::SecretTable, serde_json::Value::String(json)) => {
+                Ok((key.name.to_owned(), parse_table(&json)?.into_iter().collect()))
+            }
+            (_, value) => Ok((key.name.to_owned(), value)),
+        });
         let map = written.collect::<Result<serde_json::Map<_, _>, &str>>();
         let config = map.map_err(str::to_owned).and_then(|map| {
             serde_json::from_value(serde_json::Value::Object(map)).map_err(|error| with_causes(&error))
