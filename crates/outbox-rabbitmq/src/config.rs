@@ -9,6 +9,8 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
+use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
+
 /// Where a broker listens when nothing is said: this machine, the usual port, the virtual host `/`.
 pub const DEFAULT_URL: &str = "amqp://localhost:5672/%2f";
 /// Two tokens, so that consumers can bind by aggregate type, by event type or by both.
@@ -71,6 +73,8 @@ pub struct RabbitMqConfig {
     /// How events are written. Not a key of this table: a route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
+    /// The prefix of CloudEvents attributes in binary mode: `cloudEvents:` (the default), `cloudEvents_` or `ce-`.
+    pub cloudevents_prefix: String,
     /// Headers that are also set as the AMQP property of the same name: any of `correlation_id`, `reply_to`, `priority`,
     /// `expiration` (milliseconds) and `app_id`. An event with an invalid value is rejected. Default none.
     pub properties_from_headers: Vec<String>,
@@ -94,6 +98,7 @@ impl Default for RabbitMqConfig {
             heartbeat: DEFAULT_HEARTBEAT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             format: Format::default(),
+            cloudevents_prefix: ATTRIBUTE_PREFIX.to_owned(),
             properties_from_headers: Vec::new(),
             ca_file: None,
             cert_file: None,
@@ -135,6 +140,13 @@ impl RabbitMqConfig {
     #[must_use]
     pub fn with_properties_from_headers(mut self, names: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.properties_from_headers = names.into_iter().map(Into::into).collect();
+        self
+    }
+
+    /// Sets the prefix of CloudEvents attributes.
+    #[must_use]
+    pub fn with_cloudevents_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.cloudevents_prefix = prefix.into();
         self
     }
 
@@ -230,6 +242,11 @@ impl RabbitMqConfig {
                 format!("{name:?} is not one of {}", known.join(", ")),
             );
         }
+        need(
+            ATTRIBUTE_PREFIXES.contains(&self.cloudevents_prefix.as_str()),
+            "cloudevents_prefix",
+            format!("must be one of {ATTRIBUTE_PREFIXES:?}"),
+        );
         let topic = TopicTemplate::parse(&self.topic, ROUTING_KEY);
         if let Err(error) = &topic {
             need(false, "topic", error.to_string());

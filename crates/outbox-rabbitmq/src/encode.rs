@@ -15,6 +15,9 @@ const PERSISTENT: u8 = 2;
 /// How CloudEvents' AMQP binding 1.0.2 names attributes. The draft after it also allows `cloudEvents_`, for JMS clients,
 /// and asks consumers to take both; a consumer of 1.0.2 knows this one only.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "cloudEvents:";
+
+/// The prefixes that can be configured. The Python SDK's RabbitMQ binding reads only `ce-`.
+pub(crate) const ATTRIBUTE_PREFIXES: [&str; 3] = [ATTRIBUTE_PREFIX, "cloudEvents_", "ce-"];
 /// RabbitMQ sends a copy to each routing key in these headers: data would leave its topic, and a text instead of a
 /// list closes the channel. <https://www.rabbitmq.com/docs/sender-selected>
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
@@ -41,6 +44,7 @@ pub(crate) fn encode(
     event: &Envelope,
     topic: &TopicTemplate,
     format: &Format,
+    attribute_prefix: &str,
     max_message_bytes: usize,
 ) -> Result<Message, PublishError> {
     // Asked before rendering, which may copy the payload: no format makes a body shorter than what it carries.
@@ -52,7 +56,7 @@ pub(crate) fn encode(
     if let Some(error) = too_large("payload", payload_bytes) {
         return Err(error);
     }
-    let rendered = format.render(event, ATTRIBUTE_PREFIX);
+    let rendered = format.render(event, attribute_prefix);
     let body = rendered.body;
     let with_attributes = || format!("payload of {payload_bytes} bytes with its attributes");
     if let Some(error) = too_large(&with_attributes(), body.len()) {

@@ -38,7 +38,7 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 
 #[test]
 fn the_plain_format() {
-    let message = encode(&event(), &topic(), &Format::Plain, 1000).unwrap();
+    let message = encode(&event(), &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap();
     assert_eq!(message.routing_key.as_str(), "order.placed");
     assert_eq!(message.body, r#"{"total": 1.10}"#);
     let properties = &message.properties;
@@ -66,7 +66,7 @@ fn each_format_is_as_its_golden_file_says() {
         let format: Format = name.parse().unwrap();
         let mut text = String::new();
         for (title, event) in golden::events() {
-            let message = encode(&event, &topic(), &format, 1000).unwrap();
+            let message = encode(&event, &topic(), &format, ATTRIBUTE_PREFIX, 1000).unwrap();
             let properties = &message.properties;
             let shorts = [("content_type", properties.content_type()), ("message_id", properties.message_id())];
             let shorts = shorts.into_iter().chain([("type", properties.kind())]);
@@ -86,9 +86,9 @@ fn the_body_is_measured_as_it_is_sent() {
     let format: Format = "cloudevents-structured".parse().unwrap();
     let mut event = event();
     event.headers.clear();
-    let bytes = encode(&event, &topic(), &format, 10_000).unwrap().body.len();
-    assert!(encode(&event, &topic(), &format, bytes).is_ok());
-    let error = encode(&event, &topic(), &format, bytes - 1).unwrap_err();
+    let bytes = encode(&event, &topic(), &format, ATTRIBUTE_PREFIX, 10_000).unwrap().body.len();
+    assert!(encode(&event, &topic(), &format, ATTRIBUTE_PREFIX, bytes).is_ok());
+    let error = encode(&event, &topic(), &format, ATTRIBUTE_PREFIX, bytes - 1).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Rejected);
     let report = format!("the payload of 15 bytes with its attributes has {bytes} bytes, max_message_bytes allows");
     assert!(error.report().starts_with(&report), "{}", error.report());
@@ -100,7 +100,7 @@ fn the_header_frame_is_counted_to_the_byte() {
     for name in FORMATS {
         let format: Format = name.parse().unwrap();
         for (title, event) in golden::events() {
-            let message = encode(&event, &topic(), &format, 1000).unwrap();
+            let message = encode(&event, &topic(), &format, ATTRIBUTE_PREFIX, 1000).unwrap();
             let written = gen_properties(&message.properties)(Vec::<u8>::new().into()).unwrap();
             // Frame header 7, class 2, weight 2, body size 8, frame end 1; the property flags are among the properties.
             assert_eq!(written.position + 20, message.header_frame_bytes as u64, "{title} {name}");
@@ -113,7 +113,7 @@ fn bytes_keep_their_content_type_and_old_times_have_no_timestamp() {
     let mut event = event();
     event.payload = Payload::bytes(vec![0xff, 0], "application/x-protobuf");
     event.created_at = SystemTime::UNIX_EPOCH - Duration::from_micros(1);
-    let message = encode(&event, &topic(), &Format::Plain, 1000).unwrap();
+    let message = encode(&event, &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap();
     assert_eq!(message.body, [0xff, 0].as_slice());
     assert_eq!(message.properties.content_type().as_ref().unwrap().as_str(), "application/x-protobuf");
     assert_eq!(*message.properties.timestamp(), None);
@@ -127,7 +127,7 @@ fn system_names_win_in_any_case() {
         ("CONTENT-TYPE".into(), "forged".into()),
         ("aggregate-id".into(), "forged".into()),
     ]);
-    let message = encode(&event, &topic(), &Format::Plain, 1000).unwrap();
+    let message = encode(&event, &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap();
     assert!(headers(&message).iter().all(|(_, value)| value != "forged"));
     assert_eq!(headers(&message).len(), 6);
 }
@@ -137,7 +137,7 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     let check = |change: &dyn Fn(&mut Envelope), report: &str| {
         let mut event = event();
         change(&mut event);
-        let error = encode(&event, &topic(), &Format::Plain, 1000).unwrap_err();
+        let error = encode(&event, &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected);
         assert!(error.report().starts_with(report), "{}", error.report());
     };

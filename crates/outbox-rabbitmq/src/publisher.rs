@@ -138,7 +138,8 @@ impl Publisher for RabbitMqPublisher {
         let config = &self.shared.config;
         let (mut indices, mut messages) = (Vec::new(), Vec::new());
         for (index, event) in events.iter().enumerate() {
-            let message = encode(event, &self.topic, &config.format, config.max_message_bytes);
+            let message =
+                encode(event, &self.topic, &config.format, &config.cloudevents_prefix, config.max_message_bytes);
             match message.and_then(|message| properties::from_headers(message, event, &config.properties_from_headers))
             {
                 Ok(message) => {

@@ -5,7 +5,7 @@ use lapin::message::Delivery;
 use lapin::types::AMQPValue;
 use outbox_core::wire::{Format, Received, Unreadable};
 
-use crate::encode::ATTRIBUTE_PREFIX;
+use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
 
 /// Reads a message that a relay published in this format.
 ///
@@ -32,7 +32,10 @@ pub fn receive(format: &Format, delivery: &Delivery) -> Result<Received, Unreada
     let table = properties.headers().iter().flat_map(|table| table.inner());
     let headers = table.filter_map(|(name, value)| Some((name.as_str(), text(value)?)));
     let content_type = properties.content_type().iter().map(|text| ("content-type", text.as_str().into()));
-    format.read(headers.chain(content_type), Bytes::copy_from_slice(&delivery.data), ATTRIBUTE_PREFIX)
+    let is_used =
+        |prefix: &&str| properties.headers().iter().any(|table| table.contains_key(&format!("{prefix}specversion")));
+    let prefix = ATTRIBUTE_PREFIXES.into_iter().find(is_used).unwrap_or(ATTRIBUTE_PREFIX);
+    format.read(headers.chain(content_type), Bytes::copy_from_slice(&delivery.data), prefix)
 }
 
 #[cfg(test)]
@@ -55,7 +58,7 @@ mod tests {
     fn events_come_back_as_they_were() {
         let topic = TopicTemplate::parse("t", TopicSyntax::new(255)).unwrap();
         round_trip::events_come_back(|format, event| {
-            let message = encode(event, &topic, format, 10_000).ok()?;
+            let message = encode(event, &topic, format, ATTRIBUTE_PREFIX, 10_000).ok()?;
             Some(receive(format, &delivery(message.properties, &message.body)))
         });
     }

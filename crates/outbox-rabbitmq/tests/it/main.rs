@@ -4,6 +4,7 @@
 
 mod bad_events;
 mod broker;
+mod cloudevents;
 mod connecting;
 mod contract;
 mod latency;

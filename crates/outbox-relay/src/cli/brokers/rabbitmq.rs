@@ -44,6 +44,13 @@ const KEYS: &[Key] = &[
     ),
     key(
         RABBITMQ,
+        "cloudevents_prefix",
+        Kind::Choice(&["cloudEvents:", "cloudEvents_", "ce-"]),
+        Default::Is("cloudEvents:"),
+        "Prefix of CloudEvents attributes in binary mode. The Python SDK's `from_rabbitmq` needs `ce-`.",
+    ),
+    key(
+        RABBITMQ,
         "ca_file",
         Kind::Path,
         Default::Absent("only the system's"),
