@@ -14,7 +14,7 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::RabbitMqConfig;
-use crate::error::{Fault, Stage, classify};
+use crate::error::{ACCESS_REFUSED, Fault, Stage, classify};
 use crate::nodes::Nodes;
 use crate::socket::SocketGuard;
 
@@ -156,7 +156,13 @@ impl Session {
             let name = ShortString::try_new(config.exchange.as_str())
                 .map_err(|error| PublishError::new(ErrorKind::Misconfigured, error.to_string()))?;
             let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
-            let asked = channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default());
+            let asked = async {
+                match channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await {
+                    // Some versions require more than write permission for a passive declare. A refusal proves that the broker is up.
+                    Err(error) if matches!(Fault::of(&error), Fault::Closed(ACCESS_REFUSED, _)) => Ok(()),
+                    result => result,
+                }
+            };
             let what = format!("the exchange `{}` can't be used", config.exchange);
             self.bounded(asked, config, until, excuse, Stage::Checking, &what).await?;
         }

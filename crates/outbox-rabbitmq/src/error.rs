@@ -56,7 +56,7 @@ pub(crate) struct Verdict {
 }
 
 const NOT_FOUND: ReplyCode = 404;
-const ACCESS_REFUSED: ReplyCode = 403;
+pub(crate) const ACCESS_REFUSED: ReplyCode = 403;
 const PRECONDITION_FAILED: ReplyCode = 406;
 const CONTENT_TOO_LARGE: ReplyCode = 311;
 

@@ -11,6 +11,7 @@ mod latency;
 mod limits;
 mod logs;
 mod pressure;
+mod probe;
 mod properties;
 mod restart;
 mod routing;
