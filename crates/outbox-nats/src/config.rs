@@ -28,6 +28,8 @@ pub const DEFAULT_MAX_IN_FLIGHT: usize = 1000;
 /// the two sizes that stand beside the subject. A longer line closes the connection.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
 /// The client library keeps as many answers of a subscription.
+/// With the longest subject, the reply subject must still fit into the server's control line of 4,096 bytes.
+const MAX_INBOX_PREFIX_BYTES: usize = 40;
 const MAX_IN_FLIGHT: usize = 65_536;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A server takes no larger `max_payload`.
@@ -64,6 +66,12 @@ pub struct NatsConfig {
     pub token: Option<String>,
     /// File that holds the token, read again at each connect. Default none.
     pub token_file: Option<PathBuf>,
+    /// The seed of a user NKey (`SU…`), for servers that list the public key and need no JWT. A secret. Default none.
+    pub nkey: Option<String>,
+    /// Starts TLS before the server's greeting, for servers with `handshake_first`. Needs `tls://`. Default `false`.
+    pub tls_first: bool,
+    /// The subject prefix for acknowledgements, for users who may not subscribe to `_INBOX.>`. Default `_INBOX`.
+    pub inbox_prefix: String,
     /// PEM file of authorities to trust beside the system's. Needs `tls://`. Default none.
     pub ca_file: Option<PathBuf>,
     /// PEM file of the client certificate and its chain; goes with `key_file`. Default none.
@@ -101,6 +109,9 @@ impl Default for NatsConfig {
             password_file: None,
             token: None,
             token_file: None,
+            nkey: None,
+            tls_first: false,
+            inbox_prefix: "_INBOX".to_owned(),
             ca_file: None,
             cert_file: None,
             key_file: None,
@@ -151,6 +162,27 @@ impl NatsConfig {
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.format = format;
+        self
+    }
+
+    /// Authenticates with the seed of a user NKey.
+    #[must_use]
+    pub fn with_nkey(mut self, seed: impl Into<String>) -> Self {
+        self.nkey = Some(seed.into());
+        self
+    }
+
+    /// Starts TLS before the server's greeting.
+    #[must_use]
+    pub const fn with_tls_first(mut self) -> Self {
+        self.tls_first = true;
+        self
+    }
+
+    /// Sets the subject prefix for acknowledgements.
+    #[must_use]
+    pub fn with_inbox_prefix(mut self, prefix: impl Into<String>) -> Self {
+        self.inbox_prefix = prefix.into();
         self
     }
 
@@ -296,6 +328,9 @@ impl NatsConfig {
         match &parsed {
             Err(problem) => refuse("url", problem),
             Ok((servers, _)) => {
+                if !servers.tls && self.tls_first {
+                    refuse("url", "must be tls:// when tls_first is set");
+                }
                 if !servers.tls && (self.ca_file.is_some() || self.cert_file.is_some()) {
                     refuse("url", "must be tls:// when ca_file or cert_file is set");
                 }
@@ -303,6 +338,14 @@ impl NatsConfig {
         }
         if self.cert_file.is_some() != self.key_file.is_some() {
             refuse("cert_file", "goes with key_file: set both or none");
+        }
+        let is_literal =
+            |token: &str| !token.is_empty() && token.chars().all(|c| c.is_ascii_graphic() && !"*>".contains(c));
+        if self.inbox_prefix.len() > MAX_INBOX_PREFIX_BYTES || !self.inbox_prefix.split('.').all(is_literal) {
+            refuse(
+                "inbox_prefix",
+                &format!("must be a subject without wildcards, of at most {MAX_INBOX_PREFIX_BYTES} bytes"),
+            );
         }
         let in_url = parsed.as_ref().ok().and_then(|(_, login)| login.clone());
         let login = self.login(in_url).unwrap_or_else(|(field, problem)| {
@@ -333,6 +376,7 @@ impl NatsConfig {
             ("user", user),
             ("token", token),
             ("token_file", token_file),
+            ("nkey", self.nkey.clone().map(Login::Nkey)),
             ("the login in `url`", in_url),
         ];
         let mut given = all.into_iter().filter_map(|(name, login)| Some((name, login?))).collect::<Vec<_>>();

@@ -144,6 +144,7 @@ async fn connect(access: &Access, config: &NatsConfig) -> Result<Session, Proble
     let events = Arc::clone(&watch);
     let options = ConnectOptions::new()
         .name(CONNECTION_NAME)
+        .custom_inbox_prefix(&config.inbox_prefix)
         .connection_timeout(config.connect_timeout / nodes.max(1))
         .max_reconnects(access.servers.addresses.len() + EXTRA_RECONNECTS)
         .ping_interval(PING_INTERVAL)
@@ -153,6 +154,7 @@ async fn connect(access: &Access, config: &NatsConfig) -> Result<Session, Proble
             events.event(&event);
             async {}
         });
+    let options = if config.tls_first { options.tls_first() } else { options };
     let options = access.login.apply(options).await.map_err(Problem::File)?;
     let client = options.connect(access.servers.addresses.clone()).await.map_err(Problem::Connect)?;
     Session::over(client, watch).await.map_err(Problem::Subscribe)

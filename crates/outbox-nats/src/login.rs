@@ -23,6 +23,7 @@ pub(crate) enum Login {
     TokenFile(PathBuf),
     /// A user's JWT with its seed, as `nsc generate creds` writes it.
     CredsFile(PathBuf),
+    Nkey(String),
 }
 
 impl Login {
@@ -33,6 +34,7 @@ impl Login {
     pub(crate) async fn apply(&self, options: ConnectOptions) -> std::io::Result<ConnectOptions> {
         Ok(match self.clone() {
             Self::Anonymous => options,
+            Self::Nkey(seed) => options.nkey(seed),
             Self::Password { user, password } => options.user_and_password(user, password),
             Self::PasswordFile { user, file } => options.user_and_password(user, line_of(&file).await?),
             Self::Token(token) => options.token(token),
@@ -56,6 +58,7 @@ impl fmt::Debug for Login {
             Self::Anonymous => f.write_str("Anonymous"),
             Self::Password { .. } => f.write_str("Password"),
             Self::PasswordFile { file, .. } => f.debug_tuple("PasswordFile").field(file).finish(),
+            Self::Nkey(_) => f.write_str("Nkey"),
             Self::Token(_) => f.write_str("Token"),
             Self::TokenFile(file) => f.debug_tuple("TokenFile").field(file).finish(),
             Self::CredsFile(file) => f.debug_tuple("CredsFile").field(file).finish(),

@@ -5,6 +5,7 @@
 mod contract;
 mod credentials;
 mod limits;
+mod managed;
 mod outages;
 mod permissions;
 mod server;

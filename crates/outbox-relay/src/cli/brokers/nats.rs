@@ -60,6 +60,21 @@ const KEYS: &[Key] = &[
         Default::Absent("none"),
         "File that holds the token, read again at each connect.",
     ),
+    key(NATS, "nkey", Kind::Secret, Default::Absent("none"), "Seed of a user NKey, for servers that need no JWT."),
+    key(
+        NATS,
+        "tls_first",
+        Kind::Switch,
+        Default::Is("false"),
+        "Start TLS before the server's greeting (`handshake_first`). Needs `tls://`.",
+    ),
+    key(
+        NATS,
+        "inbox_prefix",
+        Kind::Text,
+        Default::Is("_INBOX"),
+        "Subject prefix for acknowledgements, up to 40 bytes.",
+    ),
     key(
         NATS,
         "ca_file",
