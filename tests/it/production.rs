@@ -152,3 +152,31 @@ async fn oversized_row_is_dead_lettered_and_a_second_destination_is_reported() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_warns_of_an_interest_stream_without_consumers() {
+    let Some(db) = Database::shared("interest").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let Some(nats) = require_or_skip("nats", Nats::start(Version::New)) else { return };
+    let admin = jetstream::new(async_nats::connect(nats.url()).await.unwrap());
+    let retention = jetstream::stream::RetentionPolicy::Interest;
+    let orders = admin.create_stream(Config { retention, ..stream("order", -1) }).await.unwrap();
+    let warns = |topic| {
+        let check = config
+            .clone()
+            .with("route.0.nats.url", &nats.url())
+            .with("route.0.nats.topic", topic)
+            .call(&["check", "--connect"]);
+        assert!(check.status.success(), "{check:?}");
+        String::from_utf8_lossy(&check.stdout).contains("interest retention")
+    };
+    assert!(warns("{aggregate_type}.x") && warns("order.x") && !warns("other.{event_type}"));
+    orders
+        .create_consumer(jetstream::consumer::pull::Config {
+            durable_name: Some("billing".into()),
+            ..Default::default()
+        })
+        .await
+        .unwrap();
+    assert!(!warns("order.x"));
+}

@@ -152,3 +152,22 @@ fn judge(reply: Reply, subject: Option<&str>, session: &Session, config: &NatsCo
     };
     Err(PublishError::new(classify(Fault::NoStream).kind, problem))
 }
+
+/// Names the streams under a template's literal prefix that have interest retention and no consumer.
+pub(crate) async fn discarding_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
+    let subject = match config.topic.split_once('{') {
+        Some((literal, _)) => format!("{}>", literal.trim_end_matches(|c| c != '.')),
+        None => config.topic.clone(),
+    };
+    let (request, deadline) =
+        (serde_json::json!({ "subject": subject }).to_string(), Instant::now() + config.connect_timeout);
+    let Some(Reply::Question { payload, .. }) = ask(session, "$JS.API.STREAM.LIST", request.into(), deadline).await?
+    else {
+        return Ok(Vec::new());
+    };
+    let list: serde_json::Value = serde_json::from_slice(&payload).unwrap_or_default();
+    let streams = list["streams"].as_array().into_iter().flatten();
+    let discarding =
+        streams.filter(|stream| stream["config"]["retention"] == "interest" && stream["state"]["consumer_count"] == 0);
+    Ok(discarding.filter_map(|stream| Some(stream["config"]["name"].as_str()?.to_owned())).collect())
+}

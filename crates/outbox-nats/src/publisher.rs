@@ -89,6 +89,18 @@ impl NatsPublisher {
         self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Names the streams that may receive this publisher's events and would acknowledge them without storing them, because they
+    /// have interest retention and no consumer. Empty if the user may not list streams.
+    ///
+    /// # Errors
+    /// As [`Publisher::check`].
+    pub async fn discarding_streams(&self) -> Result<Vec<String>, PublishError> {
+        if self.is_closed() {
+            return Err(closed());
+        }
+        probe::discarding_streams(&*self.link.session(&self.config).await?, &self.config).await
+    }
+
     fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Relaxed)
     }

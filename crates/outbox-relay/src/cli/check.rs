@@ -236,10 +236,13 @@ impl Report {
         let route = &settings.config.name;
         let checked = match (publisher.check().await, settings.broker.state()) {
             (Ok(()), State::Here { examine: Some(examine), .. }) => examine(&settings.broker, settings).await,
-            (checked, _) => checked,
+            (checked, _) => checked.map(|()| Vec::new()),
         };
+        self.findings.extend(
+            checked.iter().flatten().map(|text| Item::new("broker", "warning", format!("route `{route}`: {text}"))),
+        );
         let item = match checked {
-            Ok(()) => Item::new("broker", "ok", format!("route `{route}`: the destination can be reached")),
+            Ok(_) => Item::new("broker", "ok", format!("route `{route}`: the destination can be reached")),
             Err(error) if error.kind() == ErrorKind::Throttled => {
                 Item::new("broker", "warning", format!("route `{route}`: {}", error.report()))
             }

@@ -70,6 +70,11 @@ pub(crate) async fn replay(settings: &Settings, args: &RedriveArgs, output: Outp
             (after, missed) = (Some(first.id.saturating_sub(1)), Some((left.len(), last.id)));
         }
     }
+    if affected > 0 && !new_id && output == Output::Text {
+        eprintln!(
+            "note: inboxes, and NATS or SQS FIFO within their deduplication window, drop a known event id; use --new-id to avoid that"
+        );
+    }
     if gone > 0 {
         eprintln!("{gone} more were found and are gone: removed from the history, or sent again by somebody else");
     }

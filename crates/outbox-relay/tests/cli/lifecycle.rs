@@ -103,7 +103,7 @@ fn history_works_under_a_publication_for_all_tables() {
     setup.ok("migrate up");
     setup.assert_delivers();
     setup.sql("UPDATE outbox.history SET published_at = now() - interval '40 days'");
-    setup.ok("replay --aggregate-type order");
+    assert!(setup.call("replay --aggregate-type order").stderr.contains("--new-id"));
     setup.ok("purge --before 30d");
     assert_eq!(setup.sql("SELECT string_agg(state, ',') FROM outbox.all_events"), "pending");
 }

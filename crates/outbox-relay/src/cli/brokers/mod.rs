@@ -36,8 +36,8 @@ pub(crate) struct Broker {
 /// A publisher, or why there is none.
 pub(crate) type Made = Result<Arc<dyn Publisher>, Failure>;
 
-/// What a closer look at a destination found.
-pub(crate) type Examined = Pin<Box<dyn Future<Output = Result<(), PublishError>> + Send>>;
+/// Warnings about a destination, or the reason why it is unusable.
+pub(crate) type Examined = Pin<Box<dyn Future<Output = Result<Vec<String>, PublishError>> + Send>>;
 
 /// Whether a route can lead there.
 #[derive(Debug, Clone, Copy)]

@@ -9,7 +9,8 @@ pub(super) const BROKER: Broker =
     Broker { name: "nats", about: "NATS JetStream (feature `nats`).", keys: KEYS, state: STATE };
 
 #[cfg(feature = "nats")]
-const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State =
+    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "nats"))]
 const STATE: State = State::Absent;
 
@@ -133,6 +134,7 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_nats::{ConfigError, NatsConfig, NatsPublisher, QUESTION_TIMEOUT};
 
+    use crate::cli::brokers::Examined;
     use crate::cli::failure::Failure;
     use crate::cli::settings::{Problem, RouteSettings, Table, format_duration};
 
@@ -150,6 +152,19 @@ mod publisher {
                 "must, twice and with connect_timeout and {QUESTION_TIMEOUT:?} to ask for the stream, be shorter than publish_timeout ({theirs}), got {ours} in all"
             ),
         )]
+    }
+
+    pub(super) fn examine(table: &Table, _: &RouteSettings) -> Examined {
+        let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
+        Box::pin(async move {
+            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // reported with the configuration
+            let warning = |name| {
+                format!(
+                    "stream {name:?} has interest retention and no consumer, so it discards events; add a durable consumer"
+                )
+            };
+            Ok(publisher.discarding_streams().await?.iter().map(warning).collect())
+        })
     }
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {

@@ -144,8 +144,8 @@ mod publisher {
         let made = make(table, route);
         Box::pin(async move {
             match made {
-                Ok(publisher) => publisher.examine().await,
-                Err(_) => Ok(()), // the configuration was checked before
+                Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
+                Err(_) => Ok(Vec::new()), // the configuration was checked before
             }
         })
     }
