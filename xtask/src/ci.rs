@@ -7,7 +7,7 @@ use std::time::Instant;
 use outbox_services::install::POSTGRES_MAJORS;
 
 use crate::cargo::{bin_dir, cargo, has_subcommand, must, share_lock};
-use crate::{Outcome, chaos, demo, dist, fuzz, test, tidy};
+use crate::{Outcome, chaos, compat, demo, dist, fuzz, test, tidy};
 
 /// Features of `outbox-relay` that `--full` checks one by one, as it does what each crate offers by default. The short run
 /// leaves them to the look that `tidy` takes at each one's dependencies: every set builds them anew.
@@ -140,6 +140,7 @@ impl Steps {
         self.step("the relay as people install it", || dist::run(&[]))?;
         // Each is built from its package: it has all that it needs.
         self.step("packages", || must(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
+        self.step("compatibility with the last release", || compat::run(&[]))?;
         self.step("TLS with two crypto providers in one application", two_providers)?;
         if has_subcommand("deny") {
             self.step("dependencies", || must(&mut cargo(&["deny", "check", "licenses", "bans", "sources"])))?;
@@ -154,8 +155,6 @@ impl Steps {
         for (tool, adds) in OPTIONAL_TOOLS {
             if !has_subcommand(tool) {
                 println!("not checked, for `cargo-{tool}` is not installed: {adds}");
-            } else if tool == "semver-checks" {
-                println!("not checked, for nothing is released yet: {adds}");
             }
         }
         for what in NEVER_CHECKED {

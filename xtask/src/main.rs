@@ -5,6 +5,7 @@ mod bench;
 mod cargo;
 mod chaos;
 mod ci;
+mod compat;
 mod conformance;
 mod demo;
 mod dist;
@@ -51,6 +52,7 @@ fn main() -> ExitCode {
         "test" => test::run(rest),
         "tidy" => tidy::run(rest),
         "ci" => ci::run(rest),
+        "compat" => compat::run(rest),
         "demo" => demo::run(rest),
         "bench" => bench::run(rest),
         "dist" => dist::run(rest),

@@ -14,6 +14,7 @@ mod help;
 mod history;
 mod kubernetes;
 mod lifecycle;
+mod released;
 mod roles;
 mod run;
 mod running;
