@@ -8,6 +8,7 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, TopicTemplate, units};
 use serde::Deserialize;
 
+use crate::converter::Converter;
 use crate::topic;
 
 /// Where a broker listens when nothing is said: this machine, the usual port.
@@ -116,6 +117,10 @@ pub struct KafkaConfig {
     /// An event whose header of this name is `true` is sent as a tombstone: a record with a null value, which deletes its key
     /// from a compacted topic. Default `None`: no tombstones.
     pub tombstone_header: Option<String>,
+    /// Serialization of the record key. Changing it moves aggregates to other partitions. Default `string`.
+    pub key_converter: Converter,
+    /// Serialization of the record value. The JSON converters require [`Format::Debezium`]. Default `string`.
+    pub value_converter: Converter,
 }
 
 impl Default for KafkaConfig {
@@ -136,6 +141,8 @@ impl Default for KafkaConfig {
             password: None,
             format: Format::default(),
             tombstone_header: None,
+            key_converter: Converter::default(),
+            value_converter: Converter::default(),
         }
     }
 }
@@ -248,6 +255,20 @@ impl KafkaConfig {
         self
     }
 
+    /// Sets the serialization of the record key.
+    #[must_use]
+    pub const fn with_key_converter(mut self, converter: Converter) -> Self {
+        self.key_converter = converter;
+        self
+    }
+
+    /// Sets the serialization of the record value.
+    #[must_use]
+    pub const fn with_value_converter(mut self, converter: Converter) -> Self {
+        self.value_converter = converter;
+        self
+    }
+
     /// The largest payload that surely fits, names of the usual length given.
     pub(crate) const fn max_payload_bytes(&self) -> usize {
         self.max_message_bytes.saturating_sub(RESERVED_BYTES)
@@ -276,6 +297,8 @@ impl KafkaConfig {
             "max_message_bytes",
             format!("must be 2KiB to 256MiB, got {} bytes", self.max_message_bytes),
         );
+        let convertible = self.value_converter == Converter::String || self.format == Format::Debezium;
+        need(convertible, "value_converter", "requires the `debezium` format".to_owned());
         let template = topic::parse(&self.topic);
         if let Err(problem) = &template {
             need(false, "topic", problem.clone());

@@ -23,8 +23,15 @@ const RECORD_OVERHEAD_BYTES: usize = 3;
 /// `Rejected`, with the figures: no topic, too many headers, larger than `max_message_bytes`.
 pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaConfig) -> Result<Record, PublishError> {
     let topic = topic::render(template, event, &config.format)?;
-    let message = config.format.render(event, ATTRIBUTE_PREFIX);
+    let mut message = config.format.render(event, ATTRIBUTE_PREFIX);
     let (max, max_payload) = (config.max_message_bytes, config.max_payload_bytes());
+    // Conversion only adds bytes, so an oversized payload is rejected without copying it.
+    if message.body.len() <= max_payload
+        && let Some(value) = config.value_converter.value(&event.payload)
+    {
+        message.body = value;
+        message.content_type = "application/json".into();
+    }
     if message.body.len() > max_payload {
         let bytes = message.body.len();
         return Err(rejected(format!(
@@ -40,7 +47,7 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
     if headers.len() > MAX_HEADERS {
         return Err(rejected(format!("the event has {} headers, at most {MAX_HEADERS} are sent", headers.len())));
     }
-    let mut record = Record::new(topic, message.body).key(Bytes::copy_from_slice(event.aggregate_id.as_bytes()));
+    let mut record = Record::new(topic, message.body).key(config.key_converter.key(&event.aggregate_id));
     record.headers = headers;
     if config.tombstone_header.as_deref().and_then(|name| event.header(name)) == Some("true") {
         record.value = None;

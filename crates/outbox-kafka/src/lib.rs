@@ -1,6 +1,7 @@
 #![doc = include_str!("docs.md")]
 
 mod config;
+mod converter;
 mod encode;
 mod error;
 mod link;
@@ -13,6 +14,7 @@ pub use config::{
     Compression, DEFAULT_BROKER, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_MESSAGE_BYTES,
     DEFAULT_TOPIC, KafkaConfig, SaslMechanism,
 };
+pub use converter::Converter;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::KafkaPublisher;
 pub use receive::receive;

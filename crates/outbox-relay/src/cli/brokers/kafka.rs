@@ -13,6 +13,8 @@ const STATE: State = State::Here { check: publisher::check, connect: publisher::
 #[cfg(not(feature = "kafka"))]
 const STATE: State = State::Absent;
 
+const CONVERTERS: &[&str] = &["string", "json", "json-with-schema"];
+
 const KEYS: &[Key] = &[
     key(
         KAFKA,
@@ -27,6 +29,20 @@ const KEYS: &[Key] = &[
         Kind::Text,
         Default::Is("{aggregate_type}"),
         "Topic template with the placeholders `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`; at most 249 bytes when rendered. Topics must exist. Order is preserved only within a topic.",
+    ),
+    key(
+        KAFKA,
+        "key_converter",
+        Kind::Choice(CONVERTERS),
+        Default::Is("string"),
+        "Kafka Connect converter to reproduce for record keys. Changing it moves aggregates to other partitions.",
+    ),
+    key(
+        KAFKA,
+        "value_converter",
+        Kind::Choice(CONVERTERS),
+        Default::Is("string"),
+        "Kafka Connect converter to reproduce for record values. The JSON converters require the `debezium` format.",
     ),
     key(
         KAFKA,
