@@ -9,7 +9,7 @@ use outbox_core::{ConfigError, TopicTemplate, units};
 use serde::Deserialize;
 
 use crate::converter::Converter;
-use crate::topic;
+use crate::{auth, topic};
 
 /// Where a broker listens when nothing is said: this machine, the usual port.
 pub const DEFAULT_BROKER: &str = "localhost:9092";
@@ -64,6 +64,11 @@ pub enum SaslMechanism {
     /// The same with a longer hash.
     #[serde(rename = "scram-sha-512")]
     ScramSha512,
+    /// An OAuth 2.0 bearer token, either configured or fetched with the client credentials grant.
+    #[serde(rename = "oauthbearer")]
+    OAuthBearer,
+    /// Amazon MSK IAM access control. See [`KafkaPublisher::connect_with`](crate::KafkaPublisher::connect_with).
+    AwsMskIam,
 }
 
 /// How to reach the cluster and where events go. Durations and sizes are texts with units when deserialized.
@@ -105,12 +110,26 @@ pub struct KafkaConfig {
     pub cert_file: Option<PathBuf>,
     /// PEM file of the client's private key, not encrypted; goes with `cert_file`. Default none.
     pub key_file: Option<PathBuf>,
-    /// `none`, `plain`, `scram-sha-256` or `scram-sha-512`. Default `none`.
+    /// `none`, `plain`, `scram-sha-256`, `scram-sha-512`, `oauthbearer` or `aws-msk-iam`. Default `none`.
     pub sasl: SaslMechanism,
     /// The user of `sasl`. Default none.
     pub username: Option<String>,
     /// The password of `sasl`. Default none.
     pub password: Option<String>,
+    /// Bearer token for `oauthbearer`. Mutually exclusive with `oauth_token_url`. Default none.
+    pub token: Option<String>,
+    /// HTTPS endpoint that issues `oauthbearer` tokens with the client credentials grant. Default none.
+    pub oauth_token_url: Option<String>,
+    /// OAuth client ID. Required with `oauth_token_url`. Default none.
+    pub oauth_client_id: Option<String>,
+    /// OAuth client secret. Required with `oauth_token_url`. Default none.
+    pub oauth_client_secret: Option<String>,
+    /// Space-separated scopes to request from `oauth_token_url`. Default none.
+    pub oauth_scope: Option<String>,
+    /// SASL extensions for `oauthbearer`, each `name=value`. Default none.
+    pub oauth_extensions: Vec<String>,
+    /// AWS region of the cluster. Required for `aws-msk-iam`. Default none.
+    pub aws_region: Option<String>,
     /// How events are written. Not a key of this table: a route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
@@ -139,6 +158,13 @@ impl Default for KafkaConfig {
             sasl: SaslMechanism::default(),
             username: None,
             password: None,
+            token: None,
+            oauth_token_url: None,
+            oauth_client_id: None,
+            oauth_client_secret: None,
+            oauth_scope: None,
+            oauth_extensions: Vec::new(),
+            aws_region: None,
             format: Format::default(),
             tombstone_header: None,
             key_converter: Converter::default(),
@@ -241,6 +267,52 @@ impl KafkaConfig {
         self
     }
 
+    /// Authenticates with a fixed OAUTHBEARER token.
+    #[must_use]
+    pub fn with_token(mut self, token: impl Into<String>) -> Self {
+        self.sasl = SaslMechanism::OAuthBearer;
+        self.token = Some(token.into());
+        self
+    }
+
+    /// Authenticates with OAUTHBEARER tokens fetched from `url` with a client ID and secret.
+    #[must_use]
+    pub fn with_oauth_client(
+        mut self,
+        url: impl Into<String>,
+        id: impl Into<String>,
+        secret: impl Into<String>,
+    ) -> Self {
+        self.sasl = SaslMechanism::OAuthBearer;
+        self.oauth_token_url = Some(url.into());
+        self.oauth_client_id = Some(id.into());
+        self.oauth_client_secret = Some(secret.into());
+        self
+    }
+
+    /// Sets the scopes to request from the token endpoint.
+    #[must_use]
+    pub fn with_oauth_scope(mut self, scope: impl Into<String>) -> Self {
+        self.oauth_scope = Some(scope.into());
+        self
+    }
+
+    /// Adds a SASL extension for OAUTHBEARER.
+    #[must_use]
+    pub fn with_oauth_extension(mut self, name: &str, value: &str) -> Self {
+        self.oauth_extensions.push(format!("{name}={value}"));
+        self
+    }
+
+    /// Authenticates with Amazon MSK IAM and enables TLS.
+    #[must_use]
+    pub fn with_aws_msk_iam(mut self, region: impl Into<String>) -> Self {
+        self.sasl = SaslMechanism::AwsMskIam;
+        self.aws_region = Some(region.into());
+        self.tls = true;
+        self
+    }
+
     /// Sets how events are written.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
@@ -330,12 +402,7 @@ impl KafkaConfig {
         }
         let both = self.cert_file.is_some() == self.key_file.is_some();
         need(both, "cert_file", "goes with key_file: set both or none".to_owned());
-        let wanted = self.sasl != SaslMechanism::None;
-        for (field, value) in [("username", &self.username), ("password", &self.password)] {
-            let given = value.as_ref().is_some_and(|value| !value.is_empty());
-            need(given || !wanted, field, "is needed by `sasl`".to_owned());
-            need(value.is_none() || wanted, field, "needs `sasl` to name a mechanism".to_owned());
-        }
+        errors.extend(auth::check(self));
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 }

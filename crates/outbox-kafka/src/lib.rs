@@ -1,5 +1,6 @@
 #![doc = include_str!("docs.md")]
 
+mod auth;
 mod config;
 mod converter;
 mod encode;

@@ -2,20 +2,20 @@
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
-use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use krafka::admin::{AdminClient, DescribeClusterOptions, DescribeTopicsOptions};
-use krafka::auth::{AuthConfig, TlsConfig};
+use krafka::auth::AuthConfig;
 use krafka::producer::{Acks, Producer, ProducerBuilder};
 use krafka::{CloseOptions, Kafka, KrafkaError};
 use outbox_core::{ErrorKind, PublishError};
 use tokio::sync::{Mutex, OnceCell};
 use tokio::time::timeout;
 
-use crate::config::{Compression, KafkaConfig, SaslMechanism};
+use crate::auth::security;
+use crate::config::{Compression, KafkaConfig};
 use crate::error::{Stage, classify};
 
 /// What brokers show in their logs and tie quotas to.
@@ -249,6 +249,8 @@ async fn bounded<T>(
 pub(crate) struct Link {
     /// Present when the user brought a client: its connections are used, and only its producers are ours.
     client: Option<Kafka>,
+    /// Holds the caller's AWS credentials provider.
+    msk_iam: Option<AuthConfig>,
     state: Mutex<State>,
 }
 
@@ -261,8 +263,8 @@ struct State {
 }
 
 impl Link {
-    pub(crate) fn new(client: Option<Kafka>) -> Self {
-        Self { client, state: Mutex::default() }
+    pub(crate) fn new(client: Option<Kafka>, msk_iam: Option<AuthConfig>) -> Self {
+        Self { client, msk_iam, state: Mutex::default() }
     }
 
     /// The live session, or a new one. Never two attempts at once; who waits for a failing one shares its failure.
@@ -310,7 +312,7 @@ impl Link {
             None => {
                 Kafka::builder(config.brokers.join(","))
                     .client_id(CLIENT_ID)
-                    .security(security(config))
+                    .security(security(config, self.msk_iam.as_ref())?)
                     .connect_timeout(config.connect_timeout)
                     .request_timeout(config.confirm_timeout)
                     .tls_reload_interval(config.tls.then_some(TLS_RELOAD))
@@ -354,41 +356,6 @@ fn explained(error: PublishError, config: &KafkaConfig) -> PublishError {
 /// Lets a spent session answer what it still holds, beside whoever replaces it.
 fn retire(session: Arc<Session>, limit: Duration) {
     tokio::spawn(async move { session.close(limit).await });
-}
-
-fn security(config: &KafkaConfig) -> AuthConfig {
-    let (user, password) = (config.username.as_deref(), config.password.as_deref());
-    let (user, password) = (user.unwrap_or_default(), password.unwrap_or_default());
-    let tls = config.tls.then(|| tls(config));
-    match (config.sasl, tls) {
-        (SaslMechanism::None, None) => AuthConfig::plaintext(),
-        (SaslMechanism::None, Some(tls)) => AuthConfig::ssl(tls),
-        (mechanism, tls) => {
-            let sasl = match mechanism {
-                SaslMechanism::ScramSha256 => AuthConfig::sasl_scram_sha256(user, password),
-                SaslMechanism::ScramSha512 => AuthConfig::sasl_scram_sha512(user, password),
-                SaslMechanism::Plain | SaslMechanism::None => AuthConfig::sasl_plain(user, password),
-            };
-            match tls {
-                Some(tls) => sasl.with_tls(tls),
-                None => sasl,
-            }
-        }
-    }
-}
-
-/// The system's authorities and those of the config. The client reads the files when it connects.
-fn tls(config: &KafkaConfig) -> TlsConfig {
-    // Paths that are not UTF-8 were refused with the config.
-    let text = |path: &Path| path.to_string_lossy().into_owned();
-    let mut tls = TlsConfig::new().with_native_roots();
-    if let Some(file) = &config.ca_file {
-        tls = tls.with_ca_cert(text(file));
-    }
-    if let (Some(cert), Some(key)) = (&config.cert_file, &config.key_file) {
-        tls = tls.with_client_cert(text(cert), text(key));
-    }
-    tls
 }
 
 pub(crate) fn unavailable(detail: impl Into<String>) -> PublishError {

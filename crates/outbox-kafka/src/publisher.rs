@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use krafka::{Kafka, Record};
 use outbox_core::{
     Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher,
@@ -14,7 +15,7 @@ use outbox_core::{
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
-use crate::config::KafkaConfig;
+use crate::config::{KafkaConfig, SaslMechanism};
 use crate::encode::encode;
 use crate::link::{Link, closed};
 use crate::topic;
@@ -40,8 +41,31 @@ impl KafkaPublisher {
     /// # Errors
     /// Everything that is wrong with the config, each with its field.
     pub fn connect(config: KafkaConfig) -> Result<Self, Errors<ConfigError>> {
+        if config.sasl == SaslMechanism::AwsMskIam {
+            let problem = "`aws-msk-iam` requires AWS credentials; use `KafkaPublisher::connect_with`";
+            return Err(vec![ConfigError::new("sasl", problem.to_owned())].into());
+        }
+        Self::validated(config, None)
+    }
+
+    /// Like [`connect`](Self::connect), with a source of credentials for [`SaslMechanism::AwsMskIam`].
+    ///
+    /// `aws_credentials` is called with `aws_region` for each new broker connection. Other mechanisms never call it.
+    ///
+    /// # Errors
+    /// Every invalid field of the config.
+    pub fn connect_with<F, Fut>(config: KafkaConfig, aws_credentials: F) -> Result<Self, Errors<ConfigError>>
+    where
+        F: Fn(String) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = krafka::Result<AwsMskIamCredentials>> + Send + 'static,
+    {
+        let region = config.aws_region.clone().unwrap_or_default();
+        Self::validated(config, Some(AuthConfig::aws_msk_iam_provider(move || aws_credentials(region.clone()))))
+    }
+
+    fn validated(config: KafkaConfig, msk_iam: Option<AuthConfig>) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
-            (Ok(template), Ok(())) => Ok(Self::new(config, template, None)),
+            (Ok(template), Ok(())) => Ok(Self::new(config, template, Link::new(None, msk_iam))),
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
                 errors.extend(connecting.err().unwrap_or_default());
@@ -52,7 +76,7 @@ impl KafkaPublisher {
 
     /// Publishes by way of a client that the caller connected, with TLS, credentials or a proxy of their own.
     ///
-    /// Of the options, `brokers`, `tls` and its files, `sasl` and its user are not used. The client's own
+    /// Of the options, `brokers`, `tls` and its files, `sasl` and its credentials are not used. The client's own
     /// `request_timeout` must be at most `confirm_timeout`; otherwise every event is `Misconfigured`.
     /// [`Publisher::close`] ends the producers that were made here and leaves the client to its owner.
     ///
@@ -60,11 +84,10 @@ impl KafkaPublisher {
     /// Everything that is wrong with the options, each with its field.
     pub fn from_client(client: Kafka, options: KafkaConfig) -> Result<Self, Errors<ConfigError>> {
         let template = options.check_publishing()?;
-        Ok(Self::new(options, template, Some(client)))
+        Ok(Self::new(options, template, Link::new(Some(client), None)))
     }
 
-    fn new(config: KafkaConfig, template: TopicTemplate, client: Option<Kafka>) -> Self {
-        let link = Link::new(client);
+    fn new(config: KafkaConfig, template: TopicTemplate, link: Link) -> Self {
         Self { shared: Arc::new(Shared { config, link }), template, calls: TaskTracker::new() }
     }
 

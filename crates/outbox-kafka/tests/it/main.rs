@@ -3,12 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
 
 mod answers;
+mod authentication;
 mod batches;
 mod broker;
 mod contract;
 mod gateway;
 mod java_client;
 mod limits;
+mod managed;
 mod outage;
 mod security;
 mod tls;

@@ -117,7 +117,7 @@ impl Drop for Secured {
     }
 }
 
-fn acceptor(identity: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
+pub(crate) fn acceptor(identity: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
     let provider = Arc::new(ring::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
     let builder = match clients {

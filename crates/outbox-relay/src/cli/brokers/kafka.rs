@@ -82,12 +82,61 @@ const KEYS: &[Key] = &[
     key(
         KAFKA,
         "sasl",
-        Kind::Choice(&["none", "plain", "scram-sha-256", "scram-sha-512"]),
+        Kind::Choice(&["none", "plain", "scram-sha-256", "scram-sha-512", "oauthbearer", "aws-msk-iam"]),
         Default::Is("none"),
         "SASL mechanism. Can be combined with a client certificate.",
     ),
     key(KAFKA, "username", Kind::Text, Default::Absent("none"), "Username for SASL PLAIN and SCRAM."),
     key(KAFKA, "password", Kind::Secret, Default::Absent("none"), "Password for SASL PLAIN and SCRAM."),
+    key(
+        KAFKA,
+        "token",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Bearer token for `oauthbearer`. Mutually exclusive with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_token_url",
+        Kind::Text,
+        Default::Absent("none"),
+        "HTTPS endpoint that issues `oauthbearer` tokens with the client credentials grant.",
+    ),
+    key(
+        KAFKA,
+        "oauth_client_id",
+        Kind::Text,
+        Default::Absent("none"),
+        "OAuth client ID. Required with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_client_secret",
+        Kind::Secret,
+        Default::Absent("none"),
+        "OAuth client secret. Required with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_scope",
+        Kind::Text,
+        Default::Absent("none"),
+        "Space-separated scopes to request from `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_extensions",
+        Kind::List,
+        Default::Absent("none"),
+        "SASL extensions for `oauthbearer`, each `name=value`.",
+    ),
+    key(
+        KAFKA,
+        "aws_region",
+        Kind::Text,
+        Default::Absent("none"),
+        "AWS region of the cluster. Required for `aws-msk-iam`.",
+    ),
     key(
         KAFKA,
         "compression",
@@ -122,10 +171,14 @@ const KEYS: &[Key] = &[
 mod publisher {
     use std::sync::Arc;
 
+    use aws_credential_types::provider::ProvideCredentials as _;
+    use krafka::KrafkaError;
+    use krafka::auth::AwsMskIamCredentials;
     use outbox_core::Publisher;
     use outbox_kafka::{ConfigError, KafkaConfig, KafkaPublisher};
 
-    use crate::cli::failure::Failure;
+    use crate::cli::brokers::aws_credentials::AwsCredentials;
+    use crate::cli::failure::{Failure, with_causes};
     use crate::cli::settings::{Problem, RouteSettings, Table, format_duration};
 
     /// The engine would end each call before the publisher can say which of its events were confirmed.
@@ -148,8 +201,19 @@ mod publisher {
         let mut config: KafkaConfig = table.config()?;
         config.format = route.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let publisher = KafkaPublisher::connect(config);
+        let chain = Arc::new(AwsCredentials::new());
+        let publisher = KafkaPublisher::connect_with(config, move |region| msk_credentials(Arc::clone(&chain), region));
         let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
         Ok(Arc::new(publisher))
+    }
+
+    async fn msk_credentials(chain: Arc<AwsCredentials>, region: String) -> krafka::Result<AwsMskIamCredentials> {
+        let found = chain.provide_credentials().await;
+        let found = found.map_err(|error| KrafkaError::auth(format!("no AWS credentials: {}", with_causes(&error))))?;
+        let credentials = AwsMskIamCredentials::new(found.access_key_id(), found.secret_access_key(), region);
+        Ok(match found.session_token() {
+            Some(token) => credentials.with_session_token(token),
+            None => credentials,
+        })
     }
 }

@@ -2,6 +2,8 @@
 //!
 //! A broker is added in its file and in [`ALL`], and gets a feature of its name in `Cargo.toml`.
 
+#[cfg(any(feature = "kafka", feature = "sqs"))]
+mod aws_credentials;
 mod kafka;
 mod nats;
 mod rabbitmq;

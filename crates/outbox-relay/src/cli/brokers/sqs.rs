@@ -94,17 +94,13 @@ const KEYS: &[Key] = &[
 ];
 
 #[cfg(feature = "sqs")]
-#[path = "sqs_credentials.rs"]
-mod credentials;
-
-#[cfg(feature = "sqs")]
 mod publisher {
     use std::sync::Arc;
 
     use outbox_core::Publisher;
     use outbox_sqs::{ConfigError, SqsConfig, SqsPublisher};
 
-    use super::credentials::AwsCredentials;
+    use crate::cli::brokers::aws_credentials::AwsCredentials;
     use crate::cli::failure::Failure;
     use crate::cli::settings::{Problem, RouteSettings, Table, format_duration};
 

@@ -1,4 +1,4 @@
-//! Credentials of AWS as its tools find them.
+//! The AWS default credential chain, for SQS and Amazon MSK.
 
 use std::fmt;
 
