@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use krafka::admin::{AdminClient, DescribeClusterOptions, DescribeTopicsOptions};
 use krafka::auth::AuthConfig;
+use krafka::error::ErrorCode;
 use krafka::producer::{Acks, Producer, ProducerBuilder};
 use krafka::{CloseOptions, Kafka, KrafkaError};
 use outbox_core::{ErrorKind, PublishError};
@@ -36,6 +37,9 @@ const TLS_RELOAD: Duration = Duration::from_secs(60);
 const REQUEST_OVERHEAD_BYTES: usize = 64 * 1024;
 /// Topics known to exist, remembered so that a batch costs no question. Beyond it all are asked for again.
 const MAX_KNOWN_TOPICS: usize = 10_000;
+
+/// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
+const PROBE_TOPIC: &str = "outbox-health-check";
 
 /// A producer with its identity at the cluster, and what is known by way of it.
 pub(crate) struct Session {
@@ -151,8 +155,17 @@ impl Session {
             }
             None => {
                 let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
-                let asked = async { self.admin.describe_cluster(options).await.inspect_err(|error| self.note(error)) };
-                bounded(asked, config.connect_timeout, "the cluster gave no sign of life").await.map(drop)
+                let asked = async {
+                    match self.admin.describe_cluster(options).await {
+                        // Publishing does not need this permission, and the denial is a response.
+                        Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),
+                        Err(error) => {
+                            self.note(&error);
+                            Err(error)
+                        }
+                    }
+                };
+                bounded(asked, config.connect_timeout, "the cluster health check failed").await
             }
         };
         match &answer {
@@ -160,6 +173,19 @@ impl Session {
             _ => self.doubtful.store(false, Ordering::Relaxed),
         }
         answer
+    }
+
+    /// Checks that the cluster responds, without requiring any permission or topic.
+    pub(crate) async fn check_cluster(&self, config: &KafkaConfig) -> Result<(), PublishError> {
+        match self.probe(None, config).await {
+            // The client detects an unsupported API without a round trip, so this error does not prove liveness.
+            Err(error) if error.kind() == ErrorKind::Misconfigured => match self.probe(Some(PROBE_TOPIC), config).await
+            {
+                Err(error) if error.topic().is_some() => Ok(()),
+                result => result,
+            },
+            result => result,
+        }
     }
 
     pub(crate) fn is_doubtful(&self) -> bool {

@@ -154,8 +154,11 @@ impl Publisher for KafkaPublisher {
             return Err(closed());
         }
         let session = self.shared.link.session(&self.shared.config).await?;
-        let topic = self.template.is_static().then(|| self.template.as_str());
-        session.probe(topic, &self.shared.config).await
+        if self.template.is_static() {
+            session.probe(Some(self.template.as_str()), &self.shared.config).await
+        } else {
+            session.check_cluster(&self.shared.config).await
+        }
     }
 
     async fn close(&self) {

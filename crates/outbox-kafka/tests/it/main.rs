@@ -8,6 +8,7 @@ mod batches;
 mod broker;
 mod contract;
 mod gateway;
+mod health_check;
 mod java_client;
 mod limits;
 mod managed;

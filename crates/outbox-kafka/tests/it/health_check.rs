@@ -1,0 +1,29 @@
+//! Health checks need no more permissions or APIs than publishing.
+
+use std::time::Duration;
+
+use krafka::testing::{ApiKey, Control};
+use outbox_core::{ErrorKind, Publisher};
+
+use crate::broker::{connect, until};
+use crate::managed::Managed;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn denied_probe_proves_the_broker_is_up() {
+    let mock = Managed::start().await;
+    mock.broker.set_api_versions(ApiKey::DescribeCluster, 0, 0);
+    let publisher = connect(mock.config().with_topic("{aggregate_type}"));
+    publisher.check().await.unwrap();
+    publisher.check().await.unwrap();
+    assert_eq!(mock.broker.request_count(ApiKey::InitProducerId), 1, "the denial must not end the session");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn broker_without_describe_cluster_is_healthy_only_while_it_responds() {
+    let mock = Managed::start().await;
+    let publisher = connect(mock.config().with_topic("{aggregate_type}").with_connect_timeout(Duration::from_secs(1)));
+    until(|| async { publisher.check().await.is_ok() }).await;
+    assert!(!mock.broker.delete_topic("outbox-health-check"), "the probe must not create its topic");
+    mock.broker.on(ApiKey::Metadata, |_| Control::Silence);
+    assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Unavailable);
+}
