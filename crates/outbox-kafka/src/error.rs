@@ -70,6 +70,36 @@ pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Verdict {
     }
 }
 
+/// Adds the operator's remedy to an error, and drops the client's advice to disable idempotence, which is always on.
+pub(crate) fn with_remedy(mut error: KrafkaError) -> KrafkaError {
+    let (message, remedy) = match &mut error {
+        KrafkaError::Broker { code, message } => (message, remedy(*code)),
+        KrafkaError::Protocol { message, .. } => (message, None),
+        _ => return error,
+    };
+    if let Some(at) = message.find("; the producer is idempotent by default") {
+        message.truncate(at);
+    }
+    if let Some(remedy) = remedy {
+        message.push_str("; ");
+        message.push_str(remedy);
+    }
+    error
+}
+
+const fn remedy(code: ErrorCode) -> Option<&'static str> {
+    Some(match code {
+        // Kafka issues a producer ID only to a principal that may write to at least one topic.
+        ErrorCode::ClusterAuthorizationFailed => {
+            "grant WRITE on the topics (MSK IAM: WriteDataIdempotently on the cluster)"
+        }
+        ErrorCode::TopicAuthorizationFailed => "grant WRITE on the topic",
+        ErrorCode::MessageTooLarge => "raise the topic's max.message.bytes (default: the broker's message.max.bytes)",
+        ErrorCode::RecordListTooLarge => "raise the topic's segment.bytes to at least its max.message.bytes",
+        _ => return None,
+    })
+}
+
 fn of_code(code: ErrorCode, stage: Stage) -> Verdict {
     use ErrorCode as Code;
     match code {

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::auth::security;
 use crate::config::{Compression, KafkaConfig};
-use crate::error::{Stage, classify};
+use crate::error::{Stage, classify, with_remedy};
 
 /// What brokers show in their logs and tie quotas to.
 const CLIENT_ID: &str = "outbox";
@@ -142,7 +142,7 @@ impl Session {
             self.doubt();
         }
         let detail = format!("topic `{topic}` can't be used");
-        let publish_error = PublishError::new(verdict.kind, detail).with_source(error);
+        let publish_error = PublishError::new(verdict.kind, detail).with_source(with_remedy(error));
         if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 
@@ -265,7 +265,7 @@ async fn bounded<T>(
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) => {
             let kind = classify(&error, Stage::Asking).kind;
-            Err(PublishError::new(kind, what).with_source(error))
+            Err(PublishError::new(kind, what).with_source(with_remedy(error)))
         }
         Err(_) => Err(unavailable(format!("{what} within {limit:?}"))),
     }

@@ -11,7 +11,7 @@ use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::KafkaConfig;
-use crate::error::{Stage, Verdict, classify};
+use crate::error::{Stage, Verdict, classify, with_remedy};
 use crate::link::Session;
 
 /// One outcome for each record, in order. Everything has an end before `deadline`, which also bounds each wait.
@@ -170,17 +170,15 @@ impl Call<'_> {
                 self.session.forget(topic);
                 format!("topic `{topic}` refused it")
             }
-            ErrorKind::Rejected => format!(
-                "kafka can't take it: {} bytes for topic `{topic}`, max_message_bytes is {}",
-                crate::encode::batch_bytes(record),
-                self.config.max_message_bytes
-            ),
+            ErrorKind::Rejected => {
+                format!("rejected a record of {} bytes for topic `{topic}`", crate::encode::batch_bytes(record))
+            }
             ErrorKind::Throttled => format!("topic `{topic}` takes no more now"),
             ErrorKind::Unconfirmed => format!("sent to topic `{topic}`, and no answer tells what became of it"),
             ErrorKind::Unavailable => format!("not sent to topic `{topic}`"),
             _ => format!("topic `{topic}` did not take it"),
         };
-        let publish_error = PublishError::new(verdict.kind, detail).with_source(error);
+        let publish_error = PublishError::new(verdict.kind, detail).with_source(with_remedy(error));
         if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 }
