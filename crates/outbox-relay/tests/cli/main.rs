@@ -5,6 +5,8 @@
 mod api;
 mod api_client;
 mod api_hostile;
+#[cfg(all(unix, feature = "sqs"))]
+mod aws_credentials;
 mod binary;
 mod changes;
 mod commands;
