@@ -69,6 +69,9 @@ pub struct SqsConfig {
     /// [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
+    /// Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants. Standard
+    /// queues only. Default none.
+    pub tenant_header: Option<String>,
     /// How events are written. Not read from this table, since it belongs to the route. Default plain.
     #[serde(skip)]
     pub format: Format,
@@ -88,6 +91,7 @@ impl Default for SqsConfig {
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             max_in_flight: DEFAULT_MAX_IN_FLIGHT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
+            tenant_header: None,
             format: Format::default(),
         }
     }
@@ -181,6 +185,13 @@ impl SqsConfig {
         self
     }
 
+    /// Sets the header that identifies an event's tenant in a fair queue.
+    #[must_use]
+    pub fn with_tenant_header(mut self, name: impl Into<String>) -> Self {
+        self.tenant_header = Some(name.into());
+        self
+    }
+
     /// Sets how events are written.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
@@ -234,6 +245,11 @@ impl SqsConfig {
             (MIN_MESSAGE_BYTES..=DEFAULT_MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
             "max_message_bytes",
             format!("must be 1KiB to 1MiB, got {} bytes", self.max_message_bytes),
+        );
+        need(
+            self.tenant_header.is_none() || !self.is_fifo(),
+            "tenant_header",
+            "requires a standard queue; FIFO queues group messages by aggregate ID".to_owned(),
         );
         errors
     }

@@ -25,6 +25,8 @@ pub(crate) struct Message {
     pub(crate) attributes: Vec<Attribute>,
     /// Only for a FIFO queue.
     pub(crate) fifo: Option<Fifo>,
+    /// The message group in a standard queue.
+    pub(crate) tenant: Option<String>,
     /// What SQS counts: the body, and the names, types and values of the attributes.
     pub(crate) bytes: usize,
 }
@@ -60,7 +62,8 @@ pub(crate) fn encode(event: &Envelope, config: &SqsConfig) -> Result<Message, Pu
     let fifo = config
         .is_fifo()
         .then(|| Fifo { group_id: group_id(&event.aggregate_id), deduplication_id: event.event_id.to_string() });
-    Ok(Message { body: text, attributes, fifo, bytes })
+    let tenant = config.tenant_header.as_deref().and_then(|name| event.header(name)).map(group_id);
+    Ok(Message { body: text, attributes, fifo, tenant, bytes })
 }
 
 /// What the body is. JSON that the event holds as opaque bytes stays byte for byte: somebody may have signed it.

@@ -147,7 +147,7 @@ fn entry(index: usize, message: &Message) -> Result<SendMessageBatchRequestEntry
     let entry = SendMessageBatchRequestEntry::builder().id(entry_id(index)).message_body(&message.body);
     let (group, deduplication) = match &message.fifo {
         Some(fifo) => (Some(fifo.group_id.clone()), Some(fifo.deduplication_id.clone())),
-        None => (None, None),
+        None => (message.tenant.clone(), None),
     };
     entry
         .set_message_attributes(Some(attributes))

@@ -5,6 +5,7 @@
 mod answers;
 mod contract;
 mod events;
+mod fair_queues;
 mod queue;
 mod restart;
 mod stub;

@@ -91,6 +91,13 @@ const KEYS: &[Key] = &[
         Default::Is("1MiB"),
         "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are dead-lettered. Keep it within the queue's `MaximumMessageSize`.",
     ),
+    key(
+        SQS,
+        "tenant_header",
+        Kind::Text,
+        Default::Absent("no fair queuing"),
+        "Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants. Standard queues only.",
+    ),
 ];
 
 #[cfg(feature = "sqs")]
