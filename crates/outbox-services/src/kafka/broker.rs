@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Child;
 use std::time::Duration;
 
-use super::config::Ports;
+use super::config::{Membership, Ports};
 use super::{Options, admin, find, java};
 use crate::process::{Guard, Identity, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
 use crate::{Result, ServiceError};
@@ -51,10 +51,31 @@ impl Kafka {
     /// # Errors
     /// When Kafka is not installed ([`find`]) or it does not come up; the text holds its log's end.
     pub fn start(options: Options) -> Result<Self> {
+        let ports = Ports::pick(options.port)?;
+        Self::start_on(options, ports)
+    }
+
+    /// Starts three nodes, each a broker and a controller. A node's ID is its index in the result.
+    ///
+    /// Topics have three replicas and `min.insync.replicas=2`. Restarting a node requires another running node.
+    ///
+    /// # Errors
+    /// As [`Kafka::start`].
+    pub fn start_cluster() -> Result<Vec<Self>> {
+        let ports = [Ports::pick(None)?, Ports::pick(None)?, Ports::pick(None)?];
+        // The nodes start concurrently, because none becomes ready without a controller quorum.
+        let threads = [0, 1, 2].map(|node_id| {
+            let membership = Some(Membership { node_id, nodes: ports.to_vec() });
+            std::thread::spawn(move || Self::start_on(Options { membership, ..Options::default() }, ports[node_id]))
+        });
+        let nodes = threads.map(|thread| thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)));
+        nodes.into_iter().collect()
+    }
+
+    fn start_on(options: Options, ports: Ports) -> Result<Self> {
         let home = find()?;
         let dir = private_dir("outbox-kafka")?;
         let guard = Some(Guard::new(&dir)?);
-        let ports = Ports::pick(options.port)?;
         let mut broker = Self { home, options, dir, ports, server: None, guard };
         broker.format_storage()?;
         broker.launch(&[])?;
@@ -129,7 +150,7 @@ impl Kafka {
         if self.server.is_some() {
             return Err(ServiceError::new("Kafka runs already"));
         }
-        self.launch(&RESTART_ARGUMENTS)
+        if self.options.membership.is_some() { self.launch(&[]) } else { self.launch(&RESTART_ARGUMENTS) }
     }
 
     /// Stops the broker in its tracks: connections stay open, nothing is answered.

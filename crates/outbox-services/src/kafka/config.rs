@@ -13,6 +13,15 @@ pub struct Options {
     pub(super) port: Option<u16>,
     pub(super) profile: Profile,
     pub(super) security: Option<Security>,
+    pub(super) membership: Option<Membership>,
+}
+
+/// A node's place in a cluster.
+#[derive(Debug, Clone)]
+pub(super) struct Membership {
+    /// The index into `nodes`.
+    pub(super) node_id: usize,
+    pub(super) nodes: Vec<Ports>,
 }
 
 impl Options {
@@ -60,9 +69,16 @@ impl Options {
             direct += &format!(",SSL://127.0.0.1:{tls},SASL_SSL://127.0.0.1:{sasl}");
             settings += &security.properties();
         }
+        let mut voters = vec![format!("1@127.0.0.1:{controller}")];
+        if let Some(Membership { node_id, nodes }) = &self.membership {
+            // The last value of a repeated property takes effect.
+            settings += &format!("{}node.id={node_id}\n", include_str!("cluster.properties"));
+            voters = nodes.iter().enumerate().map(|(id, node)| format!("{id}@127.0.0.1:{}", node.controller)).collect();
+        }
+        let voters = voters.join(",");
         format!(
             "{settings}\n\
-             controller.quorum.voters=1@127.0.0.1:{controller}\n\
+             controller.quorum.voters={voters}\n\
              listeners=PLAINTEXT://127.0.0.1:{client},{direct},CONTROLLER://127.0.0.1:{controller}\n\
              advertised.listeners=PLAINTEXT://{advertised},{direct}\n"
         )

@@ -1,6 +1,6 @@
 //! Apache Kafka in KRaft mode: private brokers, and the shared broker of a test run.
 //!
-//! Each broker is one JVM that is also its own controller. Starting one takes about 3 s of CPU time, so tests use
+//! Each broker is one JVM that is also a controller. Starting one takes about 3 s of CPU time, so tests use
 //! [`shared()`] unless they need to stop or reconfigure the broker. Automatic topic creation is disabled.
 
 mod admin;
@@ -12,7 +12,7 @@ mod java;
 mod security;
 mod shared;
 
-pub use admin::{create_topic, record_count};
+pub use admin::{Partition, create_topic, describe_topic, record_count};
 pub use broker::{Detached, Kafka};
 pub use config::Options;
 pub use console::console_consumer;

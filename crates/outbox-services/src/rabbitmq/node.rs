@@ -19,6 +19,9 @@ const START_LIMIT: Duration = Duration::from_secs(120);
 /// A polite stop takes up to 7 s.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
+/// The shared secret of a cluster, which Erlang generates when the first node starts.
+const COOKIE_FILE: &str = "home/.erlang.cookie";
+
 /// The loopback ports of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ports {
@@ -72,7 +75,7 @@ impl RabbitMq {
     /// # Errors
     /// When there are no binaries ([`Binaries::find`]) or the node does not come up; the text holds its log's end.
     pub fn start() -> Result<Self> {
-        Self::start_node(None)
+        Self::start_node(None, &[])
     }
 
     /// Starts a node that also speaks TLS, see [`RabbitMq::tls_port`].
@@ -80,18 +83,44 @@ impl RabbitMq {
     /// # Errors
     /// As [`RabbitMq::start`].
     pub fn start_with_tls(tls: &Tls<'_>) -> Result<Self> {
-        Self::start_node(Some(tls))
+        Self::start_node(Some(tls), &[])
     }
 
-    fn start_node(tls: Option<&Tls<'_>>) -> Result<Self> {
+    /// Starts three clustered nodes. They share the first node's port mapper, so drop them together.
+    ///
+    /// Restarting a node requires another running node.
+    ///
+    /// # Errors
+    /// As [`RabbitMq::start`].
+    pub fn start_cluster() -> Result<Vec<Self>> {
+        let mut nodes = Vec::new();
+        for _ in 0..3 {
+            nodes.push(Self::start_node(None, &nodes)?);
+        }
+        Ok(nodes)
+    }
+
+    fn start_node(tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<Self> {
         let binaries = Binaries::find()?;
         let dir = private_dir("outbox-amqp")?;
         let guard = Some(Guard::new(&dir)?);
         let mut broker = Self { binaries, dir, ports: Ports::pick()?, server: None, mapper: None, guard };
-        broker.write_config(tls)?;
-        broker.start_mapper()?;
+        broker.write_config(tls, peers)?;
+        if let Some(first) = peers.first() {
+            broker.ports.mapper = first.ports.mapper;
+            fs::copy(first.dir.join(COOKIE_FILE), broker.dir.join(COOKIE_FILE))
+                .map_err(|error| ServiceError::while_doing("can't copy the Erlang cookie", error))?;
+        } else {
+            broker.start_mapper()?;
+        }
         broker.start_again()?;
         Ok(broker)
+    }
+
+    /// The Erlang node name.
+    #[must_use]
+    pub fn name(&self) -> String {
+        format!("outbox{}@localhost", self.ports.amqp)
     }
 
     /// The AMQP address of the default virtual host.
@@ -234,7 +263,7 @@ impl RabbitMq {
         self.process().ok_or_else(|| ServiceError::new("RabbitMQ is not running"))
     }
 
-    fn write_config(&self, tls: Option<&Tls<'_>>) -> Result<()> {
+    fn write_config(&self, tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<()> {
         let Ports { amqp, management, .. } = self.ports;
         // A queue that nobody reads yet passes 512 MB at some 20 000 messages; then publishers are blocked, time and again.
         let mut config = format!(
@@ -245,6 +274,12 @@ impl RabbitMq {
         );
         if let Some(tls) = tls {
             config += &tls.config(&self.dir, self.ports.tls);
+        }
+        if !peers.is_empty() {
+            config += "cluster_formation.peer_discovery_backend = classic_config\n";
+            for (index, node) in peers.iter().chain([self]).enumerate() {
+                config += &format!("cluster_formation.classic_config.nodes.{} = {}\n", index + 1, node.name());
+            }
         }
         let write = |name: &str, text: &str| fs::write(self.dir.join(name), text);
         fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o700))
@@ -326,12 +361,12 @@ impl RabbitMq {
         command
             // Joining fails only on a path that holds a colon, which then was not on the PATH.
             .env("PATH", std::env::join_paths(&path).unwrap_or_default())
-            .env("RABBITMQ_NODENAME", format!("outbox{}@localhost", self.ports.amqp))
+            .env("RABBITMQ_NODENAME", self.name())
             .env("RABBITMQ_DIST_PORT", self.ports.distribution.to_string())
             .env("ERL_EPMD_PORT", self.ports.mapper.to_string())
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("LANG", "C.UTF-8")
-            .env("RABBITMQ_CTL_ERL_ARGS", "+S 1:1")
+            .env("RABBITMQ_CTL_ERL_ARGS", "-kernel inet_dist_use_interface {127,0,0,1} +S 1:1")
             // The script then becomes the node instead of a parent that would stay behind after a kill.
             .env("RABBITMQ_ALLOW_INPUT", "true")
             .env(
