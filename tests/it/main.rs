@@ -24,6 +24,7 @@ mod bad_events;
 mod billing;
 mod chaos;
 mod clocks;
+mod clusters;
 mod consuming;
 mod cost;
 mod database_faults;

@@ -53,7 +53,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         must(command)
     };
     let chosen: Vec<&str> = filter.iter().map(String::as_str).collect();
-    prepared(nextest()?.args(&chosen))?;
+    prepared(nextest()?.args(full.then_some("--run-ignored=all")).args(&chosen))?;
     if chosen.is_empty() {
         println!("== documentation tests");
         prepared(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;

@@ -42,6 +42,11 @@ impl KafkaTopic {
         Some(Self { address: broker.address(), broker: Some(broker), name })
     }
 
+    /// On brokers that the caller owns, given as comma-separated `host:port` pairs.
+    pub(crate) fn on_cluster(brokers: String, name: &str) -> Self {
+        Self { broker: None, address: brokers, name: name.to_owned() }
+    }
+
     /// Reads every partition up to its high watermark.
     pub(crate) async fn records(&self) -> Vec<ConsumerRecord> {
         let count = block_in_place(|| record_count(&self.address, &self.name, PARTITIONS)).unwrap();

@@ -48,6 +48,11 @@ impl NatsStream {
         Some(Self::at(server.url(), Some(server)).await)
     }
 
+    /// An existing stream on a server that the caller owns.
+    pub(crate) async fn existing(url: String, name: &str) -> Self {
+        Self { name: name.to_owned(), ..Self::at(url, None).await }
+    }
+
     /// Changes what it was started with, without a restart.
     pub(crate) fn reload(&mut self, extra: &str) {
         block_in_place(|| own(&mut self.server).reload(extra)).unwrap();

@@ -1,0 +1,55 @@
+//! A Kafka topic with three partitions, three replicas and `min.insync.replicas=2`.
+
+use outbox_core::EventId;
+use outbox_testkit::services::kafka::{Kafka, describe_topic};
+use outbox_testkit::services::require_or_skip;
+use tokio::task::block_in_place;
+
+use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES};
+use crate::destination::{Destination as _, KafkaTopic};
+use crate::relay::RelayConfig;
+
+const TOPIC: &str = "orders";
+
+pub(super) struct KafkaCluster {
+    nodes: Vec<Kafka>,
+    topic: KafkaTopic,
+}
+
+impl Cluster for KafkaCluster {
+    async fn start() -> Option<Self> {
+        let nodes = block_in_place(|| require_or_skip("kafka", Kafka::start_cluster()))?;
+        let brokers: Vec<String> = nodes.iter().map(Kafka::address).collect();
+        let mut topic = KafkaTopic::on_cluster(brokers.join(","), TOPIC);
+        topic.make().await;
+        Some(Self { nodes, topic })
+    }
+
+    fn configure(&self, config: RelayConfig) -> RelayConfig {
+        self.topic.lead(config).with("route.0.kafka.confirm_timeout", CONFIRM_TIMEOUT)
+    }
+
+    fn apply(&mut self, action: Action, node: usize) {
+        let node = &mut self.nodes[node];
+        let result = block_in_place(|| match action {
+            Action::Kill => node.kill9(),
+            Action::Stop => node.stop(),
+            Action::Start => node.start_again(),
+        });
+        result.unwrap();
+    }
+
+    /// Returns the leader of one of the partitions.
+    async fn leader(&self) -> Option<usize> {
+        let mut partitions = Vec::new();
+        for node in &self.nodes {
+            partitions.extend(block_in_place(|| describe_topic(&node.address(), TOPIC)).ok()?);
+        }
+        let in_sync = partitions.iter().all(|partition| partition.in_sync == NODES);
+        partitions.first()?.leader.filter(|_| in_sync)
+    }
+
+    async fn stored(&mut self) -> Vec<EventId> {
+        self.topic.arrived().await
+    }
+}

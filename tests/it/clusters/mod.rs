@@ -1,0 +1,178 @@
+//! Node failures in three-node broker clusters lose no events, preserve order and use no attempts.
+//!
+//! Run with `cargo xtask test --full clusters::`.
+
+mod kafka;
+mod nats;
+mod rabbitmq;
+
+use std::time::{Duration, Instant};
+
+use outbox_core::EventId;
+
+use crate::database::{Database, number, run};
+use crate::deadline::{pass, seconds, until, within};
+use crate::load;
+use crate::relay::{Relay, RelayConfig};
+
+const NODES: usize = 3;
+const STEP_LIMIT: Duration = seconds(90);
+const CONFIRM_TIMEOUT: &str = "5s";
+/// Long enough for a publish and its retry to time out.
+const MAJORITY_OUTAGE: Duration = seconds(12);
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn kafka_survives_node_failures() {
+    within(seconds(540), Box::pin(survives_node_failures::<kafka::KafkaCluster>())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn nats_survives_node_failures() {
+    within(seconds(540), Box::pin(survives_node_failures::<nats::NatsCluster>())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn rabbitmq_survives_node_failures() {
+    within(seconds(540), Box::pin(survives_node_failures::<rabbitmq::RabbitMqCluster>())).await;
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Action {
+    /// `SIGKILL`.
+    Kill,
+    /// Graceful shutdown.
+    Stop,
+    Start,
+}
+
+/// Three nodes and a destination that is replicated to all of them.
+trait Cluster: Sized {
+    /// Returns `None` if the broker is neither installed nor required.
+    async fn start() -> Option<Self>;
+
+    /// Adds a route that lists every node.
+    fn configure(&self, config: RelayConfig) -> RelayConfig;
+
+    /// Blocks until the node has exited or accepts connections.
+    fn apply(&mut self, action: Action, node: usize);
+
+    /// Returns the node that leads the destination, or `None` until both other nodes follow it.
+    async fn leader(&self) -> Option<usize>;
+
+    /// Reads all events in consumer order, including duplicates.
+    async fn stored(&mut self) -> Vec<EventId>;
+}
+
+async fn survives_node_failures<C: Cluster>() {
+    let started = Instant::now();
+    let Some(db) = Database::shared("clusters").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let Some(cluster) = C::start().await else { return };
+    load::prepare(&db).await;
+    // With one attempt, any failure that counts against an event dead-letters it.
+    let relay = cluster.configure(config).with("relay.max_attempts", "1").with("relay.lease", "30s").start().await;
+    let mut writer = load::trickle(&db.url(), Duration::from_millis(20), 20);
+
+    let mut scenario = Scenario { cluster, db: &db, started };
+    scenario.expect_delivery("on a healthy cluster").await;
+    scenario.kill_leader().await;
+    scenario.restart_each_node().await;
+    scenario.lose_majority(&relay).await;
+
+    writer.shutdown().await;
+    // The aborted writer may still have a commit in flight; the lock waits for it.
+    run(&mut db.connect().await, "BEGIN; LOCK TABLE ledger; COMMIT").await;
+    scenario.wait_for_replicas().await;
+    scenario.expect_delivery("after the writer has stopped").await;
+    relay.wait_owner(STEP_LIMIT).await;
+    assert_eq!(relay.stop().await, Some(0));
+
+    let verdict = load::history(&db).await.judge(scenario.cluster.stored().await);
+    println!("{:.1?}: {verdict}", started.elapsed());
+    assert!(verdict.holds(), "{verdict}");
+}
+
+struct Scenario<'a, C> {
+    cluster: C,
+    db: &'a Database,
+    started: Instant,
+}
+
+impl<C: Cluster> Scenario<'_, C> {
+    async fn kill_leader(&mut self) {
+        let leader = self.wait_for_replicas().await;
+        self.interrupt(Action::Kill, leader).await;
+        self.expect_delivery("after the leader was killed").await;
+        self.cluster.apply(Action::Start, leader);
+    }
+
+    async fn restart_each_node(&mut self) {
+        for node in 0..NODES {
+            self.wait_for_replicas().await;
+            self.interrupt(Action::Stop, node).await;
+            self.expect_delivery(&format!("while node {node} is stopped")).await;
+            self.cluster.apply(Action::Start, node);
+        }
+    }
+
+    /// Kills both followers, so that the leader still receives events but cannot replicate them.
+    async fn lose_majority(&mut self, relay: &Relay) {
+        let leader = self.wait_for_replicas().await;
+        let (first, second) = ((leader + 1) % NODES, (leader + 2) % NODES);
+        self.interrupt(Action::Kill, first).await;
+        self.cluster.apply(Action::Kill, second);
+
+        load::fill_types(self.db, 50, &["stalled"]).await;
+        let reported = until(STEP_LIMIT, "the relay reports the outage", async || !relay.reason().await.is_empty());
+        tokio::join!(reported, pass(MAJORITY_OUTAGE));
+        self.assert_no_attempts("without a majority").await;
+        let pending = self.db.number("SELECT count(*) FROM outbox.events WHERE aggregate_type = 'stalled'").await;
+        assert_eq!(pending, 50, "events were acknowledged without a majority");
+
+        self.cluster.apply(Action::Start, first);
+        self.expect_delivery("after the majority is restored").await;
+        self.cluster.apply(Action::Start, second);
+    }
+
+    /// Takes a node down during a burst, so that publishes are likely to be in flight.
+    async fn interrupt(&mut self, action: Action, node: usize) {
+        const BURST: i64 = 1_000;
+        let mut conn = self.db.connect().await;
+        load::fill(self.db, BURST, 10).await;
+        let pending = "SELECT count(*) FROM outbox.events WHERE aggregate_id LIKE 'filled-%'";
+        until(STEP_LIMIT, "the burst is being delivered", async || number(&mut conn, pending).await < BURST).await;
+        self.cluster.apply(action, node);
+    }
+
+    /// Waits until all nodes replicate the destination, and returns its leader.
+    async fn wait_for_replicas(&self) -> usize {
+        let mut leader = None;
+        until(STEP_LIMIT, "both followers have joined the leader", async || {
+            leader = self.cluster.leader().await;
+            leader.is_some()
+        })
+        .await;
+        leader.unwrap()
+    }
+
+    /// Commits new events and waits until they and all earlier events have been delivered.
+    async fn expect_delivery(&self, phase: &str) {
+        load::fill(self.db, 20, 20).await;
+        let mut conn = self.db.connect().await;
+        let last = number(&mut conn, "SELECT coalesce(max(id), 0) FROM outbox.events").await;
+        let pending = format!("SELECT count(*) FROM outbox.events WHERE id <= {last}");
+        let goal = format!("events are delivered {phase}");
+        until(STEP_LIMIT, &goal, async || number(&mut conn, &pending).await == 0).await;
+        self.assert_no_attempts(phase).await;
+        println!("{:.1?}: {goal}", self.started.elapsed());
+    }
+
+    async fn assert_no_attempts(&self, phase: &str) {
+        let counts = (self.db.count("retries").await, self.db.count("dead_letters").await);
+        let reasons = "SELECT DISTINCT reason FROM outbox.dead_letters LIMIT 5";
+        assert_eq!(counts, (0, 0), "attempts were used {phase}: {}", self.db.psql(reasons));
+    }
+}
