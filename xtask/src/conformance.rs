@@ -1,14 +1,15 @@
-//! The table of the publishers' conformance suite: what each check found for each broker and variant, as the tests noted
-//! it in the ledger. `docs/brokers/conformance.md` keeps it.
+//! Generates `docs/brokers/conformance.md` from the results that the tests recorded in the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 
-use outbox_services::CHECK;
+use outbox_services::sqs::{self, Emulator};
+use outbox_services::{CHECK, kafka, nats, rabbitmq};
 
 use crate::Outcome;
 use crate::cargo::root;
+use crate::servers::variable;
 
 /// The page, below the workspace's root.
 const PAGE: &str = "docs/brokers/conformance.md";
@@ -21,9 +22,43 @@ const SUITES_OWN: &str = "outbox-testkit";
 
 const TITLE: &str = "# Conformance
 
-Every publisher against its real broker, in each variant, through the checks of `outbox_testkit::publisher_suite`.
-`cargo xtask test` prints this table from what its tests noted and fails where this page differs; `UPDATE_DOCS=1 cargo
-xtask test` writes it anew.
+Every publisher runs the checks in `outbox_testkit::publisher_suite` against the [servers](#servers) listed below.
+**SQS is tested on emulators, not on AWS.**
+
+`cargo xtask test` fails if its results differ from this page. Regenerate the page with `UPDATE_DOCS=1 cargo xtask test`.
+
+## Publisher checks
+
+";
+
+const SUBSTITUTES: &str = "
+`full_topic_does_not_affect_other_topics` uses a stub for SQS, the fake cluster of the krafka client for Kafka, and a
+classic queue in both RabbitMQ columns.
+";
+
+const CLUSTERS: &str = "
+## Cluster runs
+
+These tests run only with `cargo xtask test --full`. A relay process is configured with all three nodes of a cluster.
+Under continuous writes, each test kills the leader, restarts each node in turn, and then kills and restarts two nodes.
+It fails if an event is lost, reordered within its aggregate or acknowledged without a majority, or if an attempt is
+used (`max_attempts = 1`). Duplicates are allowed. Network partitions and disk loss are not tested.
+
+";
+
+/// The server, destination and test name of each cluster run.
+const CLUSTER_RUNS: [[&str; 3]; 3] = [
+    ["Apache Kafka", "3 partitions, 3 replicas, `min.insync.replicas=2`", "clusters::kafka_survives_node_failures"],
+    ["NATS", "JetStream stream, 3 replicas", "clusters::nats_survives_node_failures"],
+    ["RabbitMQ", "Quorum queue, 3 members", "clusters::rabbitmq_survives_node_failures"],
+];
+
+/// Introduces the last table of the page, which depends on the machine and is not compared.
+const SERVERS: &str = "
+## Servers
+
+The webhook checks use an in-process HTTP server; `handler` and `stdout` need no server. These versions were installed
+when the page was generated. Other machines may test other versions.
 
 ";
 
@@ -36,24 +71,62 @@ struct Line<'a> {
     remarks: &'a str,
 }
 
-/// Prints what ran. After a full run the page must be the same.
-pub(crate) fn judge(ledger: &str, all_ran: bool) -> Outcome {
+/// Prints the results. After an unfiltered run, compares them with the page or regenerates it.
+pub(crate) fn judge(ledger: &str, all_ran: bool, full: bool) -> Outcome {
     let table = table(&lines(ledger)?);
     print!("{table}");
     if !all_ran {
         return Ok(());
     }
-    let (path, page) = (root().join(PAGE), format!("{TITLE}{table}"));
+    if full && let Some(test) = missing_cluster_run(ledger) {
+        return Err(format!("{PAGE} lists {test}, which did not run"));
+    }
+    let path = root().join(PAGE);
+    let results = format!("{TITLE}{table}{SUBSTITUTES}{CLUSTERS}{}", cluster_table());
     if std::env::var_os(UPDATE_VARIABLE).is_some() {
+        let page = format!("{results}{SERVERS}{}", server_table().map_err(|error| error.to_string())?);
         return fs::write(&path, page).map_err(|error| format!("can't write {PAGE}: {error}"));
     }
     match fs::read_to_string(&path) {
-        Ok(written) if written == page => Ok(()),
-        Ok(_) => Err(format!(
-            "{PAGE} differs from what the tests noted: a check or a variant is new, gone or judged otherwise ({UPDATE_VARIABLE}=1 writes it anew)"
-        )),
+        Ok(page) if is_current(&page, &results) => Ok(()),
+        Ok(_) => Err(format!("{PAGE} is out of date; regenerate it with {UPDATE_VARIABLE}=1")),
         Err(error) => Err(format!("can't read {PAGE} ({UPDATE_VARIABLE}=1 writes it): {error}")),
     }
+}
+
+fn is_current(page: &str, results: &str) -> bool {
+    page.split_once(SERVERS).is_some_and(|(written, _)| written == results)
+}
+
+fn missing_cluster_run(ledger: &str) -> Option<&'static str> {
+    CLUSTER_RUNS.into_iter().map(|[_, _, test]| test).find(|test| !ledger.contains(&format!("\tused\t{test}\n")))
+}
+
+fn cluster_table() -> String {
+    let mut rows = vec![vec!["Server", "Destination", "Test"]];
+    rows.extend(CLUSTER_RUNS.map(Vec::from));
+    aligned(&rows)
+}
+
+fn server_table() -> outbox_services::Result<String> {
+    let version = |installed: &str, overrides: &[&str]| {
+        let external = overrides.iter().any(|name| variable(name).is_some());
+        if external { "unknown (external server)" } else { installed }.to_owned()
+    };
+    let kafka = version(kafka::VERSION, &[kafka::URL_VARIABLE, kafka::HOME_VARIABLE]);
+    let new_nats = version(&nats::Binary::find(nats::Version::New)?.version, &[nats::URL_VARIABLE]);
+    let old_nats = nats::Binary::find(nats::Version::Old)?.version;
+    let rabbitmq = version(&rabbitmq::Binaries::find()?.version, &[rabbitmq::URL_VARIABLE]);
+    let fauxqs = version(Emulator::Fauxqs.version(), &[sqs::URL_VARIABLE]);
+    Ok(aligned(&[
+        vec!["Server", "Version", "Used for"],
+        vec!["Apache Kafka", kafka.as_str(), "`kafka` columns, cluster run"],
+        vec!["NATS", new_nats.as_str(), "`nats new server` column, cluster run"],
+        vec!["NATS", old_nats.as_str(), "`nats old server` column"],
+        vec!["RabbitMQ", rabbitmq.as_str(), "`rabbitmq` columns, cluster run"],
+        vec!["fauxqs (SQS emulator)", fauxqs.as_str(), "`sqs` columns"],
+        vec!["MiniStack (SQS emulator)", Emulator::Ministack.version(), "Restart tests outside this suite"],
+    ]))
 }
 
 fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
@@ -64,8 +137,12 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
             [CHECK, SUITES_OWN, ..] => {}
             [CHECK, package, variant, check, result, remarks] => {
                 let broker = package.strip_prefix("outbox-").unwrap_or(package);
-                // The relay's own publisher has no broker.
-                let column = if broker == "relay" { variant.to_owned() } else { format!("{broker} {variant}") };
+                let column = match broker {
+                    // The relay's own publishers have no broker.
+                    "relay" => variant.to_owned(),
+                    "sqs" => format!("sqs {variant} (emulator)"),
+                    _ => format!("{broker} {variant}"),
+                };
                 let column = column.replace('_', " ");
                 lines.insert(Line { check, column, passed: result == "passed", remarks });
             }
@@ -102,7 +179,9 @@ fn table(lines: &BTreeSet<Line<'_>>) -> String {
     });
     let head = std::iter::once("check").chain(columns.iter().copied()).collect();
     let mut text = aligned(&std::iter::once(head).chain(cells).collect::<Vec<_>>());
-    text.push_str("\n`yes`: passed. `-`: not claimed, so there was nothing to check.\n\n");
+    text.push_str(
+        "\n`yes`: passed. `-`: not applicable; the publisher or its test harness does not claim the capability.\n\n",
+    );
     for (at, note) in notes.iter().enumerate() {
         // Writing to a String can't fail.
         let _ = writeln!(text, "{}. Not claimed: {note}.", at + 1);
@@ -131,7 +210,24 @@ fn aligned(rows: &[Vec<&str>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{lines, table};
+    use super::{CLUSTER_RUNS, SERVERS, is_current, lines, missing_cluster_run, table};
+
+    #[test]
+    fn results_are_compared_but_server_versions_are_not() {
+        for version in ["3.10.8", "4.2.5"] {
+            let page = format!("results{SERVERS}| RabbitMQ | {version} |\n");
+            assert!(is_current(&page, "results"));
+            assert!(!is_current(&page, "other results"));
+        }
+        assert!(!is_current("results", "results"));
+    }
+
+    #[test]
+    fn missing_cluster_run_is_reported() {
+        let ledger = CLUSTER_RUNS.map(|[_, _, test]| format!("pg\tused\t{test}\n"));
+        assert_eq!(missing_cluster_run(&ledger.concat()), None);
+        assert_eq!(missing_cluster_run(&ledger[1..].concat()), Some(CLUSTER_RUNS[0][2]));
+    }
 
     #[test]
     fn each_result_has_its_place_and_each_reason_its_note() {
@@ -143,12 +239,12 @@ mod tests {
             check\toutbox-nats\tnew_server\ta\tpassed\t\n\
             check\toutbox-testkit\tcapable\ta\tpassed\t\n";
         let expected = "\
-| check | nats new server | sqs fifo | sqs standard | stdout |
-|-------|-----------------|----------|--------------|--------|
-| a     | yes             |          |              | - (1)  |
-| b     |                 | yes      | yes (2)      | - (1)  |
+| check | nats new server | sqs fifo (emulator) | sqs standard (emulator) | stdout |
+|-------|-----------------|---------------------|-------------------------|--------|
+| a     | yes             |                     |                         | - (1)  |
+| b     |                 | yes                 | yes (2)                 | - (1)  |
 
-`yes`: passed. `-`: not claimed, so there was nothing to check.
+`yes`: passed. `-`: not applicable; the publisher or its test harness does not claim the capability.
 
 1. Not claimed: faults.
 2. Not claimed: faults; a part.

@@ -60,7 +60,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     }
     println!("== conformance of publishers");
     let noted = ledger.text()?;
-    let conformed = conformance::judge(&noted, chosen.is_empty());
+    let conformed = conformance::judge(&noted, chosen.is_empty(), full);
     println!("== services used");
     judge_services(&noted, chosen.is_empty())?;
     conformed

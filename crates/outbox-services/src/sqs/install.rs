@@ -8,10 +8,6 @@ use crate::install::{fresh, make_base_dir, part_of, publish, remove};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
-/// The newest fauxqs that runs on Node.js 20.
-const FAUXQS: &str = "fauxqs@1.9.2";
-const MINISTACK: &str = "ministack==1.5.33";
-
 /// Downloads an emulator and returns its directory. Returns at once when it is there already.
 ///
 /// # Errors
@@ -32,12 +28,12 @@ pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
         Emulator::Fauxqs => command
             .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"])
             .arg(&work)
-            .arg(FAUXQS),
+            .arg(format!("fauxqs@{}", emulator.version())),
         Emulator::Ministack => command
             .args(["-m", "pip", "install", "--quiet", "--no-compile", "--disable-pip-version-check"])
             .args(["--root-user-action", "ignore", "--target"])
             .arg(&work)
-            .arg(MINISTACK),
+            .arg(format!("ministack=={}", emulator.version())),
     };
     run(command.current_dir(&work)).map_err(|error| {
         let advice = format!("install {needs}, or set {URL_VARIABLE} to a server that speaks SQS");
