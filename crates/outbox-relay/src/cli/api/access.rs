@@ -52,15 +52,13 @@ impl Access<'_> {
     }
 }
 
-const NO_TOKEN: &str = "Authorization: is missing or wrong; send `Authorization: Bearer <token>` with the token of \
+const NO_TOKEN: &str = "Authorization: missing or invalid; send `Authorization: Bearer <token>` with the token from \
                         admin.token_file";
-const NEEDS_TOKEN: &str = "admin.token: is not set, and this address can be reached from other machines; set \
-                           admin.token_file, and send `Authorization: Bearer <token>`";
-const FROM_A_PAGE: &str = "Origin: web pages may not use this API without a token; set admin.token_file, or leave the \
-                           header out";
-const FROM_ANOTHER_SITE: &str = "Sec-Fetch-Site: web pages may not use this API without a token; set admin.token_file";
-const FOREIGN_HOST: &str = "Host: is neither `localhost` nor an address, and there is no token; ask by address, or set \
-                            admin.token_file";
+const NEEDS_TOKEN: &str = "admin.token: required when admin.listen is not a loopback address; set \
+                           admin.token_file and send `Authorization: Bearer <token>`";
+const FROM_A_PAGE: &str = "Origin: browser requests require a token; set admin.token_file or omit the header";
+const FROM_ANOTHER_SITE: &str = "Sec-Fetch-Site: browser requests require a token; set admin.token_file";
+const FOREIGN_HOST: &str = "Host: must be `localhost` or an IP address; set admin.token_file to allow other names";
 
 fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     let (scheme, token) = headers.get(AUTHORIZATION)?.as_bytes().split_at_checked("Bearer ".len())?;

@@ -98,7 +98,7 @@ async fn show(connection: &mut PgConnection, schema: &SchemaName, event_id: Even
     let bytes = dead_letters::size(connection, schema, event_id).await.map_err(|error| refused(&error, schema))?;
     if bytes > MAX_SHOWN_BYTES {
         let text = format!(
-            "event_id: {event_id} has {bytes} bytes, more than the {MAX_SHOWN_BYTES} that a relay shows; use `outbox-relay \
+            "event_id: {event_id} is {bytes} bytes, over the API limit of {MAX_SHOWN_BYTES}; use `outbox-relay \
              dead-letters show {event_id}`"
         );
         return Err(Refusal::new(StatusCode::UNPROCESSABLE_ENTITY, text));
@@ -120,7 +120,9 @@ async fn make(connection: &mut PgConnection, schema: &SchemaName, change: Change
     let now = now(connection).await?;
     let until = until.unwrap_or(now);
     if until > now {
-        return Err(Failure::Usage("until: lies ahead; send that of the answer before".to_owned()));
+        return Err(Failure::Usage(
+            "until: must not be in the future; use the value from the previous response".to_owned(),
+        ));
     }
     selector.before = Some(selector.before.map_or(until, |before| before.min(until)));
     let operator = because(reason);

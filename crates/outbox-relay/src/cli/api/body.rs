@@ -28,7 +28,7 @@ pub(super) fn must_be_json(headers: &HeaderMap) -> Result<(), Refusal> {
 pub(super) async fn read(body: Body) -> Result<Vec<u8>, Refusal> {
     let (mut bytes, mut seen, mut chunks) = (Vec::new(), 0_usize, body.into_data_stream());
     while let Some(chunk) = chunks.next().await {
-        let cut_off = |_| Refusal::new(StatusCode::BAD_REQUEST, "body: was cut off; send it whole");
+        let cut_off = |_| Refusal::new(StatusCode::BAD_REQUEST, "body: incomplete; resend the request");
         let chunk = chunk.map_err(cut_off)?;
         seen = seen.saturating_add(chunk.len());
         if seen <= MAX_BYTES {
@@ -38,7 +38,7 @@ pub(super) async fn read(body: Body) -> Result<Vec<u8>, Refusal> {
         }
     }
     if seen > MAX_BYTES {
-        let text = format!("body: has more than {MAX_BYTES} bytes; name fewer event ids in one request");
+        let text = format!("body: exceeds {MAX_BYTES} bytes; send fewer event ids per request");
         return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, text));
     }
     Ok(bytes)

@@ -54,7 +54,7 @@ fn the_description_has_the_fields_that_are_read() {
         let id = "00000000-0000-4000-8000-000000000001";
         let refused = Question::read(operation, id, Fields::from_json(b"{\"?\":0}").unwrap()).unwrap_err();
         let refused = refused.to_string();
-        let known = refused.strip_prefix("?: unknown field; known are: ").unwrap();
+        let known = refused.strip_prefix("?: unknown field; valid fields: ").unwrap();
         let read = known.split(", ").filter(|name| *name != "none").map(str::to_owned).collect();
         assert_eq!(described, read, "{path}");
     }

@@ -29,7 +29,7 @@ pub(super) struct Fields {
 impl Fields {
     /// From `a=b&c=d`; only `event_ids` may come several times.
     pub(super) fn from_query(query: &str) -> Result<Self, Problem> {
-        let encoding = || Problem::new("query", "is no percent-encoded UTF-8").remedy("write `%` as `%25`");
+        let encoding = || Problem::new("query", "invalid percent-encoded UTF-8").remedy("write `%` as `%25`");
         if !is_percent_encoded(query) {
             return Err(encoding());
         }
@@ -44,7 +44,7 @@ impl Fields {
                 None if name == "event_ids" => drop(given.insert(name.into_owned(), Value::Array(vec![value]))),
                 None => drop(given.insert(name.into_owned(), value)),
                 Some(Value::Array(values)) => values.push(value),
-                Some(_) => return Err(Problem::new(shown(&name), "is given twice").remedy("keep one of them")),
+                Some(_) => return Err(Problem::new(shown(&name), "duplicate parameter").remedy("specify it once")),
             }
         }
         Ok(Self { given, is_query: true, known: Vec::new() })
@@ -58,9 +58,9 @@ impl Fields {
             Err(error) if error.is_data() => {
                 // It repeats a text in the place of the object, of any length.
                 let why: String = error.to_string().chars().take(MAX_WHY).collect();
-                Err(Problem::new("body", format!("is no JSON object that has each field once: {why}")).remedy(example))
+                Err(Problem::new("body", format!("must be a JSON object with unique fields: {why}")).remedy(example))
             }
-            Err(error) => Err(Problem::new("body", format!("is no JSON: {error}")).remedy(example)),
+            Err(error) => Err(Problem::new("body", format!("invalid JSON: {error}")).remedy(example)),
         }
     }
 
@@ -69,10 +69,10 @@ impl Fields {
             None => Ok(None),
             // PostgreSQL holds none.
             Some(Value::String(text)) if text.contains('\0') => {
-                Err(Problem::new(name, "holds a NUL character").remedy("leave it out"))
+                Err(Problem::new(name, "contains a NUL character").remedy("remove the character"))
             }
             Some(Value::String(text)) => Ok(Some(text)),
-            Some(other) => Err(self.wrong(name, "text", &other)),
+            Some(other) => Err(self.wrong(name, "a string", &other)),
         }
     }
 
@@ -94,7 +94,7 @@ impl Fields {
             other => other.as_i64(),
         };
         let within = number.filter(|number| (least..=most).contains(number));
-        within.map(Some).ok_or_else(|| self.wrong(name, &format!("a whole number from {least} to {most}"), &given))
+        within.map(Some).ok_or_else(|| self.wrong(name, &format!("an integer from {least} to {most}"), &given))
     }
 
     pub(super) fn event_ids(&mut self) -> Result<Vec<Uuid>, Problem> {
@@ -106,8 +106,8 @@ impl Fields {
         };
         // An empty list must not mean all events.
         if values.is_empty() || values.len() > MAX_EVENT_IDS {
-            let problem = format!("must hold 1 to {MAX_EVENT_IDS} event ids, got {}", values.len());
-            return Err(Problem::new(name, problem).remedy("leave it out, or send several requests"));
+            let problem = format!("must contain 1 to {MAX_EVENT_IDS} event ids, got {}", values.len());
+            return Err(Problem::new(name, problem).remedy("omit the field or split the request"));
         }
         let id = |value: &Value| {
             value
@@ -124,7 +124,7 @@ impl Fields {
             None => Ok(()),
             Some(name) => {
                 let known = if self.known.is_empty() { "none".to_owned() } else { self.known.join(", ") };
-                let problem = Problem::new(shown(name), "unknown field").remedy(format!("known are: {known}"));
+                let problem = Problem::new(shown(name), "unknown field").remedy(format!("valid fields: {known}"));
                 Err(problem.nearest(name, self.known))
             }
         }
@@ -133,11 +133,11 @@ impl Fields {
     fn wrong(&self, name: &str, wanted: &str, got: &Value) -> Problem {
         let shown = match got {
             Value::String(text) if self.is_query => format!("`{}`", shown(text)),
-            Value::String(text) => format!("the text `{}`", shown(text)),
+            Value::String(text) => format!("the string `{}`", shown(text)),
             other => shown(&other.to_string()),
         };
         let problem = Problem::new(name, format!("must be {wanted}, got {shown}"));
-        if got.is_null() { problem.remedy("leave it out") } else { problem.remedy("see /api/v1/openapi.json") }
+        if got.is_null() { problem.remedy("omit the field") } else { problem.remedy("see /api/v1/openapi.json") }
     }
 
     fn take(&mut self, name: &'static str) -> Option<Value> {
@@ -168,7 +168,7 @@ impl<'de> Visitor<'de> for Members {
         let mut given = Map::new();
         while let Some((name, value)) = members.next_entry::<String, Value>()? {
             if given.contains_key(&name) {
-                return Err(A::Error::custom(format_args!("`{}` is given twice", shown(&name))));
+                return Err(A::Error::custom(format_args!("duplicate field `{}`", shown(&name))));
             }
             given.insert(name, value);
         }
@@ -208,23 +208,23 @@ mod tests {
             let found = found.unwrap_err();
             assert!(found.starts_with(expected), "{found}");
         };
-        check(query("kind=%zz"), "query: is no percent-encoded UTF-8; ");
-        check(query("kind=%ff"), "query: is no percent-encoded UTF-8; ");
-        check(query("kind=a&kind=b"), "kind: is given twice; ");
-        check(query("limit=10"), "limit: must be a whole number from 1 to 9, got `10`; ");
-        check(json("{"), "body: is no JSON: ");
-        check(json("[]"), "body: is no JSON object that has each field once: ");
+        check(query("kind=%zz"), "query: invalid percent-encoded UTF-8; ");
+        check(query("kind=%ff"), "query: invalid percent-encoded UTF-8; ");
+        check(query("kind=a&kind=b"), "kind: duplicate parameter; ");
+        check(query("limit=10"), "limit: must be an integer from 1 to 9, got `10`; ");
+        check(json("{"), "body: invalid JSON: ");
+        check(json("[]"), "body: must be a JSON object with unique fields: ");
         let long = json(&format!("\"{}\"", "x".repeat(60_000))).unwrap_err();
-        assert!(long.starts_with("body: is no JSON object") && long.len() < 400, "{} bytes", long.len());
-        check(json(r#"{"limit":"5"}"#), "limit: must be a whole number from 1 to 9, got the text `5`; ");
+        assert!(long.starts_with("body: must be a JSON object") && long.len() < 400, "{} bytes", long.len());
+        check(json(r#"{"limit":"5"}"#), "limit: must be an integer from 1 to 9, got the string `5`; ");
         check(json(r#"{"a\\b \"c\"":1}"#), r#"a\b "c": unknown field"#);
-        check(json(r#"{"limit":1.0}"#), "limit: must be a whole number");
+        check(json(r#"{"limit":1.0}"#), "limit: must be an integer");
         check(json(r#"{"all":"true"}"#), "all: must be `true` or `false`");
-        check(json(r#"{"kind":null}"#), "kind: must be text, got null; leave it out");
-        check(json(r#"{"kind":"\u0000"}"#), "kind: holds a NUL character; ");
-        check(json(r#"{"event_ids":[]}"#), "event_ids: must hold 1 to 1000 event ids, got 0; ");
+        check(json(r#"{"kind":null}"#), "kind: must be a string, got null; omit the field");
+        check(json(r#"{"kind":"\u0000"}"#), "kind: contains a NUL character; ");
+        check(json(r#"{"event_ids":[]}"#), "event_ids: must contain 1 to 1000 event ids, got 0; ");
         check(json(r#"{"event_ids":["x"]}"#), "event_ids: must be a list of event ids");
         check(json(r#"{"kinds":"x"}"#), "kinds: unknown field; did you mean `kind`?");
-        check(json(r#"{"entirely":"x"}"#), "entirely: unknown field; known are: kind, all, limit, event_ids");
+        check(json(r#"{"entirely":"x"}"#), "entirely: unknown field; valid fields: kind, all, limit, event_ids");
     }
 }

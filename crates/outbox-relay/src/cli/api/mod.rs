@@ -120,7 +120,9 @@ impl Api {
             Verb::Post => {
                 body::must_be_json(&head.headers)?;
                 if head.uri.query().is_some() {
-                    return Err(Problem::new("query", "is not read here").remedy("send the fields in the body").into());
+                    return Err(Problem::new("query", "not allowed on POST requests")
+                        .remedy("send the fields in the body")
+                        .into());
                 }
                 Fields::from_json(&body::read(body).await?)?
             }
@@ -156,9 +158,9 @@ pub(super) fn refusals(query: &str, body: &[u8]) -> Vec<String> {
     OPERATIONS.into_iter().filter_map(read).collect()
 }
 
-const UNKNOWN_PATH: &str = "path: there is nothing here; see /api/v1/openapi.json";
-const OTHER_METHOD: &str = "method: this path has another one; see the header `Allow` and /api/v1/openapi.json";
-const TOO_LATE: &str = "the database did not answer in time; look at the status before you try again";
+const UNKNOWN_PATH: &str = "path: not found; see /api/v1/openapi.json";
+const OTHER_METHOD: &str = "method: not allowed for this path; see the `Allow` header and /api/v1/openapi.json";
+const TOO_LATE: &str = "database request timed out; check whether the change was applied before retrying";
 
 /// Before everything else: who asks, and how much. Behind it: what holds for all answers.
 async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
@@ -179,6 +181,6 @@ fn is_short(headers: &HeaderMap) -> Result<(), Refusal> {
     if bytes <= MAX_HEAD_BYTES {
         return Ok(());
     }
-    let text = format!("headers: have more than {MAX_HEAD_BYTES} bytes; send fewer");
+    let text = format!("headers: exceed {MAX_HEAD_BYTES} bytes; send fewer or shorter headers");
     Err(Refusal::new(StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, text))
 }

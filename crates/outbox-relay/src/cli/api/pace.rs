@@ -37,11 +37,11 @@ impl Pace {
     pub(super) async fn place(&self) -> Result<SemaphorePermit<'_>, Refusal> {
         let refused = |text: &str| Refusal::new(StatusCode::TOO_MANY_REQUESTS, text);
         if !self.is_paid(Instant::now()) {
-            return Err(refused("too many requests: more than 10 a second; try again in a second"));
+            return Err(refused("too many requests: the limit is 10 per second; retry in 1 second"));
         }
         match tokio::time::timeout(WAIT, self.places.acquire()).await {
             Ok(Ok(place)) => Ok(place),
-            _ => Err(refused("too many requests at once: others are still being answered; try again in a second")),
+            _ => Err(refused("too many concurrent requests; retry in 1 second")),
         }
     }
 

@@ -107,7 +107,7 @@ impl Question {
                 let (dry_run, reason) = (fields.switch("dry_run")?, fields.text("reason")?);
                 let purge = before.map(|before| Self::Purge(Purge { before, after, dry_run, reason }));
                 fields.finish()?;
-                let missing = || Problem::new("before", "is missing").remedy("say until when, such as \"30d\"");
+                let missing = || Problem::new("before", "is missing").remedy("specify a cutoff, such as \"30d\"");
                 return purge.ok_or_else(missing).map(Some);
             }
         };
@@ -123,32 +123,35 @@ impl Change {
     /// What the command line refuses too.
     fn is_meant(&self) -> Result<(), Problem> {
         if self.after > 0 && self.until.is_none() {
-            let problem = Problem::new("until", "is missing, and what has come since would be found too");
-            return Err(problem.remedy("send that of the answer before, with `after`"));
+            let problem = Problem::new("until", "is required with `after`");
+            return Err(problem.remedy("use the value from the previous response"));
         }
         if !self.which.all && !self.which.names_some() {
             let kind = if matches!(self.what, What::CancelScheduled | What::Replay { .. }) { "" } else { "kind, " };
             let remedy = format!(
-                "name event_ids, aggregate_type, aggregate_id, event_type, {kind}since or before, or send \"all\": true"
+                "specify event_ids, aggregate_type, aggregate_id, event_type, {kind}since or before, or send \"all\": true"
             );
-            return Err(Problem::new("body", "does not say which events").remedy(remedy));
+            return Err(Problem::new("body", "no event filter").remedy(remedy));
         }
         if matches!(self.what, What::Discard) && self.reason.is_none() && !self.dry_run {
-            return Err(Problem::new("reason", "is missing").remedy("say why they are deleted for good"));
+            return Err(
+                Problem::new("reason", "is missing").remedy("give a reason for permanently deleting dead letters")
+            );
         }
         Ok(())
     }
 }
 
 fn event_id(name: &str) -> Result<EventId, Problem> {
-    let wrong = |_| Problem::new("event_id", format!("`{}` is no event id", shown(name))).remedy("send a UUID");
+    let wrong =
+        |_| Problem::new("event_id", format!("`{}` is not a valid event id", shown(name))).remedy("send a UUID");
     name.parse().map_err(wrong)
 }
 
 fn which(fields: &mut Fields) -> Result<Which, Problem> {
     let kind = fields.text("kind")?;
     if let Some(kind) = kind.as_deref().filter(|kind| !KINDS.contains(kind)) {
-        let problem = Problem::new("kind", format!("`{}` is no kind of error", shown(kind)));
+        let problem = Problem::new("kind", format!("`{}` is not a valid error kind", shown(kind)));
         return Err(problem.remedy(format!("use one of {}", KINDS.join(", "))).nearest(kind, KINDS));
     }
     which_of_kind(kind, fields)
@@ -171,7 +174,7 @@ fn which_of_kind(kind: Option<String>, fields: &mut Fields) -> Result<Which, Pro
         all: fields.switch("all")?,
     };
     if which.all && which.names_some() {
-        return Err(Problem::new("all", "contradicts the other conditions").remedy("keep either"));
+        return Err(Problem::new("all", "conflicts with other filters").remedy("use either `all` or filters"));
     }
     Ok(which)
 }
@@ -188,8 +191,8 @@ fn after(fields: &mut Fields) -> Result<i64, Problem> {
 
 fn until(fields: &mut Fields) -> Result<Option<SystemTime>, Problem> {
     let Some(text) = fields.text("until")? else { return Ok(None) };
-    let wrong = || Problem::new("until", format!("`{}` is no time", shown(&text)));
-    parse_rfc3339(&text).map(Some).ok_or_else(|| wrong().remedy("send that of the answer before"))
+    let wrong = || Problem::new("until", format!("`{}` is not an RFC 3339 timestamp", shown(&text)));
+    parse_rfc3339(&text).map(Some).ok_or_else(|| wrong().remedy("use the value from the previous response"))
 }
 
 fn change(what: What, fields: &mut Fields) -> Result<Change, Problem> {
@@ -224,22 +227,22 @@ mod tests {
         check(Discard, r#"{"all":true,"dry_run":true}"#, "");
         check(Discard, r#"{"all":true,"reason":"test data"}"#, "");
         check(Discard, r#"{"all":true}"#, "reason: is missing");
-        check(Redrive, "{}", "body: does not say which events; name event_ids");
-        check(Redrive, r#"{"all":false}"#, "body: does not say which events");
-        check(Redrive, r#"{"all":true,"kind":"failed"}"#, "all: contradicts");
-        check(Redrive, r#"{"kind":"faled"}"#, "kind: `faled` is no kind of error; did you mean `failed`?");
+        check(Redrive, "{}", "body: no event filter; specify event_ids");
+        check(Redrive, r#"{"all":false}"#, "body: no event filter");
+        check(Redrive, r#"{"all":true,"kind":"failed"}"#, "all: conflicts");
+        check(Redrive, r#"{"kind":"faled"}"#, "kind: `faled` is not a valid error kind; did you mean `failed`?");
         check(RetryBlocked, r#"{"all":true,"new_id":true}"#, "new_id: unknown field");
         check(RetryBlocked, r#"{"all":true,"limit":5}"#, "limit: unknown field");
         check(CancelScheduled, r#"{"since":"2h"}"#, "");
         check(CancelScheduled, r#"{"kind":"failed"}"#, "kind: unknown field");
-        check(CancelScheduled, "{}", "body: does not say which events");
+        check(CancelScheduled, "{}", "body: no event filter");
         check(Replay, r#"{"before":"2h","new_id":true}"#, "");
         check(Replay, r#"{"all":true,"kind":"failed"}"#, "kind: unknown field");
-        check(Replay, r#"{"all":true,"after":7}"#, "until: is missing");
-        check(Redrive, r#"{"all":true,"after":7,"until":"now"}"#, "until: `now` is no time");
+        check(Replay, r#"{"all":true,"after":7}"#, "until: is required");
+        check(Redrive, r#"{"all":true,"after":7,"until":"now"}"#, "until: `now` is not an RFC 3339 timestamp");
         check(Redrive, r#"{"all":true,"after":7,"until":"2026-12-24T18:00:00Z"}"#, "");
         for operation in [RetryBlocked, SkipBlocked, Discard, CancelScheduled] {
-            check(operation, r#"{"all":true,"reason":"x","after":7}"#, "until: is missing");
+            check(operation, r#"{"all":true,"reason":"x","after":7}"#, "until: is required");
             check(operation, r#"{"all":true,"reason":"x","after":7,"until":"2026-12-24T18:00:00Z"}"#, "");
         }
         check(Purge, r#"{"before":"30d","reason":"full"}"#, "");
