@@ -10,26 +10,23 @@ use crate::cli::brokers;
 const HEAD: &str = include_str!("reference_head.md");
 
 const TABLES: &[(&str, &str)] = &[
-    ("database", "The database that holds the outbox."),
-    (
-        "relay",
-        "The relay. Keys marked * can also stand in `[[route]]`, where they win over `[relay]` wherever that is set.",
-    ),
-    ("history", "Copies of published events, in the table `history`. See [history](operations/redrive.md#history)."),
-    ("dead_letters", "Events that were given up. See [redrive](operations/redrive.md#dead-letters)."),
-    ("admin", "Probes, metrics and the [API](api.md), on one address."),
-    ("log", "Logs, on stderr. Payloads and credentials are never logged."),
+    ("database", "PostgreSQL connection settings."),
+    ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
+    ("history", "Retention of published events in the `history` table. See [history](operations/redrive.md#history)."),
+    ("dead_letters", "Retention of permanently failed events. See [redrive](operations/redrive.md#dead-letters)."),
+    ("admin", "HTTP listener for health probes, metrics and the [API](api.md)."),
+    ("log", "Logs are written to stderr. Payloads and credentials are never logged."),
     (
         "traces",
-        "Spans for an [OpenTelemetry collector](operations/monitoring.md#traces) (feature `traces`), by OTLP over HTTP. Off without an endpoint.",
+        "Span export to an [OpenTelemetry collector](operations/monitoring.md#traces) (feature `traces`) over OTLP/HTTP. Disabled unless `endpoint` is set.",
     ),
     (
         "route",
-        "Where events go: up to 32 routes in their order, each with exactly one of the brokers' tables below. An event goes to the first route that matches it, and to no other.",
+        "Define 1 to 32 routes, each with exactly one of the broker tables below. An event is published only to the first route that matches it.",
     ),
     (
         "route.match",
-        "Which events the route takes of those that no earlier one does, for example `match = { aggregate_type = [\"order\"], event_type = [\"order.*\"] }`. Without it: all. What no route takes stays in the outbox; `/readyz` and the log tell of it.",
+        "Event filter with 1 to 100 patterns per list and up to 255 literal bytes per pattern, for example `match = { aggregate_type = [\"order\"], event_type = [\"order.*\"] }`. A route without a filter matches all remaining events. Unmatched events stay in the outbox and are reported by `/readyz` and in the log.",
     ),
 ];
 
@@ -49,9 +46,12 @@ fn page() -> String {
             Place::Table(place) => place == table,
             Place::RelayOrRoute => table == "relay",
         };
-        let mut keys = key_table::all().filter(|key| own(key)).peekable();
+        // A secret's row already lists its `_file` form, even if an adapter declares that as a separate key.
+        let is_secret = |name: &str| key_table::all().any(|key| own(key) && key.is_secret() && key.name == name);
+        let is_file_form = |key: &Key| key.name.strip_suffix("_file").is_some_and(is_secret);
+        let mut keys = key_table::all().filter(|key| own(key) && !is_file_form(key)).peekable();
         if keys.peek().is_some() {
-            page.push_str("\n| key | value | default | meaning |\n|---|---|---|---|\n");
+            page.push_str("\n| Key | Type | Default | Description |\n|---|---|---|---|\n");
         }
         for key in keys {
             let star = if key.place == Place::RelayOrRoute { " *" } else { "" };
@@ -65,8 +65,8 @@ fn page() -> String {
 fn kind(key: &Key) -> String {
     match key.kind {
         Kind::Text => "text".to_owned(),
-        Kind::SecretUrl => "URL, hidden".to_owned(),
-        Kind::Secret => "text, hidden".to_owned(),
+        Kind::SecretUrl => "URL, secret".to_owned(),
+        Kind::Secret => "text, secret".to_owned(),
         Kind::Switch => "`true` or `false`".to_owned(),
         Kind::Path => "path".to_owned(),
         Kind::Number => "number".to_owned(),
