@@ -14,31 +14,31 @@ use super::shipped::{Shipped, version};
 
 const EXAMPLES: &str = "\
 Examples:
-  # No file: PostgreSQL to JSON lines on stdout
+  # Publish to stdout as JSON lines, without a configuration file
   export OUTBOX__DATABASE__URL=postgres://localhost/app OUTBOX__ROUTE__0__STDOUT={}
   outbox-relay migrate up
   outbox-relay enqueue --aggregate-type order --aggregate-id 1 --event-type order.placed --payload '{\"total\": 5}'
   outbox-relay run
 
-  # Is everything in place? What is in force, and where does it come from?
+  # Test connections and show the effective configuration
   outbox-relay check --connect --show
 
-Configuration: the file named by --config, else outbox.toml in the working directory if it is there;
-OUTBOX__<TABLE>__<KEY> over the file; --set over both. Exit codes: 0 done, 1 failed, 2 bad usage or configuration.";
+Configuration precedence: --set, then OUTBOX__<TABLE>__<KEY>, then the file (--config or ./outbox.toml).
+Exit codes: 0 success, 1 failure, 2 invalid usage or configuration.";
 
-/// Brings the events of a transactional outbox in PostgreSQL to a broker: in order, none lost.
+/// Publish events from a PostgreSQL transactional outbox to a broker, at least once and in per-aggregate order
 #[derive(Debug, Parser)]
 #[command(name = "outbox-relay", version, long_version = version(), after_help = EXAMPLES, max_term_width = 120)]
 pub(crate) struct Args {
-    /// The config file [default: outbox.toml, if it is there]
+    /// Configuration file [default: outbox.toml, if present]
     #[arg(long, global = true, value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
 
-    /// Sets one key over file and environment, for example relay.window=500; can be repeated
+    /// Override a configuration key, such as relay.window=500 (repeatable)
     #[arg(long = "set", global = true, value_name = "KEY=VALUE")]
     pub(crate) set: Vec<String>,
 
-    /// How results and errors are printed
+    /// Output format for results and errors
     #[arg(long, global = true, value_enum, default_value_t = Output::Text)]
     pub(crate) output: Output,
 
@@ -57,116 +57,117 @@ pub(crate) enum Asked {
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable text
     Text,
-    /// One JSON value on one line.
+    /// One JSON value on a single line
     Json,
 }
 
 /// What works with the configuration.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Runs the relay until SIGTERM, SIGINT, or the end of its terminal
+    /// Run the relay until SIGTERM, SIGINT or terminal hangup
     ///
-    /// Starts also while the database or the broker is down and goes on as soon as they are there. On the first signal
-    /// it stops claiming, waits up to relay.shutdown_grace for the broker's answers, settles, gives the route back and
-    /// exits 0. A second signal exits at once. On admin.listen answer probes, /livez and /readyz, /metrics, and the API
-    /// for programs, /api/v1.
+    /// The relay starts even if the database or broker is unavailable, and keeps trying to connect. On the first signal
+    /// it stops reading events, waits up to relay.shutdown_grace for acknowledgements, records the results, releases
+    /// its leases and exits 0. A second signal exits immediately.
+    ///
+    /// Serves /livez, /readyz, /metrics and /api/v1 on admin.listen.
     #[command(after_help = "Example:\n  outbox-relay run --config /etc/outbox.toml --set log.format=json")]
     Run,
 
-    /// Creates and updates the outbox's tables
+    /// Create or upgrade the outbox schema
     #[command(subcommand)]
     Migrate(Migrate),
 
-    /// Checks the configuration, and with --connect database and broker
+    /// Validate the configuration and optionally test connections
     ///
-    /// Without --connect nothing is connected: fit for a build pipeline. Exits 0 when a relay could run, 1 when
-    /// database or broker stand in the way, 2 when the configuration is wrong.
+    /// Opens no connections without --connect, so it can run in CI. Exits 0 on success, 1 if a database or broker check
+    /// fails, and 2 if the configuration is invalid.
     #[command(after_help = "Examples:\n  outbox-relay check\n  outbox-relay check --connect --output json")]
     Check {
-        /// Also asks database (version, tables, rights) and broker
+        /// Also check the database (version, schema, privileges) and the brokers
         #[arg(long)]
         connect: bool,
-        /// Prints every value in force and where it comes from, secrets hidden
+        /// Print each effective value and its source, with secrets redacted
         #[arg(long)]
         show: bool,
     },
 
-    /// Tells what the outbox holds, who works on it, and what holds events up
+    /// Show backlog, relay ownership and delivery problems
     #[command(after_help = "Example:\n  outbox-relay status --output json")]
     Status,
 
-    /// Lists, shows, sends again or discards events that were given up
+    /// List, show, redrive or discard dead letters
     ///
-    /// Each change leaves a row in the table `audit`. It needs the role outbox_operator.
+    /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(subcommand, after_help = super::dead_letters::EXAMPLES)]
     DeadLetters(DeadLettersCommand),
 
-    /// Lists, retries or skips events that were given up and hold up their aggregates (on_dead = "block")
+    /// List, retry or skip failed events that block their aggregates (on_dead = "block")
     ///
-    /// A running relay sees the change within a second or so. Each change leaves a row in the table `audit`.
+    /// A running relay picks up changes within about a second. Changes are recorded in the `audit` table.
     #[command(subcommand, after_help = super::blocked::EXAMPLES)]
     Blocked(BlockedCommand),
 
-    /// Lists events that have failed and wait for their next attempt
+    /// List failed events awaiting a retry
     #[command(subcommand, after_help = super::retries::EXAMPLES)]
     Retries(RetriesCommand),
 
-    /// Lists or cancels events that are scheduled for later
+    /// List or cancel scheduled events
     ///
-    /// Each change leaves a row in the table `audit`.
+    /// Changes are recorded in the `audit` table.
     #[command(subcommand, after_help = super::scheduled::EXAMPLES)]
     Scheduled(ScheduledCommand),
 
-    /// Sends published events again that the history has kept (history.keep), in their old order
+    /// Republish events from the history (history.keep) in their original order
     ///
-    /// They move back into the outbox, behind what their aggregates have sent since. Each event goes once, also when two
-    /// operators do this at the same time. Each change leaves a row in the table `audit`. It needs the role outbox_operator.
+    /// Events move back into the outbox, after any newer events of the same aggregate. Concurrent replays move each
+    /// event only once. Changes are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(after_help = super::replay::EXAMPLES)]
     Replay(RedriveArgs),
 
-    /// Removes old published events from the history, as relays do by themselves, or old dead letters, as nobody does
+    /// Delete old history or dead letters
     ///
-    /// Of the history it drops partitions that are older as a whole. Each change leaves a row in the table `audit`. It needs
-    /// the role outbox_operator.
+    /// Relays do this automatically when history.keep or dead_letters.keep is set. History partitions are dropped only
+    /// when they are entirely older than the cutoff. Changes are recorded in the `audit` table. Requires the
+    /// outbox_operator role.
     #[command(after_help = super::purge::EXAMPLES)]
     Purge(PurgeArgs),
 
-    /// Writes events into the outbox, in one transaction
+    /// Write events to the outbox in one transaction
     #[command(after_help = super::enqueue::EXAMPLES)]
     Enqueue(Box<EnqueueArgs>),
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Migrate {
-    /// Applies what is missing, in one transaction; run again it does nothing
+    /// Apply pending migrations in one transaction; safe to run again
     Up {
-        /// Brings back the trigger that rings
+        /// Restore the doorbell, the trigger that notifies idle relays
         #[arg(long, conflicts_with = "no_doorbell")]
         doorbell: bool,
-        /// Leaves out the trigger that rings, or takes it away, until --doorbell: for databases with PREPARE TRANSACTION; set
-        /// relay.wakeup = "poll" then
+        /// Omit or remove the doorbell trigger until --doorbell restores it. Required for PREPARE TRANSACTION; also set
+        /// relay.wakeup = "poll"
         #[arg(long)]
         no_doorbell: bool,
     },
-    /// Tells which migrations are applied and which are missing; exits 1 when some are missing
+    /// Show applied and pending migrations; exit 1 if any are pending
     Status,
-    /// Prints the SQL of all migrations, for administrators who run it themselves; connects to nothing
+    /// Print the migration SQL without connecting to the database
     #[command(after_help = "Example:\n  outbox-relay migrate sql | psql -v ON_ERROR_STOP=1 app")]
     Sql {
         /// Print only the upgrade from VERSION, the latest applied migration in `migrate status`
         #[arg(long, value_name = "VERSION")]
         from: Option<i64>,
-        /// Leaves out the trigger that rings
+        /// Omit the doorbell, the trigger that notifies idle relays
         #[arg(long)]
         no_doorbell: bool,
     },
-    /// Prints the SQL of the roles outbox_producer, outbox_relay, outbox_operator, outbox_reader and outbox_migrator with
-    /// their rights; connects to nothing
+    /// Print the SQL for database roles and privileges without connecting to the database
     ///
-    /// Their names begin with that of the schema, so another outbox has others.
-    /// An administrator runs it behind the migrations, the first time and after each upgrade.
+    /// The roles are outbox_producer, outbox_relay, outbox_operator, outbox_reader and outbox_migrator; the prefix is
+    /// the schema name. Run the SQL as an administrator after migrating, on installation and on every upgrade.
     #[command(after_help = "Example:\n  outbox-relay migrate roles | psql -v ON_ERROR_STOP=1 app")]
     Roles,
 }

@@ -16,17 +16,17 @@ use super::settings::Settings;
 pub(crate) const EXAMPLES: &str = "\
 Examples:
   outbox-relay blocked list --aggregate-type order
-  outbox-relay blocked retry --aggregate-type order --aggregate-id 17 --reason 'consumer is mended'
-  outbox-relay blocked skip --event-id 0191d1a2-0000-7000-8000-000000000001 --reason 'sent by hand'
+  outbox-relay blocked retry --aggregate-type order --aggregate-id 17 --reason 'consumer fixed'
+  outbox-relay blocked skip --event-id 0191d1a2-0000-7000-8000-000000000001 --reason 'sent manually'
   outbox-relay blocked retry --all --dry-run --output json";
 
 const RETRY_EXAMPLE: &str = "\
 Example:
-  outbox-relay blocked retry --aggregate-type order --aggregate-id 17 --reason 'consumer is mended'";
+  outbox-relay blocked retry --aggregate-type order --aggregate-id 17 --reason 'consumer fixed'";
 
 const SKIP_EXAMPLE: &str = "\
 Example:
-  outbox-relay blocked skip --event-id 0191d1a2-0000-7000-8000-000000000001 --reason 'sent by hand'";
+  outbox-relay blocked skip --event-id 0191d1a2-0000-7000-8000-000000000001 --reason 'sent manually'";
 
 const LIST_EXAMPLE: &str = "\
 Examples:
@@ -35,7 +35,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BlockedCommand {
-    /// Lists blocked events, the first of each aggregate that waits, in the order of their ids
+    /// List the event that blocks each aggregate, ordered by id
     #[command(after_help = LIST_EXAMPLE)]
     List {
         #[command(flatten)]
@@ -43,10 +43,10 @@ pub(crate) enum BlockedCommand {
         #[command(flatten)]
         page: Page,
     },
-    /// Sends them again: attempts and crashes start anew, and their aggregates go on behind them
+    /// Retry blocked events, resetting their attempt and crash counts
     #[command(after_help = RETRY_EXAMPLE)]
     Retry(ChangeArgs),
-    /// Moves them to the dead letters: their aggregates go on without them
+    /// Dead-letter blocked events so that their aggregates can continue
     #[command(after_help = SKIP_EXAMPLE)]
     Skip(ChangeArgs),
 }
@@ -55,10 +55,10 @@ pub(crate) enum BlockedCommand {
 pub(crate) struct ChangeArgs {
     #[command(flatten)]
     which: Which,
-    /// Only tells how many it would be
+    /// Count matching events without changing them
     #[arg(long)]
     dry_run: bool,
-    /// Why, for the table `audit`
+    /// Reason to record in the `audit` table
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
 }

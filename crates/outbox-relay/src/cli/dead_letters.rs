@@ -23,7 +23,7 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   outbox-relay dead-letters list --since 2h
   outbox-relay dead-letters show 0191d1a2-0000-7000-8000-000000000001
-  outbox-relay dead-letters redrive --event-type order.placed --rate 50 --reason 'consumer is mended'
+  outbox-relay dead-letters redrive --event-type order.placed --rate 50 --reason 'consumer fixed'
   outbox-relay dead-letters discard --kind rejected --before 2026-12-01T00:00:00Z --reason 'test data' --dry-run";
 
 const LIST_EXAMPLES: &str = "\
@@ -37,7 +37,7 @@ Example:
 
 const REDRIVE_EXAMPLES: &str = "\
 Examples:
-  outbox-relay dead-letters redrive --event-type order.placed --rate 50 --reason 'consumer is mended'
+  outbox-relay dead-letters redrive --event-type order.placed --rate 50 --reason 'consumer fixed'
   outbox-relay dead-letters redrive --event-id 0191d1a2-0000-7000-8000-000000000001 --new-id";
 
 const DISCARD_EXAMPLE: &str = "\
@@ -52,7 +52,7 @@ pub(crate) const MEND: &str = "mend their rows in the table dead_letters, then r
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum DeadLettersCommand {
-    /// Lists them in the order that they had as events, without their bodies
+    /// List dead letters in their original order, without payloads
     #[command(after_help = LIST_EXAMPLES)]
     List {
         #[command(flatten)]
@@ -60,19 +60,19 @@ pub(crate) enum DeadLettersCommand {
         #[command(flatten)]
         page: Page,
     },
-    /// Shows one whole: reason, headers and payload
+    /// Show a dead letter's failure reason, headers and payload
     #[command(after_help = SHOW_EXAMPLE)]
     Show {
-        /// The event's id
+        /// Event id
         #[arg(value_name = "EVENT_ID")]
         event_id: Uuid,
     },
-    /// Sends them again, in their old order, behind what their aggregates have sent since
+    /// Move dead letters back into the outbox in their original order
     ///
-    /// Each event goes once, also when two operators do this at the same time.
+    /// They are published after any newer events of the same aggregate. Concurrent redrives move each event only once.
     #[command(after_help = REDRIVE_EXAMPLES)]
     Redrive(RedriveArgs),
-    /// Deletes them for good
+    /// Permanently delete dead letters
     #[command(after_help = DISCARD_EXAMPLE)]
     Discard(DiscardArgs),
 }
@@ -81,17 +81,16 @@ pub(crate) enum DeadLettersCommand {
 pub(crate) struct RedriveArgs {
     #[command(flatten)]
     pub(crate) which: Which,
-    /// At most so many events a second
+    /// Maximum events per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     pub(crate) rate: Option<u32>,
-    /// Gives each a new event id: NATS (2 minutes) and SQS FIFO (5 minutes) drop an id that they have seen, and so do
-    /// consumers that remember it
+    /// Assign new event ids to bypass deduplication by NATS (2 minutes), SQS FIFO (5 minutes) and consumers
     #[arg(long)]
     pub(crate) new_id: bool,
-    /// Only tells how many it would be
+    /// Count matching events without changing them
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Why, for the table `audit`
+    /// Reason to record in the `audit` table
     #[arg(long, value_name = "TEXT")]
     pub(crate) reason: Option<String>,
 }
@@ -100,10 +99,10 @@ pub(crate) struct RedriveArgs {
 pub(crate) struct DiscardArgs {
     #[command(flatten)]
     pub(crate) which: Which,
-    /// Only tells how many it would be
+    /// Count matching events without changing them
     #[arg(long)]
     pub(crate) dry_run: bool,
-    /// Why, for the table `audit`
+    /// Reason to record in the `audit` table
     #[arg(long, required_unless_present = "dry_run", value_name = "TEXT")]
     pub(crate) reason: Option<String>,
 }

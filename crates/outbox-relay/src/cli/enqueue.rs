@@ -26,53 +26,53 @@ Examples:
   outbox-relay enqueue --aggregate-type scan --aggregate-id 9 --event-type scan.made \\
       --payload-file scan.png --content-type image/png --header tenant=acme
 
-  # For later: a relay sends it when it is due; until then `scheduled cancel` takes it back
+  # Schedule an event; `scheduled cancel` can delete it until it is due
   outbox-relay enqueue --in 10m --aggregate-type order --aggregate-id 17 --event-type order.expired --payload '{}'
 
-  # Many events, one JSON object a line, all or none
+  # Write several events atomically, one JSON object per line
   printf '%s\\n' '{\"aggregate_type\":\"order\",\"aggregate_id\":\"1\",\"event_type\":\"order.placed\",\"payload\":{}}' \\
       | outbox-relay enqueue --stdin
 
-A line has aggregate_type, aggregate_id, event_type and one of payload (any JSON) and payload_base64 (bytes);
-optional are content_type (with payload_base64), headers (a JSON object) and event_id (UUID).
-Prints the event ids, one a line, in the order of the events.";
+Each line requires aggregate_type, aggregate_id, event_type and either payload (any JSON) or payload_base64 (bytes).
+Optional fields: content_type (with payload_base64), headers (a JSON object) and event_id (UUID).
+Prints the event ids in input order, one per line.";
 
 /// The most that is read from stdin or from a payload's file: all events of one transaction are held in memory.
 const MAX_INPUT_BYTES: u64 = 256 * 1024 * 1024;
 
 #[derive(Debug, Args)]
 pub(crate) struct EnqueueArgs {
-    /// What kind of thing the event is about, for example order
+    /// Aggregate type, such as order
     #[arg(long, required_unless_present = "stdin", value_name = "NAME")]
     aggregate_type: Option<String>,
-    /// Which one; events of one aggregate keep their order
+    /// Aggregate id; events of one aggregate are published in order
     #[arg(long, required_unless_present = "stdin", value_name = "ID")]
     aggregate_id: Option<String>,
-    /// What happened, for example order.placed
+    /// Event type, such as order.placed
     #[arg(long, required_unless_present = "stdin", value_name = "NAME")]
     event_type: Option<String>,
-    /// The body: the text of one JSON value
+    /// JSON payload
     #[arg(long, required_unless_present_any = ["stdin", "payload_file"], conflicts_with = "payload_file", value_name = "JSON")]
     payload: Option<String>,
-    /// A file with the body: JSON, or any bytes when --content-type is given
+    /// Read the payload from a file: JSON, or binary with --content-type
     #[arg(long, value_name = "FILE")]
     payload_file: Option<PathBuf>,
-    /// Makes the body opaque bytes of this media type
+    /// Treat the payload as opaque bytes of this media type
     #[arg(long, requires = "payload_file", value_name = "TYPE")]
     content_type: Option<String>,
-    /// A header; can be repeated
+    /// Add a header (repeatable)
     #[arg(long = "header", value_name = "NAME=VALUE")]
     headers: Vec<String>,
-    /// The event id [default: a new UUID of version 7]
+    /// Event id [default: a new UUIDv7]
     #[arg(long, value_name = "UUID")]
     event_id: Option<Uuid>,
-    /// Schedules them: they are due after so long, by the database's clock; for example 10m, 2h or 7d
+    /// Schedule delivery after a delay by the database clock, such as 10m, 2h or 7d
     #[arg(long = "in", value_parser = parse_duration, value_name = "DELAY")]
     delay: Option<Duration>,
-    /// Schedules them: they are due at this time, for example 2026-12-24T18:00:00Z
+    /// Schedule delivery at a time, such as 2026-12-24T18:00:00Z
     #[arg(long, conflicts_with = "delay", value_name = "TIME")]
     at: Option<String>,
-    /// Reads the events from stdin, one JSON object a line
+    /// Read events from stdin, one JSON object per line
     #[arg(long, conflicts_with_all = ["aggregate_type", "aggregate_id", "event_type", "payload", "payload_file", "content_type", "headers", "event_id"])]
     stdin: bool,
 }

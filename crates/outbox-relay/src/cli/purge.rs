@@ -14,20 +14,20 @@ pub(crate) const EXAMPLES: &str = "\
 Examples:
   outbox-relay purge --dry-run
   outbox-relay purge --before 30d --reason 'disk is full'
-  outbox-relay purge --dead-letters --before 90d --reason 'nobody misses them'";
+  outbox-relay purge --dead-letters --before 90d --reason 'retention policy'";
 
 #[derive(Debug, Args)]
 pub(crate) struct PurgeArgs {
-    /// What was published before then: 30d (ago, by the database's clock), or 2026-12-24T18:00:00Z [default: history.keep]
+    /// Cutoff: an age by the database clock (30d) or a timestamp (2026-12-24T18:00:00Z) [default: history.keep]
     #[arg(long, value_name = "TIME")]
     before: Option<String>,
-    /// Deletes dead letters instead, those that were given up before --before
+    /// Delete events dead-lettered before the cutoff instead of history
     #[arg(long, requires = "before")]
     dead_letters: bool,
-    /// Only tells how many it would be
+    /// Count matching events without changing them
     #[arg(long)]
     dry_run: bool,
-    /// Why, for the table `audit`; dead letters are not deleted without
+    /// Reason to record in the `audit` table; required to delete dead letters
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
 }

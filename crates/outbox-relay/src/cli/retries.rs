@@ -20,7 +20,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum RetriesCommand {
-    /// Lists events that wait for their next attempt, in the order of their ids
+    /// List events awaiting a retry, ordered by id
     #[command(after_help = EXAMPLES)]
     List {
         #[command(flatten)]

@@ -31,7 +31,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScheduledCommand {
-    /// Lists them in the order in which they were written, without their bodies
+    /// List scheduled events in insertion order, without payloads
     #[command(after_help = LIST_EXAMPLES)]
     List {
         #[command(flatten)]
@@ -39,33 +39,33 @@ pub(crate) enum ScheduledCommand {
         #[command(flatten)]
         page: Page,
     },
-    /// Deletes them, so that they are never sent; what was due already is not scheduled any more
+    /// Delete scheduled events; events already moved to the outbox are not affected
     #[command(after_help = CANCEL_EXAMPLES)]
     Cancel(CancelArgs),
 }
 
-/// Which of them: nothing was given up here, so there is no kind, and times are those of writing.
+/// Filters for scheduled events, which have no error kind and are selected by insertion time.
 #[derive(Debug, Args)]
 pub(crate) struct WhichScheduled {
-    /// The event with this id; can be repeated
+    /// Filter by event id (repeatable)
     #[arg(long = "event-id", value_name = "UUID")]
     event_ids: Vec<Uuid>,
-    /// Events of aggregates of this type
+    /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     aggregate_type: Option<String>,
-    /// Events of aggregates with this id
+    /// Filter by aggregate id
     #[arg(long, value_name = "ID")]
     aggregate_id: Option<String>,
-    /// Events of this type
+    /// Filter by event type
     #[arg(long, value_name = "NAME")]
     event_type: Option<String>,
-    /// Written since then: 2h (ago, by the database's clock), or 2026-12-24T18:00:00Z
+    /// Select events written since TIME: an age by the database clock (2h) or a timestamp (2026-12-24T18:00:00Z)
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Written before that: as with --since
+    /// Select events written before TIME (same format as --since)
     #[arg(long, value_name = "TIME")]
     before: Option<String>,
-    /// All of them
+    /// Select all events
     #[arg(long, conflicts_with_all = ["event_ids", "aggregate_type", "aggregate_id", "event_type", "since", "before"])]
     all: bool,
 }
@@ -74,10 +74,10 @@ pub(crate) struct WhichScheduled {
 pub(crate) struct CancelArgs {
     #[command(flatten)]
     which: WhichScheduled,
-    /// Only tells how many it would be
+    /// Count matching events without changing them
     #[arg(long)]
     dry_run: bool,
-    /// Why, for the table `audit`
+    /// Reason to record in the `audit` table
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
 }

@@ -21,42 +21,43 @@ const PROGRESS: Duration = Duration::from_secs(2);
 /// The kinds of errors that are charged to an event, or for which it is given up.
 pub(crate) const KINDS: [&str; 5] = ["failed", "rejected", "unconfirmed", "undecodable", "crash"];
 
-/// Which events.
+/// Event filters.
 #[derive(Debug, Default, Args)]
 pub(crate) struct Which {
-    /// The event with this id; can be repeated
+    /// Filter by event id (repeatable)
     #[arg(long = "event-id", value_name = "UUID")]
     pub(crate) event_ids: Vec<Uuid>,
-    /// Events of aggregates of this type
+    /// Filter by aggregate type
     #[arg(long, value_name = "NAME")]
     pub(crate) aggregate_type: Option<String>,
-    /// Events of aggregates with this id
+    /// Filter by aggregate id
     #[arg(long, value_name = "ID")]
     pub(crate) aggregate_id: Option<String>,
-    /// Events of this type
+    /// Filter by event type
     #[arg(long, value_name = "NAME")]
     pub(crate) event_type: Option<String>,
-    /// Whose last error is of this kind
+    /// Filter by the kind of the last error
     #[arg(long, value_name = "KIND", value_parser = KINDS)]
     pub(crate) kind: Option<String>,
-    /// Given up, failed last, or published, since then: 2h (ago, by the database's clock), or 2026-12-24T18:00:00Z
+    /// Select events that last failed (for replay: were published) since TIME: an age by the database clock (2h) or a
+    /// timestamp (2026-12-24T18:00:00Z)
     #[arg(long, value_name = "TIME")]
     pub(crate) since: Option<String>,
-    /// Given up, failed last, or published, before that: as with --since
+    /// Select events that last failed (for replay: were published) before TIME (same format as --since)
     #[arg(long, value_name = "TIME")]
     pub(crate) before: Option<String>,
-    /// All of them
+    /// Select all events
     #[arg(long, conflicts_with_all = ["event_ids", "aggregate_type", "aggregate_id", "event_type", "kind", "since", "before"])]
     pub(crate) all: bool,
 }
 
-/// Which page of a list.
+/// Pagination options.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Page {
-    /// At most so many
+    /// Page size, 1 to 10,000
     #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
     pub(crate) limit: u32,
-    /// Only those with a higher id: the last one of the page before
+    /// Start after this id, the last one of the previous page
     #[arg(long, default_value_t = 0, value_name = "ID")]
     pub(crate) after: i64,
 }

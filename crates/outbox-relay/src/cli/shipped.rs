@@ -22,16 +22,16 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Shipped {
-    /// Prints what makes a shell complete this program's commands and options
+    /// Print a shell completion script
     #[command(after_help = EXAMPLES)]
     Completions {
-        /// The shell
+        /// Target shell
         shell: Shell,
     },
-    /// Writes a man page for each command into a directory, which must exist
+    /// Write a man page for each command to an existing directory
     #[command(hide = true)]
     ManPages {
-        /// Where to
+        /// Output directory
         directory: PathBuf,
     },
 }

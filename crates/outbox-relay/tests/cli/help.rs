@@ -12,7 +12,7 @@ fn every_command_helps() {
             assert!(done.stdout.contains(part), "{args:?} lacks {part:?}:\n{}", done.stdout);
         }
     };
-    check(&["--help"], &["run", "migrate", "check", "status", "enqueue", "Examples:", "Exit codes: 0 done"]);
+    check(&["--help"], &["run", "migrate", "check", "status", "enqueue", "Examples:", "Exit codes: 0 success"]);
     check(&["run", "--help"], &["SIGTERM", "/readyz", "Example:"]);
     check(&["migrate", "--help"], &["up", "status", "sql"]);
     check(&["migrate", "sql", "--help"], &["--no-doorbell", "psql"]);
