@@ -53,65 +53,65 @@ macro_rules! families {
 
 families! {
     PUBLISHED = "outbox_events_published_total", Counter, ["route"],
-        "Events that the broker has confirmed.";
+        "Events acknowledged by the broker.";
     FAILED = "outbox_events_failed_total", Counter, ["route", "event_type", "kind"],
-        "Answers about an event that were no confirmation, lost answers included, by who is to blame. Only kind failed, and an event that is convicted of cutting the connection, costs an attempt.";
+        "Publish failures by error kind, including lost acknowledgements. Only kind=failed, or an event shown to break the connection, uses an attempt.";
     DEAD_LETTERS_WRITTEN = "outbox_dead_letters_total", Counter, ["route", "kind"],
         "Dead letters written.";
     DUPLICATES = "outbox_duplicates_reported_total", Counter, ["route"],
-        "Copies that the broker reported as duplicates.";
+        "Events that the broker reported as duplicates.";
     LATE = "outbox_late_events_total", Counter, ["route", "found_by"],
-        "Events that became visible below the cursor. full_sweep stays 0: anything else is a defect.";
+        "Events that became visible behind the read cursor. A nonzero value for found_by=full_sweep indicates a bug.";
     HISTORY_LOST = "outbox_history_lost_total", Counter, ["route"],
-        "Published events that were deleted without a copy, since the history refused it. They were delivered.";
+        "Delivered events that were deleted without a history row because the insert failed.";
     LEASE_LOSSES = "outbox_lease_losses_total", Counter, ["route"],
-        "How often this relay lost its share to others without giving it back.";
+        "Times this relay lost its lease without releasing it.";
     WAKEUPS = "outbox_wakeups_total", Counter, ["route", "cause"],
-        "Reads of an idle route by what caused them: its own poll, the doorbell, or the doorbell's check before a sleep and now and then in it.";
+        "Reads of an idle route by cause: poll, doorbell (a commit notification) or check (before and periodically during sleep).";
     PENDING = "outbox_events_pending", Gauge, ["route"],
-        "Events that are committed and not yet confirmed, of all routes. Counted up to 10000, above that estimated.";
+        "Committed events not yet acknowledged, across all routes. Estimated above 10,000.";
     PENDING_ESTIMATED = "outbox_events_pending_estimated", Gauge, ["route"],
         "1 when outbox_events_pending is an estimate.";
     OLDEST_PENDING = "outbox_oldest_pending_age_seconds", Gauge, ["route"],
-        "How long ago the transaction of the first pending event began; 0 when none is pending, or the clock was set back behind that.";
+        "Age of the first pending event, from the start of its transaction. 0 if none is pending or its timestamp is in the future.";
     IN_FLIGHT = "outbox_events_in_flight", Gauge, ["route"],
-        "Events handed to the broker whose deletion or write-back has not committed yet.";
+        "Events sent to the broker whose result is not yet committed to the database.";
     RETRIES_WAITING = "outbox_retries_waiting", Gauge, ["route"],
-        "Events that have failed and wait for their next attempt, of all routes, up to 10000.";
+        "Failed events awaiting a retry, across all routes. Capped at 10,000.";
     DEAD_LETTERS = "outbox_dead_letters", Gauge, ["route"],
-        "Dead letters that are there, of all routes, up to 10000.";
+        "Stored dead letters, across all routes. Capped at 10,000.";
     BLOCKED = "outbox_blocked_aggregates", Gauge, ["route"],
-        "Aggregates that wait for an operator, of all routes, up to 10000.";
+        "Aggregates blocked until an operator intervenes, across all routes. Capped at 10,000.";
     SPILLED = "outbox_spilled_aggregates", Gauge, ["route"],
-        "Aggregates of which events were dropped from memory for want of room and will be read again.";
+        "Aggregates with events that were evicted from the in-memory queue and will be reread.";
     UNROUTED = "outbox_unrouted_oldest_age_seconds", Gauge, ["route"],
-        "How long ago the first event that no route takes was written; 0 when none was found. Left out by a relay that owns nothing.";
+        "Age of the first event that matches no route, or 0 if none was found. Omitted if this relay owns no buckets.";
     BREAKER = "outbox_breaker_state", Gauge, ["route"],
-        "The destination's circuit breaker: 0 closed, 1 half-open, 2 open. Left out by a relay that owns nothing of the route.";
+        "Circuit breaker state: 0 closed, 1 half-open, 2 open. Omitted if this relay owns none of the route's buckets.";
     PAUSED_TOPICS = "outbox_paused_topics", Gauge, ["route"],
-        "Topics that are paused because their destination is missing or refuses.";
+        "Topics paused because their destination is missing or refuses events.";
     BUCKETS = "outbox_buckets_owned", Gauge, ["route"],
-        "How many of the route's 64 buckets this relay owns.";
+        "Buckets owned by this relay, out of 64 per route.";
     LISTENER = "outbox_listener_up", Gauge, ["route"],
-        "1 while the doorbell listens; while it does not, idle routes poll. Left out when the wake-up is polling.";
+        "1 while the relay is listening for commit notifications; otherwise idle routes poll. Omitted when relay.wakeup is poll.";
     STANDBY = "outbox_config_standby", Gauge, ["route"],
-        "1 while this relay waits because relays with other routes are at work.";
+        "1 while this relay is on standby because active relays have a different route configuration.";
     WRITER_AGE = "outbox_oldest_writer_age_seconds", Gauge, ["route"],
-        "How long the oldest transaction that writes to events has been open; 0 when there is none. Of sessions of other roles a lower bound, without pg_read_all_stats.";
+        "Age of the oldest open transaction writing to the events table, or 0 if none. Without pg_read_all_stats, a lower bound for sessions of other roles.";
     XMIN_AGE = "outbox_oldest_xmin_age_transactions", Gauge, ["route"],
-        "Age in transactions of the oldest snapshot that keeps vacuum from removing what was deleted.";
+        "Age in transactions of the oldest snapshot that prevents vacuum from removing dead rows.";
     DEAD_ROWS = "outbox_events_dead_rows", Gauge, ["route"],
-        "Rows of events that were deleted and not yet vacuumed, as the server counts them.";
+        "Dead rows in the events table, from PostgreSQL statistics.";
     RETENTION_AGE = "outbox_retention_age_seconds", Gauge, ["route"],
-        "How long ago this relay last finished its hourly round over what is older than it is kept. Left out where nothing is removed for its age.";
+        "Time since this relay last completed its hourly retention run. Omitted if retention is disabled.";
     REMOVED = "outbox_retention_removed_total", Counter, ["route", "state"],
-        "Published events and dead letters that this relay has removed for their age. Large partitions of the history are estimated.";
+        "History rows and dead letters deleted by this relay's retention runs. Estimated for large history partitions.";
     BATCH = "outbox_batch_duration_seconds", Histogram, ["route"],
-        "From the end of a read to the last settle of what it brought. An event that waits for a retry does not count any more.";
+        "Time from the end of a read until the results of all its events are recorded. Excludes waiting for retries.";
     DELIVERY = "outbox_delivery_latency_seconds", Histogram, ["route"],
-        "From the begin of the transaction that wrote an event, by the database's clock, to its confirmation, by the relay's.";
+        "Time from the start of the producer's transaction (database clock) to the broker's acknowledgement (relay clock).";
     PUBLISH = "outbox_publish_duration_seconds", Histogram, ["route"],
-        "A call of the publisher, whatever its answers.";
+        "Duration of publish calls, including failed calls.";
     READ = "outbox_read_duration_seconds", Histogram, ["route"],
-        "A read of the outbox, whatever it found.";
+        "Duration of outbox reads, including empty reads.";
 }
