@@ -4,6 +4,7 @@ mod adapters;
 mod book;
 mod dependencies;
 mod deploy;
+mod links;
 mod migrations;
 mod named_tests;
 mod runbooks;

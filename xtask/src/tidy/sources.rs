@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use super::source::{Source, is_test_path, test_modules};
-use super::{Finding, adapters, book, named_tests, runbooks};
+use super::{Finding, adapters, book, links, named_tests, runbooks};
 use crate::Outcome;
 use crate::cargo::{output, root};
 
@@ -58,6 +58,7 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome<usize> {
     named_tests::check(&files, findings);
     runbooks::check(&files, findings);
     book::check(&files, findings);
+    links::check(&files, listed.lines().filter(|path| root().join(path).exists()), findings);
     adapters::check(files.iter().map(|(path, _)| *path), findings);
     Ok(files.len())
 }
