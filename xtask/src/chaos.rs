@@ -9,12 +9,12 @@ use crate::test::{build, lead_to_binaries};
 
 const HELP: &str = "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats]
 
-  --minutes N  of faults with each seed (default 1)
-  --seed S     the first seed (default 1); the same seed makes the same schedule
-  --seeds N    so many seeds, one after another (default 1)
-  --broker B   where events go (default rabbitmq)
+  --minutes N  duration of fault injection per seed (default 1)
+  --seed S     first seed (default 1); the seed determines the fault schedule
+  --seeds N    number of consecutive seeds to run (default 1)
+  --broker B   destination broker (default rabbitmq)
 
-Prints the schedule, what happened when, and the verdict of the history.";
+Prints the fault schedule, a timeline and the result of the history check.";
 
 const TEST: &str = "package(outbox-tests) and test(=chaos::the_promises_hold)";
 

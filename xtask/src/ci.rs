@@ -26,7 +26,7 @@ const SHARED_BY_THREE: &str = "--relays 3 -E \
 /// Tools that deepen `--full` where they are installed, and what each adds.
 const OPTIONAL_TOOLS: [(&str, &str); 4] = [
     ("deny", "licences, bans and sources of dependencies"),
-    ("fuzz", "foreign bytes at everything that reads them"),
+    ("fuzz", "fuzz the input parsers"),
     ("hack", "every subset of features"),
     ("semver-checks", "accidental breaks of the public interface"),
 ];
@@ -137,7 +137,7 @@ impl Steps {
         self.step("clippy, the examples for no broker", || clippy(&["-p", "outbox-examples"]))?;
         // Not for its figures: that it runs, as the tests have built it.
         self.step("benchmark, a smoke run", || must(Command::new(bin_dir().join("bench")).arg("--quick")))?;
-        self.step("the relay as people install it", || dist::run(&[]))?;
+        self.step("release archives", || dist::run(&[]))?;
         // Each is built from its package: it has all that it needs.
         self.step("packages", || must(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
         self.step("compatibility with the last release", || compat::run(&[]))?;

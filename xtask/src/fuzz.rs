@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: foreign bytes at everything that reads them, led by what they reach.
+//! `cargo xtask fuzz`: fuzz the input parsers, led by what they reach.
 
 use std::fs;
 
@@ -7,10 +7,10 @@ use crate::cargo::{cargo, has_subcommand, must, root, share_lock};
 
 const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 
-  --minutes N  for each target (default 3)
-  TARGET       a file of fuzz/targets without its ending; all of them, one after another, when none is named
+  --minutes N  duration per target (default 3)
+  TARGET       file name in fuzz/targets, without the extension (default: all targets in turn)
 
-A finding is kept in fuzz/artifacts. Make it a unit test beside the code, then fix that.";
+Failing inputs are saved in fuzz/artifacts. Reproduce each in a unit test before fixing it.";
 
 /// An input that takes longer is a finding too, in seconds; a busy machine may stand still for some.
 const TOO_LONG: &str = "-timeout=60";

@@ -22,21 +22,21 @@ const HELP: &str = "\
 cargo xtask <command>
 
   demo [--broker stdout|rabbitmq|nats|sqs|kafka|webhook] [...]
-                                           run the demo against services started for it
+                                           start the required services and run the demo
   test [--full] [--pg MAJOR] [--relays N] [nextest arguments]
-                                           run all tests against real services; N relays where a test starts one
+                                           run all tests against real services; --relays sets relays per test
   test --unit                              run the tests that need no server
-  bench [SCENARIO...] [--quick] [--help]    the relay beside its baselines, by scenario (docs/performance.md)
+  bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)
   chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats]
-                                           faults by a schedule, and what the history says
-  dist [--broker NAME]                     the relay as people install it, in target/dist (docs/installing.md)
-  fuzz [--minutes N] [TARGET]              foreign bytes at everything that reads them
-  tidy                                     check the invariants that the compiler does not
-  ci [--full]                              everything a change must pass; --full: before a release
+                                           inject faults and verify the delivery history
+  dist [--broker NAME]                     build release archives in target/dist (docs/installing.md)
+  fuzz [--minutes N] [TARGET]              fuzz the input parsers
+  tidy                                     check repository conventions and documentation links
+  ci [--full]                              run the CI checks; --full adds the release checks
   services up [--pg MAJOR] | down | status keep services running between runs
 
-A service is taken from its URL (OUTBOX_TEST_PG_URL, and AMQP, NATS, SQS, KAFKA in place of PG), else from binaries on
-this machine, else it is downloaded without root into target/services.";
+To use an existing service, set OUTBOX_TEST_<PG|AMQP|NATS|SQS|KAFKA>_URL. Otherwise the service is started from
+installed binaries or downloaded to target/services. Root access is not required.";
 
 /// What a command returns: the text of a failure stands alone.
 type Outcome<T = ()> = Result<T, String>;

@@ -14,22 +14,22 @@ use crate::settings::Settings;
 use crate::store::Null;
 
 const ABOUT: &str = "\
-A forgotten session or a long report holds an old snapshot, and PostgreSQL removes no row that has died since.
-Each design drains a backlog as in `store`, without such a session and beside one that has read before the backlog was
-written.";
+A long-running transaction holds a snapshot that prevents PostgreSQL from removing dead rows.
+Each design drains a backlog as in `store`, with and without a snapshot taken before the backlog was written.";
 
 const CONTESTANTS: [Contestant; 4] = [
-    Contestant::new("relay_held", "this relay beside an old snapshot").against(&["relay", "set_based_held"]),
-    Contestant::new("set_based_held", "a usual relay, as in `store`, beside an old snapshot").against(&["set_based"]),
-    Contestant::new("relay", "this relay without one"),
-    Contestant::new("set_based", "the usual relay without one"),
+    Contestant::new("relay_held", "this relay with a snapshot held").against(&["relay", "set_based_held"]),
+    Contestant::new("set_based_held", "the conventional relay from `store` with a snapshot held")
+        .against(&["set_based"]),
+    Contestant::new("relay", "this relay with no snapshot held"),
+    Contestant::new("set_based", "the conventional relay with no snapshot held"),
 ];
 
 /// Takes a snapshot, and no lock on any table.
 const HOLD: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_snapshot()";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("Beside an old snapshot", ABOUT);
+    let mut report = Report::new("Long-lived snapshot", ABOUT);
     let url = servers.postgres()?;
     let backlog = Backlog { events: settings.events(200_000), aggregates: 10_000, payload: settings.payload(50) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;

@@ -11,19 +11,18 @@ use crate::servers::Servers;
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
-All events belong to one aggregate, so each goes out only when the one before it is confirmed: the way to the broker and
-back is all that counts.
-Beside the relay the broker's client does the same from memory: send one, wait for its confirmation, send the next.";
+All events belong to one aggregate, so each waits for the previous acknowledgement and the broker round trip limits
+throughput. The baseline is the client library alone, publishing from memory with one message in flight.";
 
 const CONTESTANTS: [Contestant; 4] = [
-    Contestant::new("relay_rabbitmq", "this relay, into a durable classic queue").against(&["client_rabbitmq"]),
-    Contestant::new("client_rabbitmq", "lapin alone, into the same"),
-    Contestant::new("relay_nats", "this relay, into a stream in files").against(&["client_nats"]),
-    Contestant::new("client_nats", "async-nats alone, into the same"),
+    Contestant::new("relay_rabbitmq", "this relay, durable classic queue").against(&["client_rabbitmq"]),
+    Contestant::new("client_rabbitmq", "lapin alone, same queue type"),
+    Contestant::new("relay_nats", "this relay, file-backed stream").against(&["client_nats"]),
+    Contestant::new("client_nats", "async-nats alone, file-backed stream"),
 ];
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("One hot aggregate", ABOUT);
+    let mut report = Report::new("Hot aggregate", ABOUT);
     let backlog = Backlog { events: settings.events(5_000), aggregates: 1, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
     let turn = async |name: &'static str| {

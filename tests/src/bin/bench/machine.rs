@@ -11,9 +11,9 @@ use serde_json::{Value, json};
 use crate::Outcome;
 use crate::report::{EVENTS_PER_SECOND, Figures, Measure};
 
-const CPU_HERE: Measure = Measure::new("cpu_us_per_event", "CPU of the client, µs an event");
-pub(crate) const CPU_POSTGRES: Measure = Measure::new("postgres_cpu_us_per_event", "of PostgreSQL");
-pub(crate) const CPU_BROKER: Measure = Measure::new("broker_cpu_us_per_event", "of the broker");
+const CPU_HERE: Measure = Measure::new("cpu_us_per_event", "client CPU, µs/event");
+pub(crate) const CPU_POSTGRES: Measure = Measure::new("postgres_cpu_us_per_event", "PostgreSQL CPU, µs/event");
+pub(crate) const CPU_BROKER: Measure = Measure::new("broker_cpu_us_per_event", "broker CPU, µs/event");
 
 /// Linux tells processor time in hundredths of a second on every machine that matters here.
 const MICROS_PER_TICK: u64 = 10_000;

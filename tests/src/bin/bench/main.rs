@@ -49,42 +49,42 @@ struct Scenario {
 const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "store",
-        about: "a publisher that confirms at once: what claim, engine and settle cost",
+        about: "store and engine throughput with a no-op publisher",
         run: |settings, servers| Box::pin(store::run(settings, servers)),
     },
     Scenario {
         name: "producers",
-        about: "what the wake-up costs the services that write events",
+        about: "producer overhead of commit notifications",
         run: |settings, servers| Box::pin(producers::run(settings, servers)),
     },
     Scenario {
         name: "held-snapshot",
-        about: "what a forgotten transaction costs, whose snapshot keeps dead rows",
+        about: "throughput while a long-lived snapshot blocks vacuum",
         run: |settings, servers| Box::pin(held_snapshot::run(settings, servers)),
     },
     Scenario {
         name: "webhook",
-        about: "webhooks, beside a bare HTTP client",
+        about: "webhook throughput",
         run: |settings, servers| Box::pin(brokers::webhook::run(settings, servers)),
     },
     Scenario {
         name: "nats",
-        about: "a backlog into NATS JetStream, beside the bare client",
+        about: "NATS JetStream throughput",
         run: |settings, servers| Box::pin(brokers::nats::run(settings, servers)),
     },
     Scenario {
         name: "kafka",
-        about: "the same into Kafka",
+        about: "Kafka throughput",
         run: |settings, servers| Box::pin(brokers::kafka::run(settings, servers)),
     },
     Scenario {
         name: "sqs",
-        about: "the same into SQS",
+        about: "SQS throughput",
         run: |settings, servers| Box::pin(brokers::sqs::run(settings, servers)),
     },
     Scenario {
         name: "rabbitmq",
-        about: "the same into RabbitMQ, classic and quorum queues",
+        about: "RabbitMQ throughput, classic and quorum queues",
         run: |settings, servers| Box::pin(brokers::rabbitmq::run(settings, servers)),
     },
     Scenario {
@@ -94,27 +94,27 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "start",
-        about: "a relay process that starts with a million events: its first message, its memory",
+        about: "startup time and memory with a backlog of 1,000,000 events",
         run: |settings, servers| Box::pin(start::run(settings, servers)),
     },
     Scenario {
         name: "memory",
-        about: "a relay process under a steady load for ten minutes: whether its memory stays as it is",
+        about: "memory growth over ten minutes of steady load",
         run: |settings, servers| Box::pin(memory::run(settings, servers)),
     },
     Scenario {
         name: "latency",
-        about: "from a service to its consumers at 50, 500 and 2000 events a second",
+        about: "end-to-end latency at 50, 500 and 2,000 events/s",
         run: |settings, servers| Box::pin(latency::run(settings, servers)),
     },
     Scenario {
         name: "hot-aggregate",
-        about: "all events of one aggregate, into RabbitMQ and NATS",
+        about: "single-aggregate throughput on RabbitMQ and NATS",
         run: |settings, servers| Box::pin(hot_aggregate::run(settings, servers)),
     },
     Scenario {
         name: "ordered-vs-none",
-        about: "what the order by aggregate costs, into RabbitMQ",
+        about: "overhead of per-aggregate ordering on RabbitMQ",
         run: |settings, servers| Box::pin(ordered_vs_none::run(settings, servers)),
     },
     Scenario {

@@ -15,9 +15,9 @@ use crate::report::{Contestant, Figures, Measure, Report};
 use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;
 
-const FIRST: Measure = Measure::new("first_tenth_mb", "in the first tenth of the time at most, MB");
-const MIDDLE: Measure = Measure::new("middle_tenth_mb", "in the sixth");
-const LAST: Measure = Measure::new("last_tenth_mb", "in the last");
+const FIRST: Measure = Measure::new("first_tenth_mb", "peak in first 10% of run, MB");
+const MIDDLE: Measure = Measure::new("middle_tenth_mb", "peak at 50–60%, MB");
+const LAST: Measure = Measure::new("last_tenth_mb", "peak in last 10%, MB");
 
 /// Between two transactions of the service.
 const PAUSE: Duration = Duration::from_millis(50);
@@ -28,12 +28,12 @@ const SECONDS: i64 = 600;
 const SECONDS_WHEN_QUICK: i64 = 100;
 
 const ABOUT: &str = "\
-A service writes 1000 events a second, 50 in each transaction, over 10 000 aggregates and for ten minutes.
-The relay is a process with its default settings. What it holds is looked at after each transaction, without the pages of its
-own binary, of which the system keeps as many as it likes (some 12 MB).";
+A producer writes 1,000 events/s for ten minutes, 50 per transaction, across 10,000 aggregates.
+The relay runs as a separate process with default settings. Its resident memory is sampled after each transaction,
+excluding the file-backed pages of the binary (about 12 MB).";
 
 const CONTESTANTS: [Contestant; 2] =
-    [Contestant::new("rabbitmq", "into a durable classic queue"), Contestant::new("nats", "into a stream in files")];
+    [Contestant::new("rabbitmq", "durable classic queue"), Contestant::new("nats", "file-backed stream")];
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new("Memory under a steady load", ABOUT);

@@ -12,19 +12,19 @@ use crate::servers::Servers;
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
-The relay drains a backlog into a durable classic queue of RabbitMQ, with `ordering = \"none\"` and with
+The relay drains a backlog into a durable RabbitMQ classic queue, with `ordering = \"none\"` and with
 `ordering = \"aggregate\"`, its default.
-Ordered, at most one event of each aggregate is on its way: the fewer aggregates, the fewer events at a time.";
+With ordering, each aggregate has at most one event in flight, so fewer aggregates mean less concurrency.";
 
 const CONTESTANTS: [Contestant; 4] = [
-    Contestant::new("ordered_10000", "in order, the events of 10 000 aggregates mixed").against(&["none"]),
-    Contestant::new("ordered_1000", "in order, of 1000 aggregates").against(&["none"]),
-    Contestant::new("ordered_100", "in order, of 100 aggregates").against(&["none"]),
-    Contestant::new("none", "in no order, of 10 000 aggregates"),
+    Contestant::new("ordered_10000", "ordered, 10,000 interleaved aggregates").against(&["none"]),
+    Contestant::new("ordered_1000", "ordered, 1,000 aggregates").against(&["none"]),
+    Contestant::new("ordered_100", "ordered, 100 aggregates").against(&["none"]),
+    Contestant::new("none", "unordered, 10,000 aggregates"),
 ];
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("Order against none", ABOUT);
+    let mut report = Report::new("Ordering overhead", ABOUT);
     let backlog = Backlog { events: settings.events(50_000), aggregates: 10_000, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
     let turn = async |name: &'static str| {

@@ -46,7 +46,7 @@ pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> St
     let Report { title, about, .. } = report;
     let measures = report.measures();
     let mut page = format!("# {title}\n\n{about}\n\n|");
-    for heading in [""].into_iter().chain(measures.iter().map(|measure| measure.heading)).chain(["against"]) {
+    for heading in [""].into_iter().chain(measures.iter().map(|measure| measure.heading)).chain(["ratio to baseline"]) {
         let _ = write!(page, " {heading} |"); // writing to a String can't fail
     }
     let _ = write!(page, "\n|{}\n", "---|".repeat(measures.len() + 2));
@@ -75,8 +75,8 @@ pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> St
     let Machine { cores, model, load, day, commit } = machine;
     let _ = write!(
         page,
-        "\n![{title}]({scenario}.svg)\n\nMedians of the rounds; in brackets the lowest and the highest.\n\
-         Settings: {}.\n{cores} cores ({model}), {} of commit `{commit}`, {day}, load {load} when it began.\n\n\
+        "\n![{title}]({scenario}.svg)\n\nValues are medians across rounds, with the range in parentheses.\n\
+         Settings: {}.\n{cores} cores ({model}), {} of commit `{commit}`, {day}, load {load} at start.\n\n\
          ```sh\ncargo xtask bench {scenario}\n```\n",
         settings.join(", "),
         build(),

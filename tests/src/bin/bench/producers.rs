@@ -1,4 +1,4 @@
-//! What the wake-up costs producers: commits a second of single inserts with no trigger, with the doorbell, and with a
+//! Producer overhead: commits a second of single inserts with no trigger, with the doorbell, and with a
 //! trigger that notifies for each row, each beside relays that deliver what is committed.
 
 use std::sync::Arc;
@@ -30,21 +30,21 @@ const QUICK_LENGTH: Duration = Duration::from_secs(1);
 const FALLBACK: Duration = Duration::from_secs(2);
 
 const ABOUT: &str = "\
-Writers commit single inserts as fast as they can, each over a connection of its own, beside relays that deliver them.
-They differ by how a relay learns of a commit, and by how many relays share the route.
-All relays run in one process and share the cores with the writers and the database.";
+Producers commit single inserts as fast as possible, each on its own connection, while relays deliver the events.
+The variants differ in wake-up mechanism and number of relays.
+All relays run in one process and share CPUs with the producers and the database.";
 
 /// `_3` in a name: so many relays; `_one_busy`: all events are of one aggregate, so that one of them has all the work.
 const CONTESTANTS: [Contestant; 7] = [
     Contestant::new("doorbell", "a trigger that notifies only while relays sleep, the default")
         .against(&["no_trigger"]),
     Contestant::new("doorbell_3", "the same with three relays").against(&["no_trigger_3"]),
-    Contestant::new("doorbell_3_one_busy", "the same, and one of the three owns the only aggregate")
+    Contestant::new("doorbell_3_one_busy", "three relays, one of which owns the only aggregate")
         .against(&["no_trigger_3_one_busy"]),
-    Contestant::new("notify_each_row", "a usual trigger: a notification for each row").against(&["no_trigger"]),
+    Contestant::new("notify_each_row", "a conventional trigger with one notification per row").against(&["no_trigger"]),
     Contestant::new("no_trigger", "the relay polls"),
     Contestant::new("no_trigger_3", "three relays poll"),
-    Contestant::new("no_trigger_3_one_busy", "the same, and one of the three owns the only aggregate"),
+    Contestant::new("no_trigger_3_one_busy", "three relays, one of which owns the only aggregate"),
 ];
 
 const NOTIFY_EACH_ROW: &str = "
@@ -56,7 +56,7 @@ const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, e
                       VALUES ('order', $1, 'order.placed', '{\"total_cents\":4200}')";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("What the wake-up costs producers", ABOUT);
+    let mut report = Report::new("Producer overhead", ABOUT);
     let url = servers.postgres()?;
     let (writers, length) = (settings.writers(), if settings.quick { QUICK_LENGTH } else { LENGTH });
     report.note("writers", writers);

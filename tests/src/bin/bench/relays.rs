@@ -1,4 +1,4 @@
-//! Several relays that share one route.
+//! Multiple relays that share one route.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -26,10 +26,10 @@ use crate::settings::Settings;
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 const ABOUT: &str = "\
-One, two and four relays share one route into a durable classic queue of RabbitMQ; each owns its part of the buckets before
+One, two and four relays share one route into a durable RabbitMQ classic queue; buckets are assigned before
 the backlog is committed.
-They run in one process and share the cores with the database and the broker, so this shows what sharing costs on a
-small machine, not how far it scales on large ones.";
+The relays run in one process and share CPUs with the database and broker, so this measures coordination overhead, not
+scalability.";
 
 const CONTESTANTS: [Contestant; 3] = [
     Contestant::new("relays_1", "one relay"),
@@ -38,7 +38,7 @@ const CONTESTANTS: [Contestant; 3] = [
 ];
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("Several relays", ABOUT);
+    let mut report = Report::new("Multiple relays", ABOUT);
     let url = servers.postgres()?;
     let backlog = Backlog { events: settings.events(50_000), aggregates: 10_000, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;

@@ -6,23 +6,23 @@ use crate::{Outcome, Scenario};
 
 const HELP: &str = "usage: cargo xtask bench [SCENARIO...] [options]
 
-Each scenario measures the relay beside its baselines: they take turns, and medians are compared. None named: all.
+Each scenario alternates between the relay and its baselines and compares medians. All scenarios run by default.
 
 options:
-  --quick            one short round of each: it shows that all works, not how fast it is
+  --quick            run one short round as a smoke test
   --rounds N         rounds (default 3)
-  --events N         events of each turn (the default is the scenario's own)
-  --payload BYTES    size of a payload (the default is the scenario's own)
-  --window N, --batch-size N   of the relay's route (default 2000 and 1000, as its own)
-  --writers N        of the scenario `producers` (default 8)
-  --only CONTESTANT  one alone, to profile it; nothing is written
-  --out DIR          where the pages are written, see below
+  --events N         events per round (default depends on the scenario)
+  --payload BYTES    payload size (default depends on the scenario)
+  --window N, --batch-size N   route settings (default 2000 and 1000)
+  --writers N        connections in the `producers` scenario (default 8)
+  --only CONTESTANT  run one variant for profiling, without writing reports
+  --out DIR          output directory
 
-Each scenario writes NAME.json, NAME.md and NAME.svg. With every option at its default and an optimized build they go to
-docs/performance, where the published figures are; all else goes to target/bench, unless --out says where.
+Each scenario writes NAME.json, NAME.md and NAME.svg. Optimized builds with default options write to
+docs/performance; other runs write to target/bench. --out overrides both.
 
-A PostgreSQL with durable settings is started, unless OUTBOX_BENCH_PG_URL names one. Brokers are started as they are
-needed, and downloaded where this machine has none.";
+PostgreSQL is started with durable settings unless OUTBOX_BENCH_PG_URL is set. Brokers are started on demand and
+downloaded if they are not installed.";
 
 /// Rounds of a full run: the fewest with a median that one disturbed round does not decide.
 const ROUNDS: usize = 3;

@@ -14,24 +14,23 @@ use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;
 
 const FIRST: Measure = Measure::new("first_ms", "start to first message, ms");
-const PEAK: Measure = Measure::new("peak_resident_mb", "memory at most, MB");
-const AFTER: Measure = Measure::new("resident_mb", "when all is sent, MB");
+const PEAK: Measure = Measure::new("peak_resident_mb", "peak memory, MB");
+const AFTER: Measure = Measure::new("resident_mb", "memory after draining, MB");
 
 /// Between two looks whether all is sent.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 const ABOUT: &str = "\
-A backlog over 10 000 aggregates waits when the relay is started, a process with its default settings that publishes to NATS
-JetStream.
-The first time is that from just before the start of the process until a subscriber has the first message.";
+A relay process with default settings starts with a backlog across 10,000 aggregates and publishes to NATS JetStream.
+Startup time is measured from process launch until a subscriber receives the first message.";
 
 const CONTESTANTS: [Contestant; 2] = [
-    Contestant::new("small", "a million events with payloads of 100 bytes"),
-    Contestant::new("large", "200 000 events with payloads of 1 KB"),
+    Contestant::new("small", "1,000,000 events with 100-byte payloads"),
+    Contestant::new("large", "200,000 events with 1 KB payloads"),
 ];
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("A start with a backlog", ABOUT);
+    let mut report = Report::new("Startup with a backlog", ABOUT);
     note_postgres(&mut report, &servers.postgres()?).await?;
     report.note("NATS", servers.nats()?.version());
     let turn = async |name: &'static str| {

@@ -15,26 +15,26 @@ use crate::servers::Servers;
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
-Each design drains a backlog of its own table on the same server; its publisher does nothing and confirms at once.
-What is left is the price of reading, keeping order and marking as done.
-The relay works on both cores at once, the loops on one after the other.";
+Each design drains its own table on the same server into a no-op publisher that acknowledges immediately.
+This isolates the cost of reading, ordering and completing events.
+The relay overlaps its work with the database's; the baseline loops are sequential.";
 
 const CONTESTANTS: [Contestant; 5] = [
     Contestant::new("relay", "this relay, ordered by aggregate").against(&["bare_loop", "set_based", "row_by_row"]),
-    Contestant::new("relay_history", "the same, and published events are kept").against(&["set_based"]),
+    Contestant::new("relay_history", "this relay with history enabled").against(&["set_based"]),
     Contestant::new(
         "bare_loop",
-        "the relay's table without a relay: read the next 1000 rows by id, delete them with one statement, and nothing else",
+        "a minimal loop on the relay's table: read the next 1,000 rows by id and delete them in one statement",
     ),
     Contestant::new(
         "set_based",
-        "a usual relay: claim 1000 rows with `FOR UPDATE SKIP LOCKED`, mark them with one UPDATE, and keep them behind a partial index",
+        "a conventional relay: claim 1,000 rows with `FOR UPDATE SKIP LOCKED`, mark them with one UPDATE, and exclude them with a partial index",
     ),
-    Contestant::new("row_by_row", "the same with 100 rows and an UPDATE for each"),
+    Contestant::new("row_by_row", "the conventional relay with batches of 100 and one UPDATE per row"),
 ];
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("The price of the outbox itself", ABOUT);
+    let mut report = Report::new("Store throughput", ABOUT);
     let backlog = Backlog { events: settings.events(200_000), aggregates: 10_000, payload: settings.payload(50) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
     let take_turn = async |name| match name {

@@ -69,9 +69,9 @@ pub(crate) async fn take_turn(place: impl Place, sender: Sender, drain: &Drain<'
 
 /// The words on what is the same for all brokers.
 const ABOUT: &str = "\
-The relay drains a backlog, ordered by aggregate, with the project's publisher.
-Beside it the broker's client sends the same messages from memory, without a database and without an order, and waits for
-the same confirmations, as many at a time as the relay's window holds.";
+The relay drains a backlog with per-aggregate ordering.
+The baseline is the client library alone, publishing the same messages from memory without a database or ordering.
+It waits for the same acknowledgements, with in-flight messages limited to the relay's window.";
 
 /// A scenario of one broker: its contestants are called `relay…` and `client…`, and `place` gets their names.
 async fn compare<P: Place>(

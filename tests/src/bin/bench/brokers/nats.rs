@@ -23,11 +23,11 @@ use crate::settings::Settings;
 pub(crate) const NAME: &str = "bench";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("NATS JetStream", format!("{ABOUT}\nThe stream is kept in files."));
+    let mut report = Report::new("NATS JetStream", format!("{ABOUT}\nThe stream uses file storage."));
     report.note("NATS", servers.nats()?.version());
     let contestants = vec![
         Contestant::new("relay", "this relay").against(&["client"]),
-        Contestant::new("client", "async-nats alone, one subscription for all answers"),
+        Contestant::new("client", "async-nats alone, one subscription for all acknowledgements"),
     ];
     let place = async |_: &str| Stream::make(servers.nats()?).await;
     compare(settings, servers, report, 200_000, contestants, place).await

@@ -27,12 +27,15 @@ pub(crate) const NAME: &str = "bench";
 const PERSISTENT: u8 = 2;
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let report = Report::new("RabbitMQ", format!("{ABOUT}\nMessages are persistent, nobody consumes them meanwhile."));
+    let report = Report::new(
+        "RabbitMQ",
+        format!("{ABOUT}\nMessages are persistent, and no consumer runs during the measurement."),
+    );
     let contestants = vec![
-        Contestant::new("relay_classic", "this relay, into a durable classic queue").against(&["client_classic"]),
-        Contestant::new("client_classic", "lapin alone, over one channel, into the same"),
-        Contestant::new("relay_quorum", "this relay, into a quorum queue of one node").against(&["client_quorum"]),
-        Contestant::new("client_quorum", "lapin alone, over one channel, into the same"),
+        Contestant::new("relay_classic", "this relay, durable classic queue").against(&["client_classic"]),
+        Contestant::new("client_classic", "lapin alone, one channel, same queue type"),
+        Contestant::new("relay_quorum", "this relay, single-node quorum queue").against(&["client_quorum"]),
+        Contestant::new("client_quorum", "lapin alone, one channel, same queue type"),
     ];
     let place = async |name: &str| {
         let kind = if name.ends_with("quorum") { Kind::Quorum } else { Kind::Classic };

@@ -27,14 +27,13 @@ const REGION: &str = "us-east-1";
 /// The emulator takes any.
 const KEY: &str = "bench";
 
-const SERVER: &str =
-    "The queue is a FIFO queue of an emulator on the same machine: figures tell about clients, not about AWS.";
+const SERVER: &str = "The queue is a FIFO queue on a local SQS emulator: the figures measure client overhead, not the performance of AWS.";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let report = Report::new("SQS", format!("{ABOUT}\n{SERVER}"));
     let contestants = vec![
         Contestant::new("relay", "this relay").against(&["client"]),
-        Contestant::new("client", "the AWS SDK alone, 16 requests of 10 messages at a time"),
+        Contestant::new("client", "the AWS SDK alone, 16 concurrent requests of 10 messages"),
     ];
     let place = async |_: &str| Queue::make(servers.sqs()?).await;
     compare(settings, servers, report, 10_000, contestants, place).await

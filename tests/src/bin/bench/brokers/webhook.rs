@@ -31,11 +31,11 @@ pub(crate) const RECEIVER: &str = "--receive-webhooks";
 const REQUESTS: usize = 32;
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let about = "Each event is a request over HTTP without TLS and without a signature; the receiver answers at once.";
+    let about = "Each event is one unsigned HTTP request without TLS. The receiver responds immediately.";
     let report = Report::new("Webhooks", format!("{ABOUT}\n{about}"));
     let contestants = vec![
         Contestant::new("relay", "this relay").against(&["client"]),
-        Contestant::new("client", "hyper alone, 32 requests at a time"),
+        Contestant::new("client", "hyper alone, 32 concurrent requests"),
     ];
     let place = async |_: &str| Receiver::start();
     compare(settings, servers, report, 20_000, contestants, place).await

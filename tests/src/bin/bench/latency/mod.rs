@@ -21,11 +21,11 @@ use crate::settings::Settings;
 
 const P50: Measure = Measure::new("p50_ms", "p50, ms");
 const P99: Measure = Measure::new("p99_ms", "p99, ms");
-const MAX: Measure = Measure::new("max_ms", "longest, ms");
-const COMMIT: Measure = Measure::new("transaction_p50_ms", "of it the transaction, p50, ms");
+const MAX: Measure = Measure::new("max_ms", "max, ms");
+const COMMIT: Measure = Measure::new("transaction_p50_ms", "transaction p50, ms");
 const CPU_RELAY: Measure = Measure::new("relay_percent_of_a_core", "relay, % of a core");
 const CPU_POSTGRES: Measure = Measure::new("postgres_percent_of_a_core", "PostgreSQL, % of a core");
-const MEMORY: Measure = Measure::new("relay_resident_mb", "relay's memory, MB");
+const MEMORY: Measure = Measure::new("relay_resident_mb", "relay memory, MB");
 
 /// How long each rate is kept up.
 const SECONDS: i64 = 10;
@@ -35,27 +35,25 @@ const SECONDS: i64 = 10;
 const WARM_UP: usize = 50;
 
 const ABOUT: &str = "\
-Eight connections of a service insert events, each in a transaction of its own, at moments that no timer keeps step with.
-The time is that from just before the transaction begins until a consumer of the broker has the message.
-The relay is a process with its default settings; PostgreSQL, the queue (classic, durable) and the stream keep everything on
-disk.
-Beside it the service publishes with the broker's client as soon as it has committed: the shortest way that there is, on
-which events are lost when the service dies in between.";
+Eight producer connections insert one event per transaction at irregular intervals.
+Latency is measured from just before the transaction begins until a consumer receives the message.
+The relay runs as a separate process with default settings. PostgreSQL, the durable classic queue and the stream all
+persist to disk.
+The baseline publishes directly after each commit, which is the shortest path but loses events if the producer crashes.";
 
 const CONTESTANTS: [Contestant; 8] = [
-    Contestant::new("rabbitmq_50", "through the relay to RabbitMQ, 50 events a second")
-        .against(&["rabbitmq_direct_50"]),
-    Contestant::new("rabbitmq_direct_50", "the same without a relay, by lapin in the service"),
-    Contestant::new("rabbitmq_500", "500 a second").against(&["rabbitmq_direct_50"]),
-    Contestant::new("rabbitmq_2000", "2000 a second").against(&["rabbitmq_direct_50"]),
-    Contestant::new("nats_50", "through the relay to NATS JetStream, 50 events a second").against(&["nats_direct_50"]),
-    Contestant::new("nats_direct_50", "the same without a relay, by async-nats in the service"),
-    Contestant::new("nats_500", "500 a second").against(&["nats_direct_50"]),
-    Contestant::new("nats_2000", "2000 a second").against(&["nats_direct_50"]),
+    Contestant::new("rabbitmq_50", "through the relay to RabbitMQ, 50 events/s").against(&["rabbitmq_direct_50"]),
+    Contestant::new("rabbitmq_direct_50", "direct publish with lapin, 50 events/s"),
+    Contestant::new("rabbitmq_500", "through the relay, 500 events/s").against(&["rabbitmq_direct_50"]),
+    Contestant::new("rabbitmq_2000", "through the relay, 2,000 events/s").against(&["rabbitmq_direct_50"]),
+    Contestant::new("nats_50", "through the relay to NATS JetStream, 50 events/s").against(&["nats_direct_50"]),
+    Contestant::new("nats_direct_50", "direct publish with async-nats, 50 events/s"),
+    Contestant::new("nats_500", "through the relay, 500 events/s").against(&["nats_direct_50"]),
+    Contestant::new("nats_2000", "through the relay, 2,000 events/s").against(&["nats_direct_50"]),
 ];
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("From a service to its consumers", ABOUT);
+    let mut report = Report::new("End-to-end latency", ABOUT);
     let url = servers.postgres()?;
     report.note("seconds", SECONDS);
     note_postgres(&mut report, &url).await?;
