@@ -41,7 +41,7 @@ impl Pace {
         }
         match tokio::time::timeout(WAIT, self.places.acquire()).await {
             Ok(Ok(place)) => Ok(place),
-            _ => Err(refused("too many concurrent requests; retry in 1 second")),
+            _ => Err(refused("too many requests: concurrency limit reached; retry in 1 second")),
         }
     }
 
