@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_kafka::KafkaConfig;
@@ -22,8 +22,8 @@ use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 use crate::broker::{Topic, arrived_ids, connect, error, events, ids, publish, until};
 use crate::gateway::Gateway;
 
-/// A refusal must be known well before an operator looks for it.
-const SOON: Duration = Duration::from_secs(10);
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// A broker behind an end of TLS.
 struct Secured {
@@ -91,16 +91,12 @@ impl Secured {
         assert_eq!(arrived_ids(&self.topic.arrived(20).await), ids(&batch));
     }
 
-    /// With the default time-outs, and with the cause in the words of one of these.
+    /// Publish and check fail with one of `causes`, without waiting for `confirm_timeout`.
     async fn refuses(&self, config: KafkaConfig, kind: ErrorKind, causes: &[&str]) {
-        let publisher = connect(config);
+        let publisher = connect(config.with_confirm_timeout(HOUR));
         for _ in 0..2 {
-            let begun = Instant::now();
             let outcome = publish(&publisher, &events(1)).await.remove(0);
-            assert!(begun.elapsed() < SOON, "{:?}: {outcome:?}", begun.elapsed());
-            let begun = Instant::now();
             let check = publisher.check().await.unwrap_err();
-            assert!(begun.elapsed() < SOON, "{:?}: {check:?}", begun.elapsed());
             for error in [error(&outcome), &check] {
                 assert_eq!(error.kind(), kind, "{}", error.report());
                 let report = error.report();
@@ -215,9 +211,7 @@ async fn a_missing_file_is_named_and_used_once_it_is_there() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_without_tls_is_unavailable_soon() {
     let Some(address) = crate::broker::address() else { return };
-    let begun = Instant::now();
-    let publisher = connect(KafkaConfig::new(&address).with_tls());
+    let publisher = connect(KafkaConfig::new(&address).with_tls().with_confirm_timeout(HOUR));
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
-    assert!(begun.elapsed() < SOON, "{:?}", begun.elapsed());
 }

@@ -1,6 +1,6 @@
 //! Where events go: topics that are missing, appear and vanish, partitions, and a client that the user brings.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use krafka::Kafka;
 use outbox_core::{ErrorKind, Publisher};
@@ -8,13 +8,17 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher};
 
 use crate::broker::{PARTITIONS, Topic, address, arrived_ids, connect, error, events, ids, publish, until};
 
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
+
 /// Field report B46. The missing topic is named, holds nobody else up, and is used once it exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
     let Some(address) = address() else { return };
     let there = Topic::created(&address).await;
     let missing = Topic::bare(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic("{header:topic}"));
+    let config = KafkaConfig::new(&address).with_topic("{header:topic}");
+    let publisher = connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR));
     let mut batch = events(100);
     for (number, event) in batch.iter_mut().enumerate() {
         let topic = if number % 10 == 3 { &missing.name } else { &there.name };
@@ -22,7 +26,6 @@ async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
     }
     let (lost, sent): (Vec<_>, Vec<_>) =
         batch.iter().cloned().partition(|event| event.headers["topic"] == missing.name);
-    let begun = Instant::now();
     for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
         if event.headers["topic"] == there.name {
             assert!(outcome.is_ok(), "{outcome:?}");
@@ -33,7 +36,6 @@ async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
         assert_eq!(error.topic(), Some(&*publisher.topic(event)));
         assert!(error.report().contains("UnknownTopicOrPartition"), "{}", error.report());
     }
-    assert!(begun.elapsed() < Duration::from_secs(4), "no time-out is waited for: {:?}", begun.elapsed());
     publisher.check().await.unwrap();
 
     missing.create(&missing.name).await;

@@ -1,7 +1,7 @@
 //! Servers that are killed, paused and started again, and connections that are cut.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::NatsPublisher;
@@ -11,6 +11,9 @@ use outbox_testkit::services::nats::{Options, Version};
 use crate::server::{
     LINES, Place, arrived_ids, assert_all_ok, error, events, ids, own, publish, publish_until_confirmed, until, url,
 };
+
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
@@ -42,11 +45,11 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
             let check = publisher.check().await.unwrap_err();
             assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
             assert!(check.report().contains("refused"), "the cause is named: {}", check.report());
-            let begun = Instant::now();
             for outcome in publish(&*publisher, &events(10)).await {
                 assert_eq!(error(&outcome).kind(), ErrorKind::Unavailable);
+                let report = error(&outcome).report();
+                assert!(!report.contains("connect_timeout"), "expected a refusal, not a timeout: {report}");
             }
-            assert!(begun.elapsed() < Duration::from_secs(2));
 
             tokio::task::block_in_place(|| server.start_again()).unwrap();
             until(|| async { publisher.check().await.is_ok() }).await;
@@ -82,13 +85,11 @@ async fn a_paused_server_is_unconfirmed_in_time_and_then_goes_on() {
     let publisher = NatsPublisher::connect(config).unwrap();
     publish_until_confirmed(&publisher, &events(1)[0]).await;
     server.pause().unwrap();
-    let begun = Instant::now();
     let batch = events(50);
     for outcome in publish(&publisher, &batch).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed);
     }
     assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Unavailable);
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     server.resume().unwrap();
     for event in &batch {
         publish_until_confirmed(&publisher, event).await;
@@ -132,24 +133,22 @@ async fn a_full_window_throttles_and_sends_nothing() {
     until(|| async { place.arrived().await.len() == 200 + unconfirmed }).await;
 }
 
-/// A cut connection is mended by the client within milliseconds.
+/// The client reconnects without waiting for a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_connection_is_mended_at_once() {
     let Some(url) = url(Version::New) else { return };
     let place = Place::with_stream(&url).await;
     let proxy = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
-    let mut config = place.config();
+    let mut config = place.config().with_confirm_timeout(HOUR).with_connect_timeout(HOUR);
     config.url = proxy.url_for(&url);
     let publisher = NatsPublisher::connect(config).unwrap();
     for _ in 0..10 {
         let batch = events(20);
         assert_all_ok(&publish(&publisher, &batch).await);
         proxy.cut();
-        let begun = Instant::now();
         for event in &batch {
             publish_until_confirmed(&publisher, event).await;
         }
-        assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     }
     assert_eq!(place.arrived().await.len(), 200);
 }

@@ -1,12 +1,15 @@
 //! Permissions that are missing: the server says so out of line (field report B51).
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::publisher_suite::EVENT_TYPE;
 
 use crate::server::{LINES, assert_all_ok, error, events, own_with, publish};
+
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 fn users(publish: &str, subscribe: &str) -> String {
     format!(
@@ -38,12 +41,11 @@ async fn a_subject_without_permission_waits_alone_until_it_is_granted() {
         let inbox = "\"_INBOX.>\"";
         let Some(mut server) = own_with(line, &users("\"orders.>\"", inbox)) else { return };
         create_stream(&server.url()).await;
-        let publisher = NatsPublisher::connect(config(&server.url())).unwrap();
+        let publisher = NatsPublisher::connect(config(&server.url()).with_confirm_timeout(HOUR)).unwrap();
         publisher.check().await.unwrap(); // though it may not even ask JetStream
         let mut batch = events(300);
         batch.iter_mut().for_each(|event| event.aggregate_type = "orders".into());
         batch.iter_mut().step_by(3).for_each(|event| event.aggregate_type = "billing".into());
-        let begun = Instant::now();
         let outcomes = publish(&publisher, &batch).await;
         for (event, outcome) in batch.iter().zip(&outcomes) {
             assert_eq!(outcome.is_ok(), event.aggregate_type == "orders", "{outcome:?}");
@@ -53,7 +55,6 @@ async fn a_subject_without_permission_waits_alone_until_it_is_granted() {
                 assert!(error.report().to_lowercase().contains("permissions violation for publish"), "{error:?}");
             }
         }
-        assert!(begun.elapsed() < Duration::from_secs(5), "not a time-out: {:?}", begun.elapsed());
 
         tokio::task::block_in_place(|| server.reload(&users("\"orders.>\", \"billing.>\"", inbox))).unwrap();
         crate::server::until(|| async { publish(&publisher, &batch).await.iter().all(Result::is_ok) }).await;

@@ -1,6 +1,6 @@
 //! Certificates: who is trusted, and that a refusal is quick and names its cause.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
@@ -9,6 +9,9 @@ use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
 
 use crate::server::{LINES, Place, assert_all_ok, error, events, own, publish};
+
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 fn secured(line: Version, identity: Identity, clients: Option<&Authority>) -> Option<Nats> {
     let client_ca_pem = clients.map(Authority::pem);
@@ -23,11 +26,9 @@ fn file(server: &Nats, name: &str, text: &str) -> std::path::PathBuf {
 }
 
 async fn refused(config: NatsConfig, cause: &str) {
-    let publisher = NatsPublisher::connect(config).unwrap();
-    let begun = Instant::now();
+    let publisher = NatsPublisher::connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR)).unwrap();
     let outcomes = publish(&publisher, &events(1)).await;
     let check = publisher.check().await.unwrap_err();
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     for error in [error(&outcomes[0]), &check] {
         assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.report());
         assert!(error.report().contains(cause), "{}", error.report());

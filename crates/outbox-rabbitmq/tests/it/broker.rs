@@ -191,7 +191,8 @@ pub(crate) fn events(count: i64) -> Vec<Envelope> {
 }
 
 pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    publisher.publish(events).await.into_outcomes(events.len())
+    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
+    report.expect("publish did not return").into_outcomes(events.len())
 }
 
 /// Publishes one event until it is confirmed; any trouble but a passing one is a failure.

@@ -1,7 +1,7 @@
 //! A broker that wants less: full queues and blocked connections.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use lapin::types::AMQPValue;
 use outbox_core::{Envelope, ErrorKind, Payload, PublishError, Publisher};
@@ -12,6 +12,9 @@ use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require_or_skip;
 
 use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish, until, url};
+
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_queue_throttles_and_all_arrive_once_it_is_drained() {
@@ -93,7 +96,7 @@ async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
-    let config = broker.config().with_confirm_timeout(Duration::from_secs(30));
+    let config = broker.config().with_confirm_timeout(HOUR);
     let publisher = RabbitMqPublisher::connect(config).unwrap();
     let first = events(3);
     assert!(publish(&publisher, &first).await.iter().all(Result::is_ok));
@@ -101,23 +104,20 @@ async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked
     tokio::task::block_in_place(|| node.block_memory()).unwrap();
     // The broker tells a connection when it publishes for the first time during the alarm.
     until(|| async { publish(&publisher, &events(1)).await[0].is_err() }).await;
-    let begun = Instant::now();
     for outcome in publish(&publisher, &events(500)).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Throttled);
     }
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Throttled, "{}", check.report());
-    assert!(begun.elapsed() < Duration::from_secs(5), "it must not wait for confirms: {:?}", begun.elapsed());
     // A publisher that is new to the broker learns it by its first batch, long before its confirm_timeout. Of that
     // batch nobody knows whether the broker has read it. (Of a larger one a part could come after the news.)
-    let newcomer = RabbitMqPublisher::connect(broker.config()).unwrap();
+    let newcomer = RabbitMqPublisher::connect(broker.config().with_confirm_timeout(HOUR)).unwrap();
     for outcome in publish(&newcomer, &events(50)).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{outcome:?}");
     }
     for outcome in publish(&newcomer, &events(100)).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Throttled, "{outcome:?}");
     }
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
 
     tokio::task::block_in_place(|| node.unblock_memory()).unwrap();
     until(|| async { publisher.check().await.is_ok() }).await;

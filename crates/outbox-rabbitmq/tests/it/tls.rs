@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
@@ -14,8 +14,8 @@ use tempfile::TempDir;
 
 use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish};
 
-/// No refusal may take longer, whatever it is.
-const LIMIT: Duration = Duration::from_secs(10);
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// The alert that says more (`CertificateRequired`, `CertificateExpired`, `UnknownCA`) may be lost in a reset.
 const REFUSED: &str = "refuses the client's certificate";
@@ -74,18 +74,14 @@ impl Secured {
 
 /// Refused in time, as an outage: nothing was sent, and it is mended outside of the event.
 async fn is_refused(case: &str, config: RabbitMqConfig, cause: &str) {
-    let publisher = RabbitMqPublisher::connect(config).unwrap();
-    let begun = Instant::now();
+    let publisher = RabbitMqPublisher::connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR)).unwrap();
     let outcomes = publish(&publisher, &events(1)).await;
-    assert!(begun.elapsed() < LIMIT, "{case}: took {:?}", begun.elapsed());
     let error = error(&outcomes[0]);
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{case}: {}", error.report());
     let report = error.report();
     assert!(report.contains(cause), "{case}: the cause is not named: {report}");
     assert!(!report.contains("guest"), "{report}");
-    let begun = Instant::now();
     assert!(publisher.check().await.is_err(), "{case}");
-    assert!(begun.elapsed() < LIMIT, "{case}: check took {:?}", begun.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_sqs::SqsPublisher;
@@ -18,8 +18,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::queue::{Kind, Queue, error, events, ids, publish, url};
 
-/// The promise: a wrong certificate is told in less than this.
-const REFUSED_WITHIN: Duration = Duration::from_secs(10);
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 /// An authority of one test, and its file.
 struct Authority {
@@ -114,8 +114,7 @@ async fn a_wrong_certificate_is_refused_in_time_with_its_cause() {
     ] {
         let terminator = Terminator::start(server, &endpoint).await;
         let config = queue.config().with_endpoint_url(&terminator.url).with_ca_file(authority.file());
-        let publisher = SqsPublisher::connect(config).unwrap();
-        let begun = Instant::now();
+        let publisher = SqsPublisher::connect(config.with_request_timeout(HOUR).with_connect_timeout(HOUR)).unwrap();
         let check = publisher.check().await.unwrap_err();
         assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
         assert!(check.report().contains(told), "{}", check.report());
@@ -124,7 +123,6 @@ async fn a_wrong_certificate_is_refused_in_time_with_its_cause() {
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.report());
             assert!(error.report().contains(told), "{}", error.report());
         }
-        assert!(begun.elapsed() < REFUSED_WITHIN, "{:?}", begun.elapsed());
     }
     assert_eq!(queue.take().await, []);
 }
@@ -138,11 +136,9 @@ async fn a_handshake_that_hangs_is_given_up_at_connect_timeout() {
     let config = outbox_sqs::SqsConfig::new(format!("{endpoint}/1/q")).with_region("us-east-1");
     let config = config.with_access_key("id", "secret").with_ca_file(authority.file());
     let config = config.with_connect_timeout(Duration::from_millis(500));
-    let publisher = SqsPublisher::connect(config).unwrap();
-    let begun = Instant::now();
+    let publisher = SqsPublisher::connect(config.with_request_timeout(HOUR)).unwrap();
     let outcomes = publish(&publisher, &events(1)).await;
     assert_eq!(error(&outcomes[0]).kind(), ErrorKind::Unavailable, "{}", error(&outcomes[0]).report());
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
 }
 
 /// Field report B85: an application that has installed a provider of its own is no reason to panic, nor is one that

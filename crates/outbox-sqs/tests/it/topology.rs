@@ -1,6 +1,6 @@
 //! Queues that come and go, their own limits, and clients that the user brings.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use aws_sdk_sqs::types::QueueAttributeName;
 use outbox_core::{ErrorKind, Payload, Publisher};
@@ -61,9 +61,7 @@ async fn a_client_of_the_users_own_does_not_retry_either() {
     let options = SqsConfig::new(format!("{endpoint}/1/q")).with_request_timeout(Duration::from_secs(2));
     let options = options.with_connect_timeout(Duration::from_secs(2));
     let publisher = SqsPublisher::from_client(client(&endpoint), options).unwrap();
-    let begun = Instant::now();
     assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unconfirmed);
-    assert!(begun.elapsed() < Duration::from_secs(5), "{:?}", begun.elapsed());
     nobody.set_nonblocking(true).unwrap();
     assert!(nobody.accept().is_ok());
     assert!(nobody.accept().is_err(), "one connection: it was sent once");

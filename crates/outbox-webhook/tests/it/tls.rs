@@ -1,7 +1,7 @@
 //! Certificates: each refusal in time, with its cause, and with nothing sent.
 
 use std::path::PathBuf;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
@@ -11,6 +11,9 @@ use tempfile::TempDir;
 
 use crate::events::{config, event, events, publish, publish_one};
 use crate::receiver::{Receiver, SECRET};
+
+/// A timeout that outlasts the test: a call that returns did not wait for it.
+const HOUR: Duration = Duration::from_secs(3600);
 
 struct Files(TempDir);
 
@@ -31,10 +34,9 @@ impl Files {
     }
 }
 
-/// Refused by publish and check alike, in under 10 s, with the cause and without a request.
+/// Publish and check both fail with `cause`, and no request is sent.
 async fn refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
-    let publisher = WebhookPublisher::connect(config).unwrap();
-    let begun = Instant::now();
+    let publisher = WebhookPublisher::connect(config.with_request_timeout(HOUR)).unwrap();
     for _ in 0..2 {
         let check = publisher.check().await.unwrap_err();
         let outcomes = publish(&publisher, &events(3)).await;
@@ -43,7 +45,6 @@ async fn refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
             assert!(error.report().contains(cause), "{}", error.report());
         }
     }
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     assert_eq!(receiver.received().len(), 0);
 }
 
