@@ -31,17 +31,6 @@ pub(crate) async fn pass(length: Duration) {
     sleep_until(Instant::now() + length).await;
 }
 
-/// The quickest of three: what is asked is how much there is to do, not how busy the machine is.
-pub(crate) async fn quickest(mut ask: impl AsyncFnMut()) -> Duration {
-    let mut best = Duration::MAX;
-    for _ in 0..3 {
-        let begun = Instant::now();
-        ask().await;
-        best = best.min(begun.elapsed());
-    }
-    best
-}
-
 /// Bounds a whole test.
 ///
 /// # Panics

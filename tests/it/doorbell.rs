@@ -1,4 +1,4 @@
-//! An idle relay sleeps until a commit rings. The fallback is a minute away, so nothing but the doorbell wakes it.
+//! An idle relay sleeps until a commit rings. The fallback is an hour away, so nothing but the doorbell wakes it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -18,10 +18,10 @@ use crate::load::event;
 use crate::recorder::Recorder;
 use crate::relay::RelayConfig;
 
-const FALLBACK: Duration = Duration::from_secs(60);
+const FALLBACK: Duration = Duration::from_secs(3600);
 
 /// How long a commit may take to arrive. A missed ring would take the fallback.
-const SOON: Duration = Duration::from_secs(10);
+const SOON: Duration = Duration::from_secs(30);
 
 /// Keys that sleeping relays of this database hold.
 pub(crate) const KEYS: &str =
@@ -369,7 +369,7 @@ async fn the_binary_sleeps_by_default_and_check_compares_trigger_and_configurati
     let Some(db) = Database::shared("doorbell_binary").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(other) = Database::shared("doorbell_deaf").await else { return };
-    let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "60s");
+    let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "1h");
     within(seconds(120), async {
         let check = |config: &RelayConfig| String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
         let relay = config.start().await;

@@ -88,16 +88,16 @@ async fn idle_relays_do_not_stay_in_step() {
         relays.iter().for_each(|relay| relay.signal("CONT"));
         // All read at once now, and each at its own time from then on.
         pass(seconds(2)).await;
-        let log = Log::from_now(&mut db);
+        let (begun, log) = (Instant::now(), Log::from_now(&mut db));
         pass(seconds(WATCHED)).await;
-        let reads = log.times(READ);
+        until(seconds(30), "reads are logged", || std::future::ready(log.times(READ).len() > count)).await;
+        let (reads, watched) = (log.times(READ), begun.elapsed().as_secs());
         // A twentieth of a second, of all seconds.
         let in_step = together(reads.iter().map(|time| time % 1_000 / 50));
-        println!("{count} idle relays: {} reads in {WATCHED} s, {in_step} of them together", reads.len());
-        assert!(reads.len() > count, "what a read is was not recognised");
+        println!("{count} idle relays: {} reads in {watched} s, {in_step} of them together", reads.len());
         assert!(in_step < reads.len() / 2, "in step: {reads:?}");
-        let budget = count * usize::try_from(WATCHED).unwrap() * 3 / 2;
-        assert!(reads.len() < budget, "{} reads of {count} idle relays in {WATCHED} s", reads.len());
+        let budget = count * usize::try_from(watched).unwrap() * 3 / 2;
+        assert!(reads.len() < budget, "{} reads of {count} idle relays in {watched} s", reads.len());
 
         let (log, written) = (Log::from_now(&mut db), Instant::now());
         load::write(&mut db.connect().await, "one").await.unwrap();

@@ -79,7 +79,7 @@ async fn own_broker_that_comes_after_the_relay_is_waited_for() {
         assert_eq!(relay.probe("/livez").await.0, 200);
         block_in_place(|| node.start_again()).unwrap();
         until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(5), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         queue.connect_again().await;
         let consumer = queue.consume().await;

@@ -40,7 +40,7 @@ async fn events_go_past_locked_ones(name: &str, keeps: bool) {
         for round in 1..=ROUNDS {
             run(&mut conn, &fill(2_000)).await;
             recorder.wait_distinct(10 + round * 2_000, seconds(10)).await;
-            until(seconds(5), "all others are deleted", || async { db.count("events").await == 2 }).await;
+            until(seconds(30), "all others are deleted", || async { db.count("events").await == 2 }).await;
         }
         until(seconds(15), "it is told", || async { health.status().locked == 2 }).await;
         assert_eq!(health.status().not_ready(), None);

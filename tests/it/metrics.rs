@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use crate::database::{Database, run};
-use crate::deadline::{quickest, seconds, until, within};
+use crate::deadline::{seconds, until, within};
 use crate::destination::{Destination as _, WebhookEndpoint};
 use crate::relay::{Relay, RelayConfig};
 
@@ -83,10 +83,12 @@ fn of_all(samples: &Samples, name: &str) -> Option<f64> {
     value(samples, name, &[("route", "*")])
 }
 
-/// A scrape that waits for the database is slow every time.
-async fn answers_at_once(relay: &Relay) {
-    let took = quickest(async || drop(relay.scrape().await)).await;
-    assert!(took < seconds(1), "{took:?}");
+/// A scrape that queried the locked table would block or omit the gauge.
+async fn assert_scrape_is_cached(db: &Database, relay: &Relay) {
+    let mut conn = db.connect().await;
+    run(&mut conn, "BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await;
+    assert_eq!(of_all(&parse(&relay.scrape().await), "outbox_events_pending"), Some(0.0));
+    run(&mut conn, "ROLLBACK").await;
 }
 
 /// 300 aggregates; each tenth event's payload is more than the endpoint is sent. Its type has its own name.
@@ -120,6 +122,7 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
             let samples = parse(&last);
             of_all(&samples, "outbox_dead_letters") == Some(300.0)
                 && of_all(&samples, "outbox_events_pending") == Some(0.0)
+                && of_all(&samples, "outbox_oldest_writer_age_seconds").is_some_and(|age| age < 5.0)
         })
         .await;
         let samples = parse(&last);
@@ -140,7 +143,6 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
         ] {
             assert_eq!(of_all(&samples, gauge), Some(expected), "{gauge}");
         }
-        assert!(of_all(&samples, "outbox_oldest_writer_age_seconds").is_some_and(|age| age < 5.0));
         assert!(of_all(&samples, "outbox_oldest_xmin_age_transactions").is_some());
         assert!(of_all(&samples, "outbox_events_dead_rows").is_some());
         assert_eq!(of_route(&samples, "outbox_buckets_owned"), Some(64.0));
@@ -149,8 +151,8 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
         for planted in ["planted", "whsec_", "postgres://"] {
             assert!(!last.contains(planted), "{planted} in {last}");
         }
+        assert_scrape_is_cached(&db, &relay).await;
         checked_by_promtool(&last);
-        answers_at_once(&relay).await;
 
         block_in_place(|| db.server().stop(postgres::Mode::Fast)).unwrap();
         until(seconds(40), "what can't be asked is left out", async || {
@@ -162,7 +164,6 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
         })
         .await;
         assert_eq!(of_route(&parse(&last), "outbox_events_published_total"), Some(2700.0));
-        answers_at_once(&relay).await;
     })
     .await;
 }
@@ -191,7 +192,6 @@ async fn an_event_that_no_route_takes_and_an_open_writer_show() {
                 && of_all(&samples, "outbox_oldest_writer_age_seconds") > Some(0.0)
         })
         .await;
-        answers_at_once(&relay).await;
         run(&mut writer, "COMMIT").await;
         assert_eq!(relay.stop().await, Some(0));
     })

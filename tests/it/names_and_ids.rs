@@ -1,7 +1,5 @@
 //! Field reports B79 (large ids), B89 (names of schemas), and what the binary says to a bad configuration.
 
-use std::time::Duration;
-
 use crate::database::{Database, run};
 use crate::deadline::{seconds, until, within};
 use crate::queue::{Queue, broker};
@@ -105,15 +103,17 @@ async fn schemas_of_any_name_work() {
 /// `run` refuses what it can't understand: the key, the problem, the nearest valid key.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bad_configuration_is_refused_with_the_nearest_key() {
-    let Some(config) = RelayConfig::new("postgres://127.0.0.1:1/app") else { return };
+    let database = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    database.set_nonblocking(true).unwrap();
+    let url = format!("postgres://{}/app", database.local_addr().unwrap());
+    let Some(config) = RelayConfig::new(&url) else { return };
     let check = |key: &str, value: &str, parts: &[&str]| {
         let bad = config.clone().with("route.0.stdout", "{}").with(key, value);
-        let begun = std::time::Instant::now();
         let done = bad.call(&["run"]);
         let said = String::from_utf8_lossy(&done.stderr).into_owned();
         assert_eq!(done.status.code(), Some(2), "{key}: {said}");
         assert!(parts.iter().all(|part| said.contains(part)), "{key}: {said}");
-        assert!(begun.elapsed() < Duration::from_secs(10), "nothing is connected first");
+        assert!(database.accept().is_err(), "{key}: the relay connected before validating");
     };
     check("relay.max_atempts", "3", &["OUTBOX__RELAY__MAX_ATEMPTS", "unknown", "OUTBOX__RELAY__MAX_ATTEMPTS"]);
     check("relay.poll_interval", "50", &["POLL_INTERVAL", "has no unit", "50ms"]);

@@ -50,7 +50,7 @@ async fn writers_that_overlap_and_one_long_writer_break_no_order() {
         let writers = load::spawn(&db.url(), &Load::ordinary(events));
         recorder.stays_away(EventId::from_uuid(early), open).await;
         tx.commit().await.unwrap();
-        recorder.wait_for(EventId::from_uuid(early), seconds(5)).await;
+        recorder.wait_for(EventId::from_uuid(early), seconds(30)).await;
         load::finish(writers).await;
         judge(&db, &recorder, relay).await;
     })

@@ -50,7 +50,7 @@ async fn subjects_without_permission_wait_until_it_is_granted() {
         // Orders go on at once all the while.
         for _ in 0..length {
             load::fill_types(&db, 20, &["orders"]).await;
-            until(seconds(5), "more orders are delivered", async || left("orders").await == 0).await;
+            until(seconds(30), "more orders are delivered", async || left("orders").await == 0).await;
             pass(Duration::from_secs(1)).await;
         }
         assert!(relay.reason().await.to_lowercase().contains(REFUSED));

@@ -12,7 +12,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::deadline::{seconds, until};
+use crate::deadline::{pass, until};
 
 /// Where `cargo xtask test` put the binary.
 const BINARY_VARIABLE: &str = "OUTBOX_RELAY_BIN";
@@ -178,6 +178,16 @@ impl Relay {
         Duration::from_millis(ticks.sum::<u64>() * 10)
     }
 
+    /// Waits for an interval in which the relay uses no CPU. A relay in a busy loop has none.
+    pub(crate) async fn wait_idle(&self) {
+        until(PATIENCE, "the relay is idle", || async {
+            let before = self.processor_time();
+            pass(Duration::from_millis(200)).await;
+            self.processor_time() == before
+        })
+        .await;
+    }
+
     pub(crate) fn signal(&self, name: &str) {
         self.process.signal(name).unwrap();
     }
@@ -238,8 +248,7 @@ impl Relay {
             stream.read_to_string(&mut answer).await.unwrap();
             answer
         };
-        // The promise is one second; the machine that tests may be busy.
-        let answer = timeout(seconds(5), asked).await.expect("the probes answer in time");
+        let answer = timeout(PATIENCE, asked).await.expect("the probes answer in time");
         let (head, body) = answer.split_once("\r\n\r\n").unwrap();
         (head.to_owned(), body.to_owned())
     }

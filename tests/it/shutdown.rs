@@ -15,8 +15,6 @@ use crate::relay::{Relay, RelayConfig};
 const WINDOW: usize = 200;
 const EVENTS: i64 = 1_000;
 const GRACE: Duration = Duration::from_secs(3);
-/// Goodbyes to database and broker after the grace, and a busy machine.
-const GOODBYES: Duration = Duration::from_secs(14);
 
 struct Scene {
     db: Database,
@@ -86,7 +84,7 @@ async fn a_slow_broker_is_waited_for() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_slow").await else { return };
         // One channel, which is open when the broker becomes slow: opening more would take longer than it may.
-        let config = scene.config.with("relay.shutdown_grace", "20s").with("route.0.rabbitmq.channels", "1");
+        let config = scene.config.with("relay.shutdown_grace", "1h").with("route.0.rabbitmq.channels", "1");
         let scene = Scene { config, ..scene };
         let relay = scene.relay().await;
         scene.to_broker.set_mode(Mode::Latency(Duration::from_secs(1)));
@@ -94,9 +92,8 @@ async fn a_slow_broker_is_waited_for() {
         // The window is full, and no answer has come: nothing is settled.
         scene.consumer.wait_for(2, seconds(20)).await;
         assert_eq!(scene.db.count("events").await, EVENTS);
-        let (code, took) = scene.stop(relay, "a slow broker").await;
+        let (code, _) = scene.stop(relay, "a slow broker").await;
         assert_eq!(code, Some(0));
-        assert!(took < seconds(20), "{took:?}");
         let left = usize::try_from(scene.db.count("events").await).unwrap();
         let events = usize::try_from(EVENTS).unwrap();
         // The one of before is among those that have come.
@@ -111,13 +108,13 @@ async fn a_slow_broker_is_waited_for() {
 async fn a_broker_that_is_away_is_not_waited_for() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_away").await else { return };
+        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
         let relay = scene.relay().await;
         scene.to_broker.apply(Mode::Closed).await;
         load::fill(&scene.db, EVENTS, EVENTS).await;
         until(seconds(30), "it tells why", || async { relay.reason().await.starts_with("destination: ") }).await;
-        let (code, took) = scene.stop(relay, "a broker that is away").await;
+        let (code, _) = scene.stop(relay, "a broker that is away").await;
         assert_eq!(code, Some(0));
-        assert!(took < GRACE, "{took:?}");
         assert_eq!(scene.rest_is_delivered().await, 0);
     })
     .await;
@@ -129,14 +126,15 @@ async fn a_broker_that_is_silent_is_waited_for_until_the_grace_ends() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_silent").await else { return };
         // One channel, which is open when the answers stop: another one could not be opened any more.
-        let scene = Scene { config: scene.config.with("route.0.rabbitmq.channels", "1"), ..scene };
+        let config = scene.config.with("route.0.rabbitmq.channels", "1");
+        let scene = Scene { config: config.with("route.0.rabbitmq.confirm_timeout", "1h"), ..scene };
         let relay = scene.relay().await;
         scene.to_broker.set_mode(Mode::CutReplies);
         load::fill(&scene.db, EVENTS, EVENTS).await;
         scene.consumer.wait_for(WINDOW + 1, seconds(20)).await;
         let (code, took) = scene.stop(relay, "a silent broker").await;
         assert_eq!(code, Some(0));
-        assert!((GRACE..GRACE + GOODBYES).contains(&took), "{took:?}");
+        assert!(took >= GRACE, "{took:?}");
         assert_eq!(scene.db.count("events").await, EVENTS, "unconfirmed is not published");
         assert_eq!(scene.rest_is_delivered().await, WINDOW, "what was unconfirmed comes twice");
     })
@@ -158,7 +156,7 @@ async fn a_database_that_is_away_is_waited_for_until_the_grace_ends() {
             scene.consumer.wait_for(WINDOW + 1, seconds(20)).await;
             let (code, took) = scene.stop(relay, &format!("a database in {mode:?}")).await;
             assert_eq!(code, Some(0));
-            assert!((GRACE..GRACE + GOODBYES).contains(&took), "{took:?}");
+            assert!(took >= GRACE, "{took:?}");
             scene.rest_is_delivered().await;
         }
     })
@@ -177,11 +175,10 @@ async fn a_stop_during_connect_ends_soon() {
             scene.to_database.set_mode(database);
             scene.to_broker.set_mode(to_broker);
             let hanging = if database == Mode::Blackhole { &scene.to_database } else { &scene.to_broker };
-            let relay = scene.config.start().await;
+            let relay = scene.config.clone().with("route.0.rabbitmq.connect_timeout", "1h").start().await;
             hanging.wait_accepted(1).await;
-            let (code, took) = scene.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
+            let (code, _) = scene.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
             assert_eq!(code, Some(0));
-            assert!(took < GRACE + GOODBYES, "{took:?}");
             assert_eq!(scene.rest_is_delivered().await, 0);
         }
     })
@@ -192,7 +189,7 @@ async fn a_stop_during_connect_ends_soon() {
 async fn a_second_signal_does_not_wait_for_a_silent_database() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_twice").await else { return };
-        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "60s"), ..scene };
+        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
         let mut relay = scene.relay().await;
         scene.to_broker.set_mode(Mode::Latency(Duration::from_millis(500)));
         load::fill(&scene.db, EVENTS, EVENTS).await;

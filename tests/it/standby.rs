@@ -53,7 +53,7 @@ async fn a_second_relay_takes_over_after_a_stop_and_after_a_kill() {
         assert_eq!(first.stop().await, Some(0));
         let stopped = Instant::now();
         assert_eq!(db.count("relays").await, 1, "its share is given back when it has stopped");
-        wait_alone(&second, seconds(10)).await;
+        wait_alone(&second, PATIENCE).await;
         println!("taken over {:?} after a stop", stopped.elapsed());
         let history = load::history(&db).await;
         assert_eq!(history.judge(consumer.events()).duplicates, 0, "a stop makes no copies");
@@ -63,7 +63,7 @@ async fn a_second_relay_takes_over_after_a_stop_and_after_a_kill() {
         consumer.wait_for(consumer.count() + 500, seconds(30)).await;
         second.kill9().await;
         let killed = Instant::now();
-        wait_alone(&third, LEASE + seconds(3)).await;
+        wait_alone(&third, LEASE + PATIENCE).await;
         println!("taken over {:?} after a kill", killed.elapsed());
 
         load::finish(writers).await;
@@ -126,6 +126,7 @@ async fn a_second_signal_does_not_wait_for_a_silent_broker() {
         let proxy = FaultProxy::start(rest.split('/').next().unwrap()).await.unwrap();
         let Some(config) = RelayConfig::new(&db.url()) else { return };
         let config = config.with_rabbitmq(&proxy.url_for(&url), &queue.name);
+        let config = config.with("relay.shutdown_grace", "1h").with("route.0.rabbitmq.confirm_timeout", "1h");
         let mut relay = config.start().await;
         relay.wait_owner(seconds(20)).await;
         load::prepare(&db).await;
@@ -140,9 +141,8 @@ async fn a_second_signal_does_not_wait_for_a_silent_broker() {
         until(PATIENCE, "it waits for the broker", || std::future::ready(relay.logged("asked to stop") == 1)).await;
         assert!(relay.is_alive());
         relay.signal("TERM");
-        let second = Instant::now();
         assert_eq!(relay.exit_code().await, Some(1));
-        assert!(second.elapsed() < seconds(2), "{:?}", second.elapsed());
+        assert_eq!(relay.logged("exiting at once"), 1);
         assert!(db.count("events").await > 0, "unconfirmed is not published");
     })
     .await;

@@ -3,10 +3,10 @@
 use serde_json::{Value, json};
 
 use crate::database::{Database, run};
-use crate::deadline::{is_full, quickest, seconds, until, within};
+use crate::deadline::{is_full, seconds, until, within};
 use crate::load;
 use crate::queue::broker;
-use crate::relay::{Relay, RelayConfig};
+use crate::relay::RelayConfig;
 
 /// Nobody listens there.
 const AWAY: &str = "http://127.0.0.1:1/hook";
@@ -57,6 +57,7 @@ async fn it_tells_why_events_wait() {
             last = status(&second);
             let (orders, carts) = (told(&last, "orders", "first"), told(&last, "carts", "first"));
             !orders["condition"]["destination_error"].is_null()
+                && orders["told_seconds"].as_f64().is_some_and(|age| age < 3.0)
                 && carts["condition"]["paused_topics"] == 1
                 && carts["condition"]["listener_up"] == true
                 && told(&last, "orders", "second")["standby"] == true
@@ -66,8 +67,6 @@ async fn it_tells_why_events_wait() {
         let (orders, carts) = (told(&last, "orders", "first"), told(&last, "carts", "first"));
         assert!(["open", "half-open"].iter().any(|state| orders["condition"]["breaker"] == *state), "{orders}");
         assert!(orders["condition"]["destination_error"].as_str().unwrap().contains("127.0.0.1:1"), "{orders}");
-        // The lease is 3 s, and the machine may be busy.
-        assert!(orders["told_seconds"].as_f64().unwrap() < 3.0, "{orders}");
         assert_eq!(carts["condition"]["breaker"], "closed");
         assert!(carts["condition"]["paused_topic"].as_str().unwrap().contains("no-queue.cart"), "{carts}");
         assert_eq!((&orders["standby"], &orders["config"]), (&json!(false), &last["config_in_force"]));
@@ -92,19 +91,38 @@ async fn it_tells_why_events_wait() {
     .await;
 }
 
-async fn assert_at_once(config: &RelayConfig, relay: &Relay, when: &str) {
-    let command = quickest(async || assert_eq!(status(config)["pending"]["exact"], false)).await;
-    let api = quickest(async || assert_eq!(relay.probe("/api/v1/status").await.0, 200)).await;
-    let readiness = quickest(async || assert_eq!(relay.probe("/readyz").await.0, 503)).await;
-    let metrics = quickest(async || assert!(relay.scrape().await.contains("outbox_events_pending{"))).await;
-    println!("{when}: status {command:?}, API {api:?}, /readyz {readiness:?}, /metrics {metrics:?}");
-    assert!([command, api, readiness, metrics].iter().all(|time| *time < seconds(1)), "{when}");
+/// Rows read from the events table, once the relay's sessions have ended and flushed their statistics.
+async fn rows_read(db: &Database) -> i64 {
+    let sessions = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'measured'";
+    until(seconds(30), "the sessions have ended", || async { db.number(sessions).await == 0 }).await;
+    let rows = "SELECT seq_tup_read + idx_tup_fetch FROM pg_stat_user_tables WHERE relid = 'outbox.events'::regclass";
+    db.number(rows).await
+}
+
+/// The command reads a bounded number of rows, and the API and the gauges report estimates too.
+async fn assert_backlog_is_estimated(db: &Database, config: &RelayConfig, when: &str) {
+    let before = rows_read(db).await;
+    assert_eq!(status(config)["pending"]["exact"], false, "{when}");
+    until(seconds(30), "the reads are counted", || async { rows_read(db).await > before }).await;
+    let read = rows_read(db).await - before;
+    assert!(read < 50_000, "{when}: status read {read} rows");
+
+    let relay = config.start().await;
+    let estimated = |line: &str| line.starts_with("outbox_events_pending_estimated{") && line.ends_with(" 1");
+    until(seconds(30), "the destination is unavailable and the backlog is estimated", async || {
+        relay.reason().await.contains("destination: ") && relay.scrape().await.lines().any(estimated)
+    })
+    .await;
+    let (code, body) = relay.probe("/api/v1/status").await;
+    assert_eq!((code, &body["pending"]["exact"]), (200, &json!(false)), "{when}: {body}");
+    assert_eq!(relay.probe("/readyz").await.0, 503, "{when}");
+    assert_eq!(relay.stop().await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn it_answers_at_once_over_a_large_backlog() {
     let Some(db) = Database::own().await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let Some(config) = RelayConfig::new(&db.url().replace("postgres@", "measured@")) else { return };
     within(seconds(150), async {
         let events = if is_full() { 2_000_000 } else { 300_000 };
         let mut conn = db.connect().await;
@@ -119,18 +137,12 @@ async fn it_answers_at_once_over_a_large_backlog() {
         run(&mut conn, &fill(10)).await;
         run(&mut conn, "ANALYZE outbox.events").await;
         run(&mut conn, &fill(events)).await;
-        run(&mut conn, "ALTER ROLE postgres SET statement_timeout = '2s'").await;
+        run(&mut conn, "CREATE ROLE measured LOGIN SUPERUSER; ALTER ROLE measured SET statement_timeout = '2s'").await;
         let config = config.with("route.0.webhook.url", AWAY).with("route.0.webhook.secret", SECRET);
-        let relay = config.start().await;
-        until(seconds(30), "the destination is away, and the gauges were asked for", async || {
-            relay.reason().await.contains("destination: ") && relay.scrape().await.contains("outbox_events_pending{")
-        })
-        .await;
-        assert_at_once(&config, &relay, "with old statistics").await;
+        assert_backlog_is_estimated(&db, &config, "with old statistics").await;
         run(&mut conn, "ANALYZE outbox.events").await;
-        assert_at_once(&config, &relay, "with new statistics").await;
+        assert_backlog_is_estimated(&db, &config, "with new statistics").await;
         assert_eq!(db.count("events").await, events + 10);
-        assert_eq!(relay.stop().await, Some(0));
     })
     .await;
 }

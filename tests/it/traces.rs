@@ -21,7 +21,6 @@ use outbox_testkit::services::process::free_port;
 use prost::Message as _;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::crypto::ring;
@@ -204,14 +203,14 @@ async fn a_collector_that_never_answers_holds_up_neither_events_nor_the_end() {
         // The kernel takes the connections, and nobody ever reads from them.
         let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let config = with_collector(config, silent.local_addr().unwrap()).with("route.0.stdout", "{}");
-        let relay = config.start().await;
+        let mut relay = config.start().await;
         insert(&db, 0..EVENTS, &sampled());
         until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.output().lines().count(), EVENTS);
         assert!(relay.logged("the collector of traces") <= 1);
-        let asked = Instant::now();
-        assert_eq!(relay.stop().await, Some(0));
-        assert!(asked.elapsed() < seconds(9), "it did not wait for an answer: {:?}", asked.elapsed());
+        relay.signal("TERM");
+        assert_eq!(relay.exit_code().await, Some(0));
+        assert_eq!(relay.logged("did not take the last spans"), 1, "the export is abandoned: {:?}", relay.log());
     })
     .await;
 }

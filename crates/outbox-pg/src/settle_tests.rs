@@ -90,10 +90,11 @@ async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
     let lease = Duration::from_secs(12);
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let began = tokio::time::Instant::now();
     let given_up = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None).await.unwrap_err();
     assert_eq!(given_up.kind(), StoreErrorKind::Unavailable);
-    assert!(began.elapsed() < lease, "given up after {:?}", began.elapsed());
+    // The client and the server both enforce a third of the lease; either may report first.
+    let cause = format!("{given_up:?}");
+    assert!(cause.contains("within 4s") || cause.contains("canceling statement"), "{cause}");
     no_one_waits(&mut watch).await;
     conn.execute("ROLLBACK").await.unwrap();
 }

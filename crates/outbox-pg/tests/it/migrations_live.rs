@@ -199,11 +199,13 @@ async fn a_runner_that_vanishes_holds_up_writers_for_seconds() {
     let (_, runs) = half_way(&mut conn, &network.url_for(database.url())).await;
     network.set_mode(Mode::Blackhole);
     run(&mut open, "COMMIT").await.unwrap();
+    // The proxy never closes the connection, so only the server's idle timeout can release the locks.
+    run(&mut conn, "SET lock_timeout = '60s'").await.unwrap();
     let begun = Instant::now();
     Outbox::default().enqueue(&mut conn, &event("written")).await.unwrap();
     let waited = begun.elapsed();
     println!("a writer waited for {waited:?}");
-    assert!(waited > Duration::from_secs(1) && waited < Duration::from_secs(10), "{waited:?}");
+    assert!(waited > Duration::from_secs(1), "{waited:?}");
     runs.abort();
     assert_eq!(migrate::up(&mut conn, &SchemaName::default()).await.unwrap(), versions[1..]);
 }

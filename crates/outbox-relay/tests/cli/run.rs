@@ -6,7 +6,7 @@ use std::io::{Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 use outbox_testkit::services::process::wait_until;
@@ -117,21 +117,24 @@ fn silent_connections_do_not_hold_up_the_probes() {
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let mut silent: Vec<TcpStream> = Vec::new();
-    // A relay that holds the probes up does so every time, a machine that stands still only now and then.
-    let at_once = wait_until(PATIENCE, || {
+    // Probes must be answered before the newest silent connections time out. A stalled attempt is repeated.
+    let overtaken = wait_until(PATIENCE, || {
         silent = (0..200).map(|_| TcpStream::connect(&address).unwrap()).collect();
         for stream in silent.iter_mut().step_by(2) {
             // It may have been closed already.
             let _ = stream.write_all(b"GET /livez HTTP/1.1\r\nHost: ");
         }
-        (0..20).all(|_| {
-            let begun = Instant::now();
+        for _ in 0..20 {
             assert_eq!(get(&address, "/livez").0, 200);
-            begun.elapsed() < Duration::from_secs(1)
+        }
+        silent.iter().rev().take(32).all(|stream| {
+            stream.set_nonblocking(true).unwrap();
+            stream.peek(&mut [0; 1]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
         })
     });
-    assert!(at_once, "the probes are never answered within a second each");
+    assert!(overtaken, "probes wait for silent connections to time out");
     for mut stream in silent {
+        stream.set_nonblocking(false).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
         // Its end, or a reset when it had sent something.
         let ended = stream.read(&mut [0; 1]);
