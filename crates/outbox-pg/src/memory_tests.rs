@@ -411,20 +411,21 @@ fn no_schedule_loses_repeats_or_disorders() {
 
 #[test]
 fn without_each_part_of_the_design_schedules_go_wrong() {
-    let wrong = |variant| count(variant, 2_000).0;
-    assert!(wrong(Variant::NoLookBack).lost > 0);
-    assert!(wrong(Variant::HoldersFirst).lost > 0);
-    assert!(wrong(Variant::HoldersFromSnapshot).lost > 0);
-    assert!(wrong(Variant::AsideForgotten).lost > 0);
-    assert!(wrong(Variant::SnapshotFirst).lost > 0);
-    assert!(wrong(Variant::CursorKept).lost > 0);
-    assert!(wrong(Variant::ForgetsAtOnce).twice > 0);
-    assert!(wrong(Variant::ReachIsTheEnd).lost > 0);
-    assert!(wrong(Variant::CursorNotPutBack).lost > 0);
-    assert!(wrong(Variant::SparesUnderWriters).lost > 0);
-    assert!(wrong(Variant::GainsWithoutRewind).lost > 0);
-    assert!(wrong(Variant::GivesBackUndrained).twice > 0);
-    assert!(wrong(Variant::StaleRowsTakenIn).twice > 0);
-    assert!(wrong(Variant::RemembersWhatItGaveBack).lost > 0);
-    assert!(wrong(Variant::KeepsWhatItSpilled).disordered > 0);
+    let start = Instant::now();
+    let runs = |variant: Variant| (0..2_000).map(move |seed| Schedule::new(seed, variant, start).run());
+    assert!(runs(Variant::NoLookBack).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::HoldersFirst).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::HoldersFromSnapshot).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::AsideForgotten).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::SnapshotFirst).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::CursorKept).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::ForgetsAtOnce).any(|wrong| wrong.twice > 0));
+    assert!(runs(Variant::ReachIsTheEnd).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::CursorNotPutBack).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::SparesUnderWriters).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::GainsWithoutRewind).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::GivesBackUndrained).any(|wrong| wrong.twice > 0));
+    assert!(runs(Variant::StaleRowsTakenIn).any(|wrong| wrong.twice > 0));
+    assert!(runs(Variant::RemembersWhatItGaveBack).any(|wrong| wrong.lost > 0));
+    assert!(runs(Variant::KeepsWhatItSpilled).any(|wrong| wrong.disordered > 0));
 }

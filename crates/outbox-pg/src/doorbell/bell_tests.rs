@@ -300,8 +300,10 @@ fn search(producers: usize, relays: usize, fallbacks: u8, defect: Defect) -> Res
 #[test]
 fn nobody_sleeps_over_an_event_in_any_interleaving() {
     let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
-    for (producers, relays) in [(1, 1), (2, 1), (3, 1), (2, 2), (3, 2), (2, 3)] {
-        for fallbacks in 0..=u8::from(is_full || producers + relays < 5) {
+    // Two producers and two relays expose every `Defect`; see `the_search_finds_what_is_broken`.
+    let larger: &[(usize, usize)] = if is_full { &[(3, 2), (2, 3)] } else { &[] };
+    for &(producers, relays) in [(1, 1), (2, 1), (3, 1), (2, 2)].iter().chain(larger) {
+        for fallbacks in 0..=1 {
             let worlds = search(producers, relays, fallbacks, Defect::None).unwrap_or_else(|world| panic!("{world:?}"));
             assert!(worlds > 10, "{producers} producers and {relays} relays: only {worlds} worlds");
         }

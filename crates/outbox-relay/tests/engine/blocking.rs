@@ -8,7 +8,7 @@ use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, event, insert, run, settled};
+use crate::rig::{MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, event, insert, is_full, run, settled};
 
 fn blocking() -> RouteConfig {
     let mut config = config();
@@ -35,7 +35,7 @@ async fn an_event_after_its_last_attempt_keeps_its_place_and_only_its_aggregate_
         store.wait_until(|view| view.retry(1).is_some_and(|row| row.blocked)).await;
         insert(&store, ["a", "bad"]);
         publisher.wait_for(3).await;
-        elapse(600 * SECOND).await;
+        elapse(SECOND * if is_full() { 600 } else { 70 }).await;
         assert_eq!(publisher.delivered_ids(), [3, 4, 5]);
         store.view(|view| {
             let row = view.retry(1).unwrap();

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use outbox_core::{Capabilities, ErrorKind};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 
-use crate::rig::{MILLI, config, elapse, insert, run, settled};
+use crate::rig::{MILLI, config, elapse, insert, is_full, run, settled};
 
 /// A number that depends on nothing but its seeds.
 fn dice(seeds: impl Hash, sides: u64) -> u64 {
@@ -32,7 +32,8 @@ fn publisher(seed: u64) -> MemoryPublisher {
 #[tokio::test(start_paused = true)]
 async fn killed_at_any_moment_nothing_is_lost_and_the_order_holds() {
     const KILLS: u64 = 4;
-    for seed in 0..60 {
+    let seeds = if is_full() { 60 } else { 15 };
+    for seed in 0..seeds {
         let store = MemoryStore::new();
         let publisher = Arc::new(publisher(seed));
         let mut config = config();

@@ -13,7 +13,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::rig::{SECOND, config, elapse, insert, run};
+use crate::rig::{SECOND, config, elapse, insert, is_full, run};
 
 /// Keeps the messages of this thread's lines.
 #[derive(Debug, Default, Clone)]
@@ -134,7 +134,9 @@ async fn very_many_paused_topics_are_counted() {
         Scripted::Fail(missing.with_topic(event.aggregate_id.clone()))
     });
     let running = run(config(), &store, &Arc::new(publisher));
-    insert(&store, 0..2_000);
+    // Both sizes exceed the line limits below.
+    let topics = if is_full() { 2_000 } else { 200 };
+    insert(&store, 0..topics);
     elapse(60 * SECOND).await;
     let told = lines.take();
     let paused = told.iter().filter(|line| line.contains("is paused")).count();

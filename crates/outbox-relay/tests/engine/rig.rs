@@ -13,6 +13,11 @@ pub(crate) const ROUTE: &str = "orders";
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MILLI: Duration = Duration::from_millis(1);
 
+/// Whether to run the long form of a test (`cargo xtask test --full`).
+pub(crate) fn is_full() -> bool {
+    std::env::var_os("OUTBOX_TEST_FULL").is_some()
+}
+
 /// The defaults, but a sweep so rare that it hides nothing.
 pub(crate) fn config() -> RouteConfig {
     let mut config = RouteConfig::new(ROUTE);

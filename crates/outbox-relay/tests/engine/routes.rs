@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{MILLI, SECOND, elapse};
+use crate::rig::{MILLI, SECOND, elapse, is_full};
 
 fn of(aggregate_type: &str, aggregate_id: impl ToString, event_type: &str) -> NewEvent {
     NewEvent::new(aggregate_type, aggregate_id.to_string(), event_type, Payload::raw_json("{}"))
@@ -107,7 +107,8 @@ async fn a_route_in_trouble_for_an_hour_costs_the_others_nothing() {
     well.wait_for(1_000).await;
     assert!(begun.elapsed() < SECOND, "the well route took {:?}", begun.elapsed());
     for part in 1..=6 {
-        elapse(600 * SECOND).await;
+        // The short form lasts three minutes; the backoff reaches its 2 s maximum in the first part.
+        elapse(SECOND * if is_full() { 600 } else { 30 }).await;
         let (inserted, before) = (Instant::now(), 1_000 + (part - 1) * 100);
         for number in 0..400 {
             store.insert(&of(["down", "slow", "lost", "well"][number % 4], number % 600, "changed"));

@@ -11,7 +11,9 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::rig::{
+    MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, is_full, run, settled,
+};
 
 /// One of several queues says nothing, and the broker answers otherwise.
 #[tokio::test(start_paused = true)]
@@ -26,7 +28,8 @@ async fn a_topic_that_is_silent_holds_up_no_other_and_charges_nobody() {
     }));
     insert(&store, ["silent"; 3]);
     let running = run(config(), &store, &publisher);
-    for n in 0..100 {
+    let rounds = if is_full() { 100 } else { 15 };
+    for n in 0..rounds {
         insert(&store, [n]);
         elapse(20 * SECOND).await;
         assert_eq!(store.view(|view| view.pending()), 3, "the other one is delivered");
@@ -35,7 +38,8 @@ async fn a_topic_that_is_silent_holds_up_no_other_and_charges_nobody() {
     assert_eq!(running.health.counters().outages.load(Relaxed), 0);
     mended.store(true, Relaxed);
     settled(&store).await;
-    publisher.view(|view| assert_eq!((view.delivered().len(), view.copies(), view.inversions()), (103, 0, vec![])));
+    publisher
+        .view(|view| assert_eq!((view.delivered().len(), view.copies(), view.inversions()), (rounds + 3, 0, vec![])));
     running.stop().await;
 }
 
