@@ -127,7 +127,10 @@ async fn a_broker_that_is_silent_is_waited_for_until_the_grace_ends() {
         let Some(scene) = Scene::set("stop_silent").await else { return };
         // One channel, which is open when the answers stop: another one could not be opened any more.
         let config = scene.config.with("route.0.rabbitmq.channels", "1");
-        let scene = Scene { config: config.with("route.0.rabbitmq.confirm_timeout", "1h"), ..scene };
+        let scene = Scene {
+            config: config.with("route.0.rabbitmq.confirm_timeout", "1h").with("route.0.publish_timeout", "4h"),
+            ..scene
+        };
         let relay = scene.relay().await;
         scene.to_broker.set_mode(Mode::CutReplies);
         load::fill(&scene.db, EVENTS, EVENTS).await;
@@ -175,7 +178,13 @@ async fn a_stop_during_connect_ends_soon() {
             scene.to_database.set_mode(database);
             scene.to_broker.set_mode(to_broker);
             let hanging = if database == Mode::Blackhole { &scene.to_database } else { &scene.to_broker };
-            let relay = scene.config.clone().with("route.0.rabbitmq.connect_timeout", "1h").start().await;
+            let relay = scene
+                .config
+                .clone()
+                .with("route.0.rabbitmq.connect_timeout", "1h")
+                .with("route.0.publish_timeout", "4h")
+                .start()
+                .await;
             hanging.wait_accepted(1).await;
             let (code, _) = scene.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
             assert_eq!(code, Some(0));

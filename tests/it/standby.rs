@@ -126,7 +126,10 @@ async fn a_second_signal_does_not_wait_for_a_silent_broker() {
         let proxy = FaultProxy::start(rest.split('/').next().unwrap()).await.unwrap();
         let Some(config) = RelayConfig::new(&db.url()) else { return };
         let config = config.with_rabbitmq(&proxy.url_for(&url), &queue.name);
-        let config = config.with("relay.shutdown_grace", "1h").with("route.0.rabbitmq.confirm_timeout", "1h");
+        let config = config
+            .with("relay.shutdown_grace", "1h")
+            .with("route.0.rabbitmq.confirm_timeout", "1h")
+            .with("route.0.publish_timeout", "4h");
         let mut relay = config.start().await;
         relay.wait_owner(seconds(20)).await;
         load::prepare(&db).await;
