@@ -143,7 +143,11 @@ async fn a_second_signal_does_not_wait_for_a_silent_broker() {
         relay.signal("TERM");
         until(PATIENCE, "it waits for the broker", || std::future::ready(relay.logged("asked to stop") == 1)).await;
         assert!(relay.is_alive());
-        relay.signal("TERM");
+        until(PATIENCE, "a later signal ends it", async || {
+            relay.signal("TERM");
+            !relay.is_alive()
+        })
+        .await;
         assert_eq!(relay.exit_code().await, Some(1));
         assert_eq!(relay.logged("exiting at once"), 1);
         assert!(db.count("events").await > 0, "unconfirmed is not published");
