@@ -35,3 +35,19 @@ async fn full_topic_backs_off_without_delaying_other_topics() {
     assert_once_in_order(&store, &publisher, 600);
     running.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn new_event_is_probed_before_those_that_were_refused() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new().with_topic(|_| "url".to_owned()).with_script(|event, _| match &*event.aggregate_id {
+        "healthy" => Scripted::Confirm,
+        _ => Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "404").with_topic("url")),
+    }));
+    insert(&store, 0..100);
+    let running = run(config(), &store, &publisher);
+    elapse(10 * SECOND).await;
+    insert(&store, ["healthy"]);
+    elapse(3 * SECOND).await;
+    assert_eq!(publisher.delivered().len(), 1);
+    running.stop().await;
+}

@@ -344,7 +344,12 @@ impl Order {
             match &place {
                 Place::Ready => self.ready.push_back(turn),
                 Place::Waiting(due) => self.timers.push(Reverse((*due, turn))),
-                Place::Parked(topic) => self.parked.entry(Arc::clone(topic)).or_default().push_back(turn),
+                Place::Parked(topic) => {
+// Untried events are probed first, because the topic may refuse only some aggregates.
+let tried = self.keys.get(&turn).and_then(|key| key.queue.first()).is_some_and(|head| head.paused_topic);
+let parked = self.parked.entry(Arc::clone(topic)).or_default();
+if tried { parked.push_back(turn) } else { parked.push_front(turn) }
+}
                 Place::Suspect => self.suspects.push_back(turn),
                 Place::Careful => self.push_careful(turn),
                 Place::Out => {}
