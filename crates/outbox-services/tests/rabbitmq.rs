@@ -30,10 +30,13 @@ fn api(broker: &RabbitMq, request: &str) -> String {
         socket.read_to_string(&mut answer)?;
         Ok(answer)
     };
-    // It comes a moment after the broker.
+    // After a start, the management plugin responds with 500 until it has collected its first statistics.
     let mut answer = String::new();
-    assert!(wait_until(Duration::from_secs(20), || asked().map(|text| answer = text).is_ok()));
-    assert!(answer.starts_with("HTTP/1.1 2") || answer.starts_with("HTTP/1.0 2"), "{answer}");
+    let ready = wait_until(Duration::from_secs(60), || {
+        answer = asked().unwrap_or_default();
+        answer.get(8..10) == Some(" 2")
+    });
+    assert!(ready, "{answer}");
     answer
 }
 

@@ -316,10 +316,11 @@ impl RabbitMq {
         self.watch(child.id())?;
         let Ports { amqp, management, .. } = self.ports;
         let mut ended = None;
-        // The AMQP listener opens when the node and its plug-ins have booted: its greeting means that work is taken.
+        // The plain listener opens before the TLS listener, so also wait for the end of the startup banner.
+        let booted = || fs::read_to_string(&log).is_ok_and(|text| text.contains("completed with"));
         let up = wait_until(START_LIMIT, || {
             ended = child.try_wait().ok().flatten();
-            ended.is_some() || (greets(amqp) && is_listening(management))
+            ended.is_some() || (booted() && greets(amqp) && is_listening(management))
         });
         if let Some(status) = ended {
             return Err(ServiceError::new(format!("RabbitMQ ended at its start ({status}): {}", log_tail(&log))));
