@@ -50,7 +50,7 @@ fn keys_and_values_match_debezium_byte_for_byte() {
 fn size_limit_applies_to_the_converted_value() {
     let event = event("42".to_owned(), Payload::bytes("\n".repeat(2000), "text/plain"));
     let limited = |converter| encode(&event, &config(converter).with_max_message_bytes(4096));
-    limited(Converter::String).unwrap();
+    let _ = limited(Converter::String).unwrap();
     assert_eq!(limited(Converter::Json).unwrap_err().kind(), ErrorKind::Rejected);
 }
 

@@ -139,7 +139,9 @@ impl SecuredBroker {
     }
 
     async fn grant_write(&self, topic: &str) {
-        let acls = Vec::from(PRINCIPALS.map(|principal| AclBinding::allow_write_topic(topic, principal)));
+        let mut acls = Vec::from(PRINCIPALS.map(|principal| AclBinding::allow_write_topic(topic, principal)));
+        // krafka 0.28 numbers the pattern types one too low: its `Prefixed` is Kafka's LITERAL.
+        acls.iter_mut().for_each(|acl| acl.pattern_type = krafka::admin::AclPatternType::Prefixed);
         for (_, created) in self.superuser.admin().create_acls(acls, CreateAclsOptions::default()).await.unwrap() {
             created.unwrap();
         }
