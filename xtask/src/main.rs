@@ -31,6 +31,7 @@ cargo xtask <command>
                                            inject faults and verify the delivery history
   dist [--broker NAME]                     build release archives in target/dist (docs/installing.md)
   fuzz [--minutes N] [TARGET]              fuzz the input parsers
+  compat                                   check compatibility with a build of the last release
   tidy                                     check repository conventions and documentation links
   ci [--full]                              run the CI checks; --full adds the release checks
   services up [--pg MAJOR] | down | status keep services running between runs

@@ -294,7 +294,8 @@ impl Session<'_> {
             }
             (Some(topic), Ok(Some(own))) if *topic == *own => {
                 // The broker has answered, or answers otherwise: the event has cut no connection.
-                pending.clear(); pending.paused_topic = true;
+                pending.clear();
+                pending.paused_topic = true;
                 let report = error.report();
                 let why = if error.kind() == ErrorKind::Unconfirmed { Pause::Silent } else { Pause::Refused };
                 let paused = self.topics.pause(topic, why, &report, now, fastrand::f64());

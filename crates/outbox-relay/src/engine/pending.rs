@@ -42,8 +42,8 @@ pub(super) struct Facts {
     pub(super) accused: bool,
     /// To be sent in a batch of its own: a publisher panicked on a batch that held it.
     pub(super) solo: bool,
-/// Sending this event has paused its topic.
-pub(super) paused_topic: bool,
+    /// Sending this event has paused its topic.
+    pub(super) paused_topic: bool,
     /// Why the row can't be published as it stands.
     pub(super) defect: Option<String>,
     /// What it counts for in windows and queues.
@@ -86,7 +86,8 @@ impl Pending {
             not_before: retrying.and_then(|retrying| not_before(&retrying, now)),
             cuts: 0,
             accused: false,
-            solo: false, paused_topic: false,
+            solo: false,
+            paused_topic: false,
             defect: claimed.defect,
             claim: None,
         }))

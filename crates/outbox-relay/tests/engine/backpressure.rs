@@ -39,9 +39,11 @@ async fn full_topic_backs_off_without_delaying_other_topics() {
 #[tokio::test(start_paused = true)]
 async fn new_event_is_probed_before_those_that_were_refused() {
     let store = MemoryStore::new();
-    let publisher = Arc::new(MemoryPublisher::new().with_topic(|_| "url".to_owned()).with_script(|event, _| match &*event.aggregate_id {
-        "healthy" => Scripted::Confirm,
-        _ => Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "404").with_topic("url")),
+    let publisher = Arc::new(MemoryPublisher::new().with_topic(|_| "url".to_owned()).with_script(|event, _| {
+        match &*event.aggregate_id {
+            "healthy" => Scripted::Confirm,
+            _ => Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "404").with_topic("url")),
+        }
     }));
     insert(&store, 0..100);
     let running = run(config(), &store, &publisher);

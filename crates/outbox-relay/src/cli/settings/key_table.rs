@@ -85,7 +85,7 @@ pub(crate) const KEYS: &[Key] = &[
         "retry_initial",
         Kind::Duration,
         Default::Of(Field::Duration(|c| &mut c.retry_initial)),
-        "Upper bound of the first retry delay, 1ms to `retry_max`. The bound doubles with each attempt. Each delay is random, between half of `retry_initial` and the bound.",
+        "Upper bound of the first retry delay, 1ms to `retry_max`. The bound doubles with each attempt. Each delay is random, between half of `retry_initial` and the bound. Set both keys to the same value for a fixed delay.",
     ),
     key(
         BOTH,

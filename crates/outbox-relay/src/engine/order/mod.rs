@@ -345,11 +345,12 @@ impl Order {
                 Place::Ready => self.ready.push_back(turn),
                 Place::Waiting(due) => self.timers.push(Reverse((*due, turn))),
                 Place::Parked(topic) => {
-// Untried events are probed first, because the topic may refuse only some aggregates.
-let tried = self.keys.get(&turn).and_then(|key| key.queue.first()).is_some_and(|head| head.paused_topic);
-let parked = self.parked.entry(Arc::clone(topic)).or_default();
-if tried { parked.push_back(turn) } else { parked.push_front(turn) }
-}
+                    // Untried events are probed first, because the topic may refuse only some aggregates.
+                    let tried =
+                        self.keys.get(&turn).and_then(|key| key.queue.first()).is_some_and(|head| head.paused_topic);
+                    let parked = self.parked.entry(Arc::clone(topic)).or_default();
+                    if tried { parked.push_back(turn) } else { parked.push_front(turn) }
+                }
                 Place::Suspect => self.suspects.push_back(turn),
                 Place::Careful => self.push_careful(turn),
                 Place::Out => {}
