@@ -55,7 +55,7 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
         until(seconds(30), "both have renewed for longer", || async { db.number(&early).await == 0 }).await;
         let (_, body) = wrong.probe("/readyz").await;
         assert_eq!(body["routes"][0]["owner"], true, "{offset} {later}: {body}");
-        assert_eq!(wrong.logged("the route is lost"), 0);
+        assert_eq!(wrong.logged("lost the route lease"), 0);
         assert_eq!(right.logged("this relay owns the route"), 0);
         // Leases are written with the database's clock.
         let far = "SELECT count(*) FROM outbox.relays WHERE abs(extract(epoch FROM lease_end - now())) > 60";
@@ -64,7 +64,7 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
         wrong.signal("TERM");
         assert_eq!(wrong.exit_code().await, Some(0));
         println!("{offset} {later}: stopped in {:?}", stopping.elapsed());
-        assert_eq!(wrong.logged("could not be given back"), 0);
+        assert_eq!(wrong.logged("failed to release the route lease"), 0);
         right.wait_owner(seconds(20)).await;
         assert_eq!(right.stop().await, Some(0));
         let history = load::history(&db).await;

@@ -84,7 +84,7 @@ async fn published_events_are_kept_dropped_and_replayed() {
         })
         .await;
         assert_eq!(db.count("history_default").await, 0);
-        assert_eq!(relay.logged("can't be made or dropped"), 0, "{:?}", relay.log());
+        assert_eq!(relay.logged("partition maintenance failed"), 0, "{:?}", relay.log());
 
         let first = arrived(&relay.output());
         let replay = ["replay", "--aggregate-type", "order", "--since", "1h"];
@@ -204,8 +204,10 @@ async fn a_long_query_over_the_history_holds_up_no_event() {
         run(&mut of_old, "BEGIN; SELECT count(*) FROM outbox.history_20200101").await;
         let config = config.with("history.keep", "7d").with("route.0.stdout", "{}");
         let relay = config.start().await;
-        until(seconds(20), "the relay has tried to drop it", || async { relay.logged("can't be made or dropped") > 0 })
-            .await;
+        until(seconds(20), "the relay has tried to drop it", || async {
+            relay.logged("partition maintenance failed") > 0
+        })
+        .await;
         run(&mut of_all, "BEGIN; SELECT count(*) FROM outbox.history").await;
         let refused = config.call(&["purge", "--before", "7d"]);
         assert!(String::from_utf8_lossy(&refused.stderr).contains("try again"), "{refused:?}");

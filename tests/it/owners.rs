@@ -155,7 +155,7 @@ async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
         })
         .await;
         finished(&db, &consumer, copies).await;
-        assert!(frozen.logged("the route is lost") >= usize::try_from(rounds).unwrap());
+        assert!(frozen.logged("lost the route lease") >= usize::try_from(rounds).unwrap());
         assert_eq!((frozen.stop().await, other.stop().await), (Some(0), Some(0)));
     })
     .await;

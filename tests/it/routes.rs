@@ -190,7 +190,7 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
             ready && !owner && why.contains(r#"`carts` matches aggregate_type = ["cart", "order"] instead of"#)
         })
         .await;
-        let told = || after.logged("relays with other routes are at work");
+        let told = || after.logged("active relays have a different route configuration");
         until(seconds(10), "each route tells of it", || async { told() >= 2 }).await;
         second_consumer.wait_for(second_consumer.count() + 500, seconds(30)).await;
         assert_eq!(first_consumer.count(), 0, "the old routes are in force");
@@ -231,7 +231,7 @@ async fn events_without_a_route_wait_for_one() {
             status == 200 && unrouted["aggregate_type"] == "order" && unrouted["event_type"] == "changed"
         })
         .await;
-        assert_eq!(relay.logged("no route takes this event"), 1);
+        assert_eq!(relay.logged("no route matches this event"), 1);
         assert_eq!((relay.logged("\\\"version\\\""), left(&db, "order").await), (0, 500), "no payload is logged");
         assert_eq!(relay.output().lines().count(), 500);
         assert_eq!(relay.stop().await, Some(0));

@@ -205,7 +205,8 @@ async fn a_second_signal_does_not_wait_for_a_silent_database() {
         scene.consumer.wait_for(2, seconds(20)).await;
         scene.to_database.set_mode(Mode::Blackhole);
         relay.signal("TERM");
-        until(seconds(20), "it waits", || std::future::ready(relay.logged("asked to stop") == 1)).await;
+        until(seconds(20), "it waits", || std::future::ready(relay.logged("waiting for broker acknowledgements") == 1))
+            .await;
         scene.consumer.wait_for(WINDOW + 1, seconds(20)).await;
         assert!(relay.is_alive());
         until(seconds(20), "a later signal ends it", async || {
@@ -213,7 +214,7 @@ async fn a_second_signal_does_not_wait_for_a_silent_database() {
             !relay.is_alive()
         })
         .await;
-        assert_eq!((relay.exit_code().await, relay.logged("exiting at once")), (Some(1), 1));
+        assert_eq!((relay.exit_code().await, relay.logged("exiting immediately")), (Some(1), 1));
         scene.rest_is_delivered().await;
     })
     .await;

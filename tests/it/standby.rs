@@ -141,7 +141,10 @@ async fn a_second_signal_does_not_wait_for_a_silent_broker() {
         load::fill(&db, 100, 100).await;
         consumer.wait_for(101, seconds(20)).await;
         relay.signal("TERM");
-        until(PATIENCE, "it waits for the broker", || std::future::ready(relay.logged("asked to stop") == 1)).await;
+        until(PATIENCE, "it waits for the broker", || {
+            std::future::ready(relay.logged("waiting for broker acknowledgements") == 1)
+        })
+        .await;
         assert!(relay.is_alive());
         until(PATIENCE, "a later signal ends it", async || {
             relay.signal("TERM");
@@ -149,7 +152,7 @@ async fn a_second_signal_does_not_wait_for_a_silent_broker() {
         })
         .await;
         assert_eq!(relay.exit_code().await, Some(1));
-        assert_eq!(relay.logged("exiting at once"), 1);
+        assert_eq!(relay.logged("exiting immediately"), 1);
         assert!(db.count("events").await > 0, "unconfirmed is not published");
     })
     .await;

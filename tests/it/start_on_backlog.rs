@@ -51,7 +51,7 @@ async fn the_first_event_goes_soon_and_nothing_grows() {
         }
         assert!(most < MAX_RESIDENT, "{most} bytes");
         assert_eq!(relay.logged("57014"), 0, "{:?}", relay.log());
-        assert_eq!(relay.logged("the database is away"), 0, "{:?}", relay.log());
+        assert_eq!(relay.logged("the database is unavailable"), 0, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
     })
     .await;

@@ -207,10 +207,10 @@ async fn a_collector_that_never_answers_holds_up_neither_events_nor_the_end() {
         insert(&db, 0..EVENTS, &sampled());
         until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.output().lines().count(), EVENTS);
-        assert!(relay.logged("the collector of traces") <= 1);
+        assert!(relay.logged("trace export") + relay.logged("trace collector") <= 1);
         relay.signal("TERM");
         assert_eq!(relay.exit_code().await, Some(0));
-        assert_eq!(relay.logged("did not take the last spans"), 1, "the export is abandoned: {:?}", relay.log());
+        assert_eq!(relay.logged("final trace export timed out"), 1, "the export is abandoned: {:?}", relay.log());
     })
     .await;
 }
@@ -229,13 +229,12 @@ async fn a_collector_that_comes_late_gets_what_waited_also_over_tls() {
         let trusts = [("SSL_CERT_FILE", file.to_str().unwrap())];
         let relay = config.with("route.0.stdout", "{}").start_with(&trusts).await;
         insert(&db, 0..1, &sampled());
-        let away = "the collector of traces is away";
+        let away = "trace export failed";
         until(seconds(20), "the log tells of it", || async { relay.logged(away) == 1 }).await;
         let identity = authority.issue("127.0.0.1", Validity::Valid);
         let collector = Collector::at(address, Some(acceptor(&identity))).await;
         until(seconds(20), "the span comes", || async { collector.spans().len() == 1 }).await;
-        until(seconds(20), "the log tells of it", || async { relay.logged("the collector of traces works") == 1 })
-            .await;
+        until(seconds(20), "the log tells of it", || async { relay.logged("trace export has recovered") == 1 }).await;
         assert_eq!((relay.logged(away), relay.logged("geheim")), (1, 0));
         assert_eq!(relay.stop().await, Some(0));
     })

@@ -224,7 +224,7 @@ impl Session {
         let producers = [Some(&self.producer), self.alone.get()];
         let closing = producers.into_iter().flatten().map(|producer| async move {
             if let Err(error) = producer.close_with(CloseOptions::new().timeout(limit)).await {
-                tracing::warn!(%error, "closed a producer of kafka while events were outstanding");
+                tracing::warn!(%error, "closed a kafka producer with events still in flight");
             }
         });
         futures_util::future::join_all(closing).await;

@@ -196,10 +196,7 @@ impl Retention {
         self.failures = self.failures.saturating_add(1);
         match trouble {
             Trouble::Refused(error) if self.failures >= TOLD_FROM && self.told.as_ref() != Some(&error) => {
-                tracing::warn!(
-                    error,
-                    "what is old can't be removed now, or partitions can't be made or dropped; it is tried again"
-                );
+                tracing::warn!(error, "retention cleanup or partition maintenance failed; will retry");
                 self.told = Some(error);
             }
             // An outage is told by the routes.
@@ -238,7 +235,7 @@ impl Retention {
             let changed = within(STEP_LIMIT, discard).await?;
             self.progress.dead_letters.fetch_add(changed.affected, Relaxed);
             if changed.affected > 0 {
-                tracing::info!(events = changed.affected, "deleted dead letters that are old");
+                tracing::info!(events = changed.affected, "deleted expired dead letters");
             }
             next = changed.next;
             if next.is_some() {
@@ -255,7 +252,7 @@ impl Retention {
             self.progress.published.fetch_add(purged.events, Relaxed);
             next = purged.next;
             if let Some(partition) = purged.partition {
-                tracing::info!(partition, events = purged.events, "dropped a part of the history that is old");
+                tracing::info!(partition, events = purged.events, "dropped an expired history partition");
             } else if next.is_some() {
                 sleep(PACE).await;
             }

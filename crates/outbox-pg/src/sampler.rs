@@ -164,7 +164,7 @@ impl Sampler {
 
         if refused != self.told {
             if let Some(error) = &refused {
-                tracing::warn!(error, "the database refuses a question: some gauges are left out");
+                tracing::warn!(error, "metrics query failed; some gauges are omitted");
             }
             self.told = refused;
         }

@@ -182,7 +182,7 @@ impl Publisher for SqsPublisher {
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
         // Each request is bounded, so this is a backstop for a runtime that is overloaded.
         if timeout(self.patience(), self.slots.acquire_many(all)).await.is_err() {
-            tracing::warn!("closing the publisher to sqs while answers are outstanding");
+            tracing::warn!("closing the sqs publisher with requests still in flight");
         }
     }
 }

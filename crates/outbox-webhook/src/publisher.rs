@@ -330,7 +330,7 @@ impl Publisher for WebhookPublisher {
         // back within the time-outs.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
         if timeout(self.patience(), self.turns.acquire_many(all)).await.is_err() {
-            tracing::warn!("a webhook publisher is closed while requests are under way");
+            tracing::warn!("closing the webhook publisher with requests still in flight");
         }
     }
 }

@@ -136,7 +136,7 @@ impl Doorbell {
         loop {
             let why = match Line::open(&self.listening, &self.notifying, &self.schema).await {
                 Ok(mut line) => {
-                    tracing::info!("the doorbell listens: an idle relay sleeps until a commit rings");
+                    tracing::info!("listening for commit notifications; idle polling is suspended");
                     told.clear();
                     self.routes.set_listening(true);
                     let why = self.serve(&mut line).await;
@@ -151,7 +151,7 @@ impl Doorbell {
             if text == told {
                 tracing::debug!(error = text, "the doorbell is still not listening");
             } else {
-                tracing::warn!(error = text, "the doorbell does not listen: idle routes poll every 50 ms");
+                tracing::warn!(error = text, "commit notifications are unavailable; idle routes poll every 50 ms");
                 told = text;
             }
             sleep(REOPEN_PAUSE.mul_f64(0.5 + fastrand::f64())).await;

@@ -75,7 +75,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     let listen = listener.as_ref().and_then(|listener| listener.local_addr().ok());
     let listen = listen.map_or_else(|| "off".to_owned(), |address| address.to_string());
     let names: Vec<&str> = settings.routes.iter().map(|route| route.config.name.as_str()).collect();
-    tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, "the relay starts");
+    tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, "starting the relay");
     for warning in super::warnings::of_routes(&settings.routes) {
         tracing::warn!("{warning}");
     }
@@ -108,17 +108,17 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
                 Ok(Err(error)) => with_causes(&error),
                 Err(panicked) => with_causes(&panicked),
             };
-            tracing::error!(error = why, "the probes no longer answer: stopping");
+            tracing::error!(error = why, "admin server failed; shutting down");
             shutdown.cancel();
             if let Ok(Err(error)) = running.await {
-                tracing::error!(error = %error, "a route ended while stopping");
+                tracing::error!(error = %error, "route failed during shutdown");
             }
-            return Err(Failure::Failed(format!("the probes no longer answer: {why}")));
+            return Err(Failure::Failed(format!("admin server failed: {why}")));
         }
     };
     let (closed, ()) = tokio::join!(tokio::time::timeout(GOODBYE, store.close()), traces.finish());
     if closed.is_err() {
-        tracing::warn!("the database's connections did not close within {GOODBYE:?}");
+        tracing::warn!("database connections did not close within {GOODBYE:?}");
     }
     match ended {
         Ok(Ok(())) => {

@@ -15,10 +15,13 @@ pub(crate) fn watch(shutdown: CancellationToken) -> io::Result<()> {
     let mut signals = Signals::new()?;
     tokio::spawn(async move {
         let name = signals.next().await;
-        tracing::info!(signal = name, "asked to stop: waiting for the broker's answers; once more to exit at once");
+        tracing::info!(
+            signal = name,
+            "shutting down; waiting for broker acknowledgements (signal again to exit immediately)"
+        );
         shutdown.cancel();
         let name = after_debounce(&mut signals).await;
-        tracing::warn!(signal = name, "exiting at once: what is unconfirmed may be sent again by the next run");
+        tracing::warn!(signal = name, "exiting immediately; unconfirmed events may be published again on the next run");
         std::process::exit(i32::from(EXIT_FAILED));
     });
     Ok(())

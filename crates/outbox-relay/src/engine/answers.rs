@@ -90,7 +90,10 @@ impl Session<'_> {
         if self.end.is_none() {
             if !self.ownership.tokens.is_empty() {
                 Counters::add(&self.parts.reporter.counters.lease_losses, 1);
-                tracing::warn!(route = self.parts.config.name, "the route is lost: another relay may own it");
+                tracing::warn!(
+                    route = self.parts.config.name,
+                    "lost the route lease; another relay may have taken over"
+                );
             }
             self.end = Some(End::Lost);
         }
@@ -243,7 +246,7 @@ impl Session<'_> {
         let Ok(topic) = topic_of(self.parts.publisher.as_ref(), &pending.envelope) else { return };
         if !blamed.contains(&*topic) && self.topics.resume(&topic) {
             if self.parts.reporter.may_log(Lines::Topics, now) {
-                tracing::info!(route = self.parts.config.name, topic = %topic, "the topic works again");
+                tracing::info!(route = self.parts.config.name, topic = %topic, "topic resumed");
             }
             self.order.unpark(&topic, now);
         }
@@ -301,7 +304,7 @@ impl Session<'_> {
                 let paused = self.topics.pause(topic, why, &report, now, fastrand::f64());
                 if paused && self.parts.reporter.may_log(Lines::Topics, now) {
                     let route = &self.parts.config.name;
-                    tracing::warn!(route, topic, error = report, "the topic is paused until it is mended");
+                    tracing::warn!(route, topic, error = report, "topic paused until the error is resolved");
                 }
                 self.send_again(pending);
             }

@@ -256,7 +256,11 @@ impl Route {
                     };
                     if told_standby.is_none_or(|told| asked.saturating_duration_since(told) >= STANDBY_LINES) {
                         let route = &self.config.name;
-                        tracing::warn!(route, difference, "standing by: relays with other routes are at work");
+                        tracing::warn!(
+                            route,
+                            difference,
+                            "standing by: active relays have a different route configuration"
+                        );
                         told_standby = Some(asked);
                     }
                     self.reporter.standby(Some(difference));
@@ -299,7 +303,7 @@ impl Route {
             Err(_) => format!("no answer within {GOODBYE:?}"),
         };
         let route = &self.config.name;
-        tracing::warn!(route, error = problem, "the route could not be given back; its lease ends by itself");
+        tracing::warn!(route, error = problem, "failed to release the route lease; leaving it to expire");
     }
 }
 

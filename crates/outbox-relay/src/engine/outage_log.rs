@@ -38,7 +38,12 @@ impl OutageLog {
             None => {
                 let told = self.limit.permit(now);
                 if told {
-                    tracing::warn!(route, kind, error, "{what} is away or refuses; events wait, nothing is lost");
+                    tracing::warn!(
+                        route,
+                        kind,
+                        error,
+                        "{what} is unavailable or rejecting requests; events remain in the outbox"
+                    );
                 }
                 self.outage = Some(Outage { since: now, reported: now, errors: 1, told });
                 told
@@ -49,7 +54,14 @@ impl OutageLog {
                 if due {
                     (outage.reported, outage.told) = (now, true);
                     let (errors, seconds) = (outage.errors, (now - outage.since).as_secs());
-                    tracing::warn!(route, kind, error, errors, seconds, "{what} is still away or refuses");
+                    tracing::warn!(
+                        route,
+                        kind,
+                        error,
+                        errors,
+                        seconds,
+                        "{what} is still unavailable or rejecting requests"
+                    );
                 }
                 due
             }
@@ -62,9 +74,9 @@ impl OutageLog {
         let (errors, seconds) = (outage.errors, (now - outage.since).as_secs_f64());
         let route = &self.route;
         match self.limit.take_left_out(now) {
-            None => tracing::info!(route, errors, seconds, "{} works again", self.what),
+            None => tracing::info!(route, errors, seconds, "{} has recovered", self.what),
             Some(more) => {
-                tracing::info!(route, errors, seconds, untold_outages = more, "{} works again", self.what);
+                tracing::info!(route, errors, seconds, untold_outages = more, "{} has recovered", self.what);
             }
         }
         true

@@ -80,11 +80,7 @@ impl Session<'_> {
                         Counters::add(&self.parts.reporter.counters.late_full_sweep, 1);
                         if self.parts.reporter.may_log(Lines::Sweep, now) {
                             let route = &self.parts.config.name;
-                            tracing::error!(
-                                route,
-                                id,
-                                "only the full sweep found this event: please report this defect"
-                            );
+                            tracing::error!(route, id, "only the full sweep found this event; please report this bug");
                         }
                     }
                 }
@@ -107,7 +103,7 @@ impl Session<'_> {
     fn restarted(&mut self, reason: &StoreError) {
         if self.end.is_none() {
             let route = &self.parts.config.name;
-            tracing::warn!(route, %reason, "the database was restarted or replaced: reading from zero");
+            tracing::warn!(route, %reason, "the database was restarted or replaced; rescanning the outbox");
             self.end = Some(End::Restarted);
         }
     }

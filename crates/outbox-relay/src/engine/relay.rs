@@ -278,7 +278,7 @@ impl Relay {
                 }
             };
             if let Some(error) = problem {
-                tracing::error!(error = %error, "stopping: a core task has died");
+                tracing::error!(error = %error, "a core task failed; shutting down");
                 died.get_or_insert(error);
                 stop.cancel();
             }

@@ -63,9 +63,9 @@ impl Lines {
         (Self::Events, "failed attempts and dead letters"),
         (Self::Topics, "paused and resumed topics"),
         (Self::Sweep, "events found only by the full sweep"),
-        (Self::Panics, "panics of the publisher"),
-        (Self::Refused, "changes that the database refuses"),
-        (Self::History, "copies that the history refuses"),
+        (Self::Panics, "publisher panics"),
+        (Self::Refused, "rejected database writes"),
+        (Self::History, "failed history inserts"),
     ];
 }
 
@@ -169,15 +169,14 @@ impl Reporter {
         let route = &self.route;
         if events == 0 {
             if self.told_locked.take().is_some() {
-                tracing::info!(route, "no event is locked any more");
+                tracing::info!(route, "events are no longer locked");
             }
         } else if self.told_locked.is_none_or(|told| now.saturating_duration_since(told) >= LOCKED_LINES) {
             self.told_locked = Some(now);
             tracing::warn!(
                 route,
                 events,
-                "events that were sent can't be deleted or written back: another session has locked them, and its transaction \
-                 must end, or the database refuses it, of which other lines tell"
+                "cannot delete or update sent events; end the transaction that locks them, or check the log for database errors"
             );
         }
         if events > 0 && is_full {
@@ -233,7 +232,7 @@ impl Reporter {
         self.pulse.beat(now);
         for (limit, (_, what)) in self.limits.iter_mut().zip(Lines::ALL) {
             if let Some(lines) = limit.take_left_out(now) {
-                tracing::warn!(route = self.route, lines, "lines about {what} were left out of the log");
+                tracing::warn!(route = self.route, lines, "suppressed log messages about {what}");
             }
         }
     }

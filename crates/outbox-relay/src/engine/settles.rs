@@ -104,8 +104,7 @@ impl Session<'_> {
                 id = event.event.id,
                 event_id = %event.event.event_id,
                 error = %error,
-                "the database refuses to delete this event, which was delivered; it is tried again, and the next relay sends it \
-                 once more"
+                "failed to delete a delivered event; will retry, but a restart or takeover before then causes a duplicate"
             );
         }
         self.put_aside(vec![event], now);
@@ -136,7 +135,7 @@ impl Session<'_> {
                 events = events.len(),
                 event_id = first,
                 error = self.history_error,
-                "published events have no copy in the history, which refuses it; they were delivered"
+                "events were delivered but could not be recorded in the history"
             );
         }
     }

@@ -248,11 +248,7 @@ impl Session<'_> {
             Buckets::COUNT => tracing::info!(route, "this relay owns the route"),
             0 => {
                 let lease = self.ownership.lease;
-                tracing::info!(
-                    route,
-                    ?lease,
-                    "another relay owns the route; waiting for a share or the end of its lease"
-                );
+                tracing::info!(route, ?lease, "another relay owns the route; waiting for a rebalance or lease expiry");
                 self.parts.wakeup.note(Activity::Resting);
             }
             _ => tracing::info!(route, buckets, relays, "this relay owns a share of the route"),

@@ -281,7 +281,7 @@ impl Session<'_> {
         let full = self.order.is_full();
         if full && !self.told_full {
             let (route, aggregates) = (&self.parts.config.name, self.order.spilled_keys());
-            tracing::warn!(route, aggregates, "too many aggregates wait: nothing new is read until some have gone out");
+            tracing::warn!(route, aggregates, "too many waiting aggregates; pausing reads until some are published");
         }
         self.told_full = full;
     }

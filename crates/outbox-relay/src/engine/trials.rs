@@ -146,10 +146,7 @@ impl Session<'_> {
     pub(super) fn outlived(&mut self, now: Instant) {
         self.on_trial = None;
         if self.careful.outlived() {
-            tracing::info!(
-                route = self.parts.config.name,
-                "sending events one at a time ends: the relay has outlived them"
-            );
+            tracing::info!(route = self.parts.config.name, "crash isolation finished; resuming normal publishing");
             self.order.care_for(Buckets::NONE, now);
         }
     }
@@ -175,7 +172,7 @@ impl Session<'_> {
         tracing::warn!(
             route = self.parts.config.name,
             error = problem,
-            "an event stays charged with a crash that it did not cause; a confirm takes it back"
+            "failed to undo a crash attempt counted against an event; it is cleared once the event is confirmed"
         );
     }
 
@@ -210,7 +207,7 @@ impl Session<'_> {
                 buckets = buckets.len(),
                 deaths = self.ownership.deaths.values().max(),
                 most = self.parts.config.window,
-                "owners of the route died in a row: events are sent one at a time at first, in case one of them kills"
+                "repeated relay crashes; publishing events one at a time to isolate the cause"
             );
         }
     }

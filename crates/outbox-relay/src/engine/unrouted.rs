@@ -123,7 +123,7 @@ impl Watcher {
             aggregate_type,
             event_type,
             created_at,
-            "no route takes this event, and perhaps others: they wait; add a route, or remove them"
+            "no route matches this event, and possibly others; they stay pending until you add a route or remove them"
         );
         self.told = Some(now);
     }

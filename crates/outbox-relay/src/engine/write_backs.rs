@@ -59,9 +59,10 @@ impl Session<'_> {
     pub(super) fn give_up(&mut self, pending: Pending, kind: &'static str, reason: &str) {
         let (message, change) = match self.parts.config.on_dead {
             OnDead::Continue => ("the event becomes a dead letter", RowChange::Dead),
-            OnDead::Block => {
-                ("the event is given up; its aggregate is blocked until an operator decides", RowChange::Block)
-            }
+            OnDead::Block => (
+                "event failed permanently; its aggregate is blocked until an operator retries or skips it",
+                RowChange::Block,
+            ),
         };
         self.log_event(&pending, kind, reason, message);
         self.write(pending, kind, reason.to_owned(), change);
@@ -191,7 +192,7 @@ impl Session<'_> {
                 attempt = write_back.attempts,
                 kind = write_back.kind,
                 error = %error,
-                "the database refuses to store what became of this event; its aggregate waits, it is tried again"
+                "failed to record the outcome of an event; its aggregate waits while the write is retried"
             );
         }
     }
@@ -203,8 +204,8 @@ impl Session<'_> {
         }
         let Change { pending, then_send: Some(purpose), .. } = changes.pop()? else { return None };
         self.changes.written();
-        let why = format!("a crash can't be charged, without which it is not sent: {error}");
-        self.log_event(&pending, "refused", &why, "the event waits and is tried again");
+        let why = format!("cannot record the attempt required for crash isolation: {error}");
+        self.log_event(&pending, "refused", &why, "event deferred; will retry");
         self.on_charge_refused(pending, &purpose, now);
         None
     }

@@ -111,24 +111,17 @@ impl Exporter {
     fn fails(&mut self, error: &str) {
         if self.outage.fails(Instant::now()) {
             let collector = self.collector.name();
-            tracing::warn!(
-                collector,
-                error,
-                "the collector of traces is away or refuses; events are sent all the same"
-            );
+            tracing::warn!(collector, error, "trace export failed; event delivery is unaffected");
         }
     }
 
     fn works(&mut self) {
         if self.outage.works() {
             let lost = self.lost.swap(0, Relaxed);
-            tracing::info!(lost, "the collector of traces works again");
+            tracing::info!(lost, "trace export has recovered");
         } else if self.lost.load(Relaxed) > 0 && self.outage.may_tell(Instant::now()) {
             let lost = self.lost.swap(0, Relaxed);
-            tracing::warn!(
-                lost,
-                "the collector of traces is too slow or leaves spans out; events are sent all the same"
-            );
+            tracing::warn!(lost, "trace collector is too slow or rejecting spans; event delivery is unaffected");
         }
     }
 }

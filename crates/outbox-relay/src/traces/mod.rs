@@ -85,7 +85,7 @@ impl Traces {
         self.stop.cancel();
         if timeout(GOODBYE, &mut self.exporter).await.is_err() {
             self.exporter.abort();
-            tracing::info!("the collector of traces did not take the last spans within {GOODBYE:?}");
+            tracing::info!("final trace export timed out after {GOODBYE:?}");
         }
     }
 }

@@ -196,7 +196,7 @@ fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
     running.stdout.recv_timeout(PATIENCE).unwrap();
     running.signal("-TERM");
     assert_eq!(running.exit_code(), Some(0));
-    let asked = running.stderr.iter().find(|line| line.contains("asked to stop")).unwrap();
+    let asked = running.stderr.iter().find(|line| line.contains("waiting for broker acknowledgements")).unwrap();
     assert!(asked.contains("SIGTERM"), "{asked}");
 }
 
@@ -221,14 +221,14 @@ fn a_second_signal_exits_at_once() {
     stdout.read_exact(&mut first).unwrap(); // it is writing
     let mut running = Running { child, stdout: channel().1, stderr };
     running.signal("-TERM");
-    let asked = running.stderr.iter().find(|line| line.contains("asked to stop"));
+    let asked = running.stderr.iter().find(|line| line.contains("waiting for broker acknowledgements"));
     assert!(asked.is_some());
     assert!(wait_until(PATIENCE, || {
         running.signal("-TERM");
         running.child.try_wait().unwrap().is_some()
     }));
     assert_eq!(running.exit_code(), Some(1));
-    assert!(running.stderr.iter().any(|line| line.contains("exiting at once")));
+    assert!(running.stderr.iter().any(|line| line.contains("exiting immediately")));
 }
 
 /// A run that was killed, or had no more room, leaves a piece of a line: the next one's first event must not become part of it.

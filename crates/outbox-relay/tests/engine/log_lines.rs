@@ -87,10 +87,10 @@ async fn scheduled_events_that_cannot_be_promoted_are_a_few_lines_a_minute() {
     store.set_down(StoreErrorKind::Unavailable);
     assert_eq!(told("scheduled").await, 0);
     store.set_up();
-    assert_eq!((told("the database works again").await, told("scheduled").await), (1, 0));
+    assert_eq!((told("the database has recovered").await, told("scheduled").await), (1, 0));
     (0..12).for_each(|_| store.script(Call::Promote, Fault::Refuse(StoreErrorKind::Unprepared)));
     assert!((2..=4).contains(&told("the table `scheduled` is").await));
-    assert_eq!(told("the table `scheduled` works again").await, 1);
+    assert_eq!(told("the table `scheduled` has recovered").await, 1);
     shutdown.cancel();
     running.await.expect("run does not panic").expect("run ends well");
 }
@@ -121,7 +121,7 @@ async fn a_flood_of_dead_letters_is_counted() {
     elapse(30 * SECOND).await;
     let told = lines.take();
     let of = |text: &str| told.iter().filter(|line| line.contains(text)).count();
-    assert_eq!((of("becomes a dead letter"), of("were left out of the log")), (20, 1), "{told:?}");
+    assert_eq!((of("becomes a dead letter"), of("suppressed log messages")), (20, 1), "{told:?}");
     running.stop().await;
 }
 
@@ -139,7 +139,7 @@ async fn very_many_paused_topics_are_counted() {
     insert(&store, 0..topics);
     elapse(60 * SECOND).await;
     let told = lines.take();
-    let paused = told.iter().filter(|line| line.contains("is paused")).count();
+    let paused = told.iter().filter(|line| line.contains("topic paused")).count();
     assert!((1..=60).contains(&paused), "{paused} lines");
     assert!(told.len() < 70, "{} lines", told.len());
     running.stop().await;

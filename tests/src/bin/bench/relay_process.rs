@@ -16,7 +16,7 @@ use crate::report::{Figures, Measure};
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// What the relay logs once a commit wakes it.
-const LISTENS: &str = "the doorbell listens";
+const LISTENS: &str = "listening for commit notifications";
 
 #[derive(Debug)]
 pub(crate) struct RelayProcess {

@@ -191,9 +191,7 @@ mod publisher {
         let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
-            format!(
-                "must, with three times connect_timeout, be shorter than publish_timeout ({theirs}), got {ours} in all"
-            ),
+            format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),
         )]
     }
 

@@ -19,21 +19,21 @@ const KEYS: &[Key] = &[
         "url",
         Kind::SecretUrl,
         Default::Required("amqp://localhost"),
-        "RabbitMQ, as `amqp://user:password@host/vhost` or `amqps://…`. Separate the URLs of several nodes with commas.",
+        "Broker URL: `amqp://user:password@host/vhost` or `amqps://…`. Separate the URLs of several nodes with commas.",
     ),
     key(
         RABBITMQ,
         "exchange",
         Kind::Text,
         Default::Required("orders"),
-        "Exchange to publish to; it must exist. `\"\"` is the default exchange, which routes to the queue that the topic names.",
+        "Name of an existing exchange, up to 255 bytes. `\"\"` is the default exchange, which routes to the queue named by `topic`.",
     ),
     key(
         RABBITMQ,
         "topic",
         Kind::Text,
         Default::Is("{aggregate_type}.{event_type}"),
-        "Routing key: text with `{event_type}`, `{event_type:tokens}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in data are `%2E`, but with `tokens`: `order.placed`.",
+        "Routing key template, up to 255 bytes when rendered. Placeholders: `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Dots in values are escaped as `%2E`; add `:tokens` to any placeholder to keep them, as in `{event_type:tokens}`.",
     ),
     key(
         RABBITMQ,
@@ -53,57 +53,57 @@ const KEYS: &[Key] = &[
         RABBITMQ,
         "ca_file",
         Kind::Path,
-        Default::Absent("only the system's"),
-        "PEM file of authorities to trust beside the system's (`amqps`).",
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `amqps://`.",
     ),
     key(
         RABBITMQ,
         "cert_file",
         Kind::Path,
         Default::Absent("no client certificate"),
-        "PEM file of the client certificate and its chain; goes with `key_file`.",
+        "PEM file of the client certificate chain. Requires `key_file`.",
     ),
     key(
         RABBITMQ,
         "key_file",
         Kind::Path,
         Default::Absent("no client certificate"),
-        "PEM file of the client's private key (PKCS#8); goes with `cert_file`.",
+        "PEM file of the client private key (PKCS#8). Requires `cert_file`.",
     ),
     key(
         RABBITMQ,
         "channels",
         Kind::Number,
         Default::Is("16"),
-        "Channels that publish side by side, 1 to 64, opened as they are needed. Few: an event waits for the confirms of those before it. Many: memory in the broker.",
+        "Maximum number of publishing channels, opened on demand: 1 to 64. More channels reduce waiting for earlier confirms but use more broker memory.",
     ),
     key(
         RABBITMQ,
         "confirm_timeout",
         Kind::Duration,
         Default::Is("12s"),
-        "How long a sent event waits for the broker's confirm before it counts as unconfirmed. Low: copies while the broker is slow.",
+        "Time to wait for a publisher confirm: 100ms to 1h. This plus three times `connect_timeout` must be less than `publish_timeout`. A low value causes duplicates when the broker is slow.",
     ),
     key(
         RABBITMQ,
         "connect_timeout",
         Kind::Duration,
         Default::Is("5s"),
-        "How long a connection with its handshake, or a channel, may take to open.",
+        "Timeout for opening a connection, including the handshake, or a channel: 100ms to 1h.",
     ),
     key(
         RABBITMQ,
         "heartbeat",
         Kind::Duration,
         Default::Is("10s"),
-        "AMQP heartbeat in whole seconds; a silent peer is given up after two of them.",
+        "AMQP heartbeat interval in whole seconds: 1s to 1h. The connection is closed after two missed heartbeats.",
     ),
     key(
         RABBITMQ,
         "max_message_bytes",
         Kind::Size,
         Default::Is("16MiB"),
-        "The largest body that is sent; a larger event becomes a dead letter. At most the broker's `max_message_size`.",
+        "Maximum body size: 1B to 512MiB. Larger events are dead-lettered. Do not exceed the broker's `max_message_size`.",
     ),
 ];
 
@@ -125,8 +125,10 @@ mod publisher {
             return Vec::new();
         }
         let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
-        let must = "must, with three times connect_timeout, be shorter than publish_timeout";
-        vec![("confirm_timeout", format!("{must} ({theirs}), got {ours} in all"))]
+        vec![(
+            "confirm_timeout",
+            format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),
+        )]
     }
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {

@@ -120,9 +120,7 @@ mod publisher {
         let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
         vec![(
             "request_timeout",
-            format!(
-                "must, twice, since a call also waits for its turn, be shorter than publish_timeout ({theirs}), got {ours} in all"
-            ),
+            format!("2 × request_timeout ({ours}) must be less than publish_timeout ({theirs}), to allow for queueing"),
         )]
     }
 

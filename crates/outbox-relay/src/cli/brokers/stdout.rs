@@ -12,7 +12,7 @@ use crate::cli::settings::{RouteSettings, Table};
 
 pub(super) const BROKER: Broker = Broker {
     name: "stdout",
-    about: "JSON lines on stdout. No keys: write `[route.stdout]`, or `OUTBOX__ROUTE__0__STDOUT={}`. One route at most.",
+    about: "JSON lines on stdout. Has no keys; enable it with `[route.stdout]` or `OUTBOX__ROUTE__0__STDOUT={}`. At most one route can use it.",
     keys: &[],
     state: State::Here { check, connect, examine: None },
 };

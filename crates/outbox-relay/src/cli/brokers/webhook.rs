@@ -20,23 +20,29 @@ const KEYS: &[Key] = &[
         "url",
         Kind::Secret,
         Default::Required("https://example.com/hooks"),
-        "Where events are posted. The path may hold `{event_type}`, `{aggregate_type}`, `{aggregate_id}`, `{header:NAME}`. Never shown, since a path can be a secret.",
+        "Endpoint URL. The path may contain `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`. Always redacted, because the path may contain a secret.",
     ),
     key(
         WEBHOOK,
         "secret",
         Kind::Secret,
-        Default::Absent("none, which `signing = \"none\"` must confirm"),
-        "Secrets of Standard Webhooks (`whsec_…`), with spaces between them; requests carry a signature by each.",
+        Default::Absent("none; required unless `signing = \"none\"`"),
+        "Space-separated Standard Webhooks signing secrets (`whsec_…`). Requests carry one signature per secret.",
     ),
     key(
         WEBHOOK,
         "signing",
         Kind::Choice(&["standard", "none"]),
         Default::Is("standard"),
-        "Whether requests are signed as Standard Webhooks says.",
+        "Request signing scheme. `standard` follows the Standard Webhooks specification.",
     ),
-    key(WEBHOOK, "authorization", Kind::Secret, Default::Absent("none"), "Header `authorization` of each request."),
+    key(
+        WEBHOOK,
+        "authorization",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Value of the `Authorization` header sent with every request.",
+    ),
     key(
         WEBHOOK,
         "headers",
@@ -49,63 +55,63 @@ const KEYS: &[Key] = &[
         "request_timeout",
         Kind::Duration,
         Default::Is("15s"),
-        "How long a request may take before its event counts as unconfirmed. Low: copies while the endpoint is slow.",
+        "Request timeout: 100ms to 1h. This plus `connect_timeout` and the queue wait must be less than `publish_timeout`. A low value causes duplicates when the endpoint is slow.",
     ),
     key(
         WEBHOOK,
         "connect_timeout",
         Kind::Duration,
         Default::Is("5s"),
-        "How long a connection may take: resolving, connecting and TLS together.",
+        "Total timeout for DNS resolution, connecting and the TLS handshake: 100ms to 1h.",
     ),
     key(
         WEBHOOK,
         "max_in_flight",
         Kind::Number,
         Default::Is("32"),
-        "Requests under way at once, each on its own connection, 1 to 1024.",
+        "Maximum number of concurrent requests, each on its own connection: 1 to 1024.",
     ),
     key(
         WEBHOOK,
         "max_message_bytes",
         Kind::Size,
         Default::Is("1MiB"),
-        "The largest body that is sent; a larger event becomes a dead letter.",
+        "Maximum body size: 1B to 512MiB. Larger events are dead-lettered.",
     ),
     key(
         WEBHOOK,
         "private_addresses",
         Kind::Choice(&["allow", "refuse"]),
         Default::Is("allow"),
-        "Whether connections may go to addresses that are not of the public Internet.",
+        "Whether to allow connections to non-public IP addresses.",
     ),
     key(
         WEBHOOK,
         "plain_http",
         Kind::Choice(&["loopback", "anywhere"]),
         Default::Is("loopback"),
-        "Where `http://` is accepted.",
+        "Hosts for which unencrypted `http://` is allowed.",
     ),
     key(
         WEBHOOK,
         "ca_file",
         Kind::Path,
-        Default::Absent("only the system's"),
-        "PEM file of authorities to trust beside the system's.",
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `https://`.",
     ),
     key(
         WEBHOOK,
         "cert_file",
         Kind::Path,
         Default::Absent("no client certificate"),
-        "PEM file of the client certificate and its chain; goes with `key_file`.",
+        "PEM file of the client certificate chain. Requires `key_file`.",
     ),
     key(
         WEBHOOK,
         "key_file",
         Kind::Path,
         Default::Absent("no client certificate"),
-        "PEM file of the client's private key; goes with `cert_file`.",
+        "PEM file of the client private key. Requires `cert_file`.",
     ),
 ];
 
@@ -131,7 +137,7 @@ mod publisher {
         vec![(
             "request_timeout",
             format!(
-                "must, with connect_timeout and {TURN_PATIENCE:?} for its turn, be shorter than publish_timeout ({theirs}), got {ours} in all"
+                "request_timeout + connect_timeout + {TURN_PATIENCE:?} queue wait ({ours}) must be less than publish_timeout ({theirs})"
             ),
         )]
     }

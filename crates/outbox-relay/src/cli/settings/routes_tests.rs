@@ -112,7 +112,7 @@ fn problems_name_their_route() {
     let found = problems(&format!("{DATABASE}{CARTS}{rest}"), &[], &[]);
     assert_eq!(found.len(), 1, "{found:?}");
     assert!(
-        found[0].starts_with("route[1].rabbitmq.confirm_timeout: must, with three times connect_timeout"),
+        found[0].starts_with("route[1].rabbitmq.confirm_timeout: confirm_timeout + 3 × connect_timeout"),
         "{found:?}"
     );
 }

@@ -142,9 +142,7 @@ fn contradictions_between_keys_are_found() {
     let check = |keys: &str, in_all: Option<&str>| {
         let found = problems(&VALID.replace("[route.stdout]", &format!("{table}{keys}")), &[], &[]);
         let text = |in_all: &str| {
-            format!(
-                "must, with three times connect_timeout, be shorter than publish_timeout (30s), got {in_all} in all"
-            )
+            format!("confirm_timeout + 3 × connect_timeout ({in_all}) must be less than publish_timeout (30s)")
         };
         assert_eq!(found.len(), usize::from(in_all.is_some()), "{keys}: {found:?}");
         assert!(found.iter().all(|found| found.ends_with(&text(in_all.unwrap_or_default()))), "{keys}: {found:?}");
@@ -386,7 +384,7 @@ fn all_problems_of_a_brokers_table_are_told_at_once_with_their_places() {
         "rabbitmq]\nurl = 'amqp://u:geheim%zz@h'\nexchange = 'x'\nconfirm_timeout = '1d'\nchannels = 0",
         &[],
         &[
-            "route[0].rabbitmq.confirm_timeout (outbox.toml:7): must, with three times connect_timeout, be shorter than publish_timeout (30s), got 86415s in all",
+            "route[0].rabbitmq.confirm_timeout (outbox.toml:7): confirm_timeout + 3 × connect_timeout (86415s) must be less than publish_timeout (30s)",
             "route[0].rabbitmq.channels (outbox.toml:8): must be 1 to 64, got 0",
             "route[0].rabbitmq.confirm_timeout (outbox.toml:7): must be 100ms to 1h, got 24h",
             "route[0].rabbitmq.url (outbox.toml:5): has a `%` that is not followed by two hexadecimal digits; write `%25` for the sign itself",
