@@ -1,4 +1,4 @@
-//! What a relay carries: a committed event with its place in the order.
+//! Committed events, as seen by the relay.
 
 use std::time::SystemTime;
 
@@ -7,7 +7,7 @@ use crate::{EventId, Headers, NewEvent, Payload};
 
 /// A committed event on its way to a broker.
 ///
-/// A store makes it of a row, and a test of a publisher or a handler of any event:
+/// Stores build envelopes from rows. To test a publisher or handler, build one directly:
 ///
 /// ```
 /// use outbox_core::{Envelope, EventId, NewEvent, Payload};
@@ -20,27 +20,27 @@ use crate::{EventId, Headers, NewEvent, Payload};
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Envelope {
-    /// Place in the order: the identity of the row, larger for later inserts. Never shown to consumers as an id.
+    /// The row ID, which increases with each insert and determines order. Not exposed to consumers as an ID.
     pub id: i64,
-    /// The event's identity, the same in every copy.
+    /// The event ID, identical in every delivery.
     pub event_id: EventId,
-    /// What kind of thing the event is about.
+    /// The entity type.
     pub aggregate_type: String,
-    /// Which one; the message key on partitioned brokers.
+    /// The entity ID, used as the message key on partitioned brokers.
     pub aggregate_id: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
     /// The body, byte for byte as it was written.
     pub payload: Payload,
     /// The event's own headers.
     pub headers: Headers,
-    /// When the inserting transaction began, by the database's clock. Never an order.
+    /// Start time of the inserting transaction, by the database clock. Do not use it for ordering.
     pub created_at: SystemTime,
 }
 
 impl Envelope {
-    /// An event in its place. Its identity is `event_id`, whatever the event chose. It was created in 1970, unless
-    /// [`with_created_at`](Self::with_created_at) says otherwise. [`NewEvent::copy_of`] makes a [`NewEvent`] of any event.
+    /// Creates an envelope. `event_id` overrides any ID set on the event. The creation time is the Unix epoch unless
+    /// set with [`with_created_at`](Self::with_created_at). Use [`NewEvent::copy_of`] to convert other event types.
     #[must_use]
     pub fn new(id: i64, event_id: EventId, event: NewEvent) -> Self {
         let NewEvent { aggregate_type, aggregate_id, event_type, payload, headers, event_id: _ } = event;
@@ -48,14 +48,14 @@ impl Envelope {
         Self { id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at }
     }
 
-    /// Puts another payload in place of its own.
+    /// Replaces the payload.
     #[must_use]
     pub fn with_payload(mut self, payload: Payload) -> Self {
         self.payload = payload;
         self
     }
 
-    /// Puts other headers in place of its own.
+    /// Replaces the headers.
     #[must_use]
     pub fn with_headers(mut self, headers: Headers) -> Self {
         self.headers = headers;
@@ -69,14 +69,14 @@ impl Envelope {
         self
     }
 
-    /// A header by its name in any letter case, as consumers find it. The exact name comes first.
+    /// Looks up a header case-insensitively, preferring an exact match.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         find_header(&self.headers, name).map(|(_, value)| value.as_str())
     }
 
-    /// What this event costs in memory and in a batch, in bytes: names, content type, headers and payload,
-    /// and the struct itself.
+    /// Returns the size in bytes counted against memory and batch limits: names, content type, headers, payload and the
+    /// struct itself.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let content_type = match &self.payload {

@@ -1,4 +1,4 @@
-//! Who is to blame when an event was not confirmed, and what that costs.
+//! Publish errors and their effect on retries.
 
 use std::error::Error;
 use std::fmt;
@@ -7,25 +7,27 @@ use std::sync::Arc;
 /// The longest text of an error that is kept, in bytes: what the `last_error` column may hold.
 pub(crate) const MAX_ERROR_BYTES: usize = 4096;
 
-/// What went wrong with one event, chosen so that the relay blames the right thing and charges the right budget.
+/// Classifies a publish failure.
 ///
-/// The relay's answer to each kind is a promise of this project; a publisher must choose with care.
+/// The kind determines what the relay pauses and whether it counts an attempt, so publishers must report it accurately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// Nothing was sent: no connection, no login, no channel. Free; opens the destination's breaker.
+    /// Nothing was sent: connecting, authenticating or opening a channel failed. Uses no attempt; opens the
+    /// destination's circuit breaker.
     Unavailable,
-    /// The broker asks for less: blocked, quota, queue full. Uses no attempt; pauses the topic that the error names, or else
-    /// slows the destination.
+    /// The broker applied backpressure (blocked, over quota or queue full). Uses no attempt; pauses the named topic, or
+    /// slows the destination if none is named.
     Throttled,
-    /// Sent, and the answer was lost or late. It may or may not have arrived. Free; the same id is sent again.
+    /// The event was sent and may have arrived, but the acknowledgement was lost or late. Uses no attempt; the event is
+    /// resent with the same ID.
     Unconfirmed,
-    /// The destination is missing or refuses us: exchange, queue, stream, permission, no route. Free; pauses the
-    /// topic (or the whole destination when the error names none) until it is mended.
+    /// An exchange, queue, stream, binding or permission is missing. Uses no attempt; pauses the named topic, or the
+    /// whole destination if none is named, until fixed.
     Misconfigured,
-    /// These bytes can never pass: size, header, key. A dead letter at once.
+    /// The event can never be accepted because of its size, headers or key. It is dead-lettered immediately.
     Rejected,
-    /// Any other refusal of this event. Charged: one attempt.
+    /// Any other failure specific to this event. Uses one attempt.
     Failed,
 }
 
@@ -60,31 +62,31 @@ pub struct PublishError {
 }
 
 impl PublishError {
-    /// An error of a kind with a sentence for the operator: lower case, no secrets, no payload.
+    /// Creates an error. `detail` is shown to operators: use lower case and omit secrets and payloads.
     ///
     /// Control characters become spaces and the text is cut at 4 KiB, the limit of the table's column.
     pub fn new(kind: ErrorKind, detail: impl Into<String>) -> Self {
         Self { kind, detail: clean(detail.into(), MAX_ERROR_BYTES), topic: None, source: None }
     }
 
-    /// Keeps the error that caused this one.
+    /// Attaches the underlying cause.
     #[must_use]
     pub fn with_source(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
         self
     }
 
-    /// Names the topic at fault, so that only this topic pauses. Meaningful for [`ErrorKind::Misconfigured`],
-    /// [`ErrorKind::Throttled`], and [`ErrorKind::Unconfirmed`] where the destination answers otherwise: no event is charged then.
+    /// Limits the pause to one topic. Applies to [`ErrorKind::Misconfigured`], [`ErrorKind::Throttled`], and
+    /// [`ErrorKind::Unconfirmed`] when the destination is otherwise responsive. No attempt is counted.
     ///
-    /// It must equal what [`Publisher::topic`](crate::Publisher::topic) answers for the event.
+    /// The topic must match what [`Publisher::topic`](crate::Publisher::topic) returns for the event.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = Some(topic.into());
         self
     }
 
-    /// Who is to blame.
+    /// Returns the error kind.
     #[must_use]
     pub const fn kind(&self) -> ErrorKind {
         self.kind
@@ -96,7 +98,7 @@ impl PublishError {
         self.topic.as_deref()
     }
 
-    /// The sentence for the operator with all causes, on one line, at most 4 KiB.
+    /// Formats the message and its causes as one line of at most 4 KiB.
     #[must_use]
     pub fn report(&self) -> String {
         let mut text = self.detail.clone();

@@ -1,4 +1,4 @@
-//! What business code writes: an event, before it has an id and an order.
+//! Events as application code writes them.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -19,9 +19,9 @@ pub const MAX_NAME_BYTES: usize = 255;
 /// The longest content type, in bytes of UTF-8: AMQP carries it as a short string too.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
 
-/// The identity of an event: the same in the table, in every copy of the message and in the consumer's inbox.
+/// A unique event ID, identical in the outbox, in every delivery and in the consumer's inbox.
 ///
-/// Ids made by this project are of UUID version 7; ids made by SQL alone may be of any version.
+/// This library generates version 7 UUIDs. IDs generated in SQL may be of any version.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, serde::Deserialize)]
 #[serde(transparent)]
 pub struct EventId(Uuid);
@@ -52,7 +52,7 @@ impl From<EventId> for Uuid {
     }
 }
 
-/// Reads every way to write a UUID.
+/// Parses any standard UUID format.
 impl FromStr for EventId {
     type Err = uuid::Error;
 
@@ -73,9 +73,9 @@ impl fmt::Debug for EventId {
     }
 }
 
-/// Headers of an event: a flat map of strings that travels with every copy of the message.
+/// String headers sent with every delivery of an event.
 ///
-/// The map tells letter cases apart, which the protocols that carry them do not: read one by
+/// The map is case-sensitive, but transports are not. Look headers up with
 /// [`Envelope::header`](crate::Envelope::header) or [`Received::header`](crate::wire::Received::header).
 pub type Headers = BTreeMap<String, String>;
 
@@ -104,7 +104,7 @@ impl Payload {
     /// Serializes a value to JSON.
     ///
     /// # Errors
-    /// [`PayloadError`] when the value's `Serialize` fails or yields a map with keys that are no strings.
+    /// [`PayloadError`] when the value's `Serialize` fails or yields a map with keys that are not strings.
     pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, PayloadError> {
         serde_json::to_vec(value).map(|json| Self::Json(json.into())).map_err(PayloadError::new)
     }
@@ -152,7 +152,7 @@ impl fmt::Debug for Payload {
 pub struct PayloadError(#[source] Box<dyn Error + Send + Sync>);
 
 impl PayloadError {
-    /// Wraps what an encoder said, for payloads in a format of your own.
+    /// Wraps an error from a custom encoder.
     pub fn new(source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         Self(source.into())
     }
@@ -178,10 +178,10 @@ impl PayloadError {
 /// }
 /// ```
 pub trait Event {
-    /// What kind of thing the event is about, for example `order`. Not empty, at most [`MAX_NAME_BYTES`].
+    /// The entity type, for example `order`. Must be non-empty and at most [`MAX_NAME_BYTES`].
     fn aggregate_type(&self) -> Cow<'_, str>;
 
-    /// Which one. Events of one (aggregate type, aggregate id) keep their order.
+    /// The entity ID. Events with the same aggregate type and ID are delivered in order.
     fn aggregate_id(&self) -> Cow<'_, str>;
 
     /// What happened, for example `order.placed`.
@@ -198,13 +198,13 @@ pub trait Event {
         Headers::new()
     }
 
-    /// An id chosen by the caller. By default the call that writes the event makes a UUID version 7.
+    /// An explicit event ID. By default, enqueueing generates a version 7 UUID.
     fn event_id(&self) -> Option<EventId> {
         None
     }
 }
 
-/// An event made on the spot, for code that has no type of its own for it.
+/// A general-purpose [`Event`], for code without a dedicated event type.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewEvent {
     pub(crate) aggregate_type: String,
@@ -216,7 +216,7 @@ pub struct NewEvent {
 }
 
 impl NewEvent {
-    /// An event without headers, its id left to the call that writes it.
+    /// Creates an event with no headers. Its ID is generated when it is enqueued.
     pub fn new(
         aggregate_type: impl Into<String>,
         aggregate_id: impl Into<String>,
@@ -233,7 +233,7 @@ impl NewEvent {
         }
     }
 
-    /// What an event of any type says about itself.
+    /// Copies the fields of any [`Event`].
     ///
     /// # Errors
     /// [`PayloadError`] when its payload can't be serialized.
@@ -255,7 +255,7 @@ impl NewEvent {
         self
     }
 
-    /// Chooses the event id instead of having one made.
+    /// Sets an explicit event ID.
     #[must_use]
     pub const fn with_event_id(mut self, id: EventId) -> Self {
         self.event_id = Some(id);
@@ -284,7 +284,7 @@ impl Event for NewEvent {
     }
 }
 
-/// Why an event may not be written. Found before any SQL is sent.
+/// A validation error, detected before any SQL is sent.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InvalidEvent {
@@ -308,7 +308,7 @@ pub enum InvalidEvent {
         /// Its length in bytes of UTF-8.
         bytes: usize,
     },
-    /// A text holds U+0000, which PostgreSQL can't store.
+    /// A string contains U+0000, which PostgreSQL cannot store.
     #[error("{field} must not contain the character U+0000")]
     Nul {
         /// The field, or `header <name>`.
@@ -317,7 +317,7 @@ pub enum InvalidEvent {
     /// A header has an empty name.
     #[error("a header name must not be empty")]
     EmptyHeaderName,
-    /// The payload is no text of one JSON value.
+    /// The payload is not a single valid JSON value.
     #[error("the payload is not valid JSON")]
     Json(#[source] serde_json::Error),
     /// The event's own `payload` function failed.
@@ -326,13 +326,13 @@ pub enum InvalidEvent {
 }
 
 impl InvalidEvent {
-    /// Checks everything about an event that can be known without a database.
+    /// Validates an event without accessing the database.
     ///
     /// JSON is checked by a scan that keeps no tree: numbers of any size and nesting of any depth pass here. PostgreSQL
     /// refuses nesting beyond its `max_stack_depth`, some thousands of levels by default.
     ///
     /// # Errors
-    /// The first thing that is wrong.
+    /// Returns the first validation failure.
     pub fn check(
         aggregate_type: &str,
         aggregate_id: &str,

@@ -1,8 +1,8 @@
-//! The vocabulary of the transactional outbox.
+//! Core types and traits for the transactional outbox.
 //!
-//! A service writes an [`Event`] in the same transaction as its data. A [`Store`] hands the committed events to a
-//! relay as [`Envelope`]s, and a [`Publisher`] brings them to a broker. This crate holds these words and contracts
-//! and nothing else: no runtime, no driver, no clock, no environment and no file.
+//! A service writes an [`Event`] in the same transaction as its data. A [`Store`] supplies committed events to a relay
+//! as [`Envelope`]s, and a [`Publisher`] sends them to a broker. This crate uses no runtime, driver, clock, environment
+//! variables or files.
 //!
 //! | You write | start with |
 //! |---|---|

@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use crate::{Envelope, ErrorKind, PublishError};
 
-/// What a publisher's broker can do, so that the relay neither holds back more nor less than it must.
+/// The ordering guarantees, deduplication support and size limit of a broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
@@ -15,10 +15,10 @@ pub struct Capabilities {
     /// one that fails none of its later ones is sent. Default `false`: the relay then hands over the next event of
     /// an aggregate only when the one before it is confirmed.
     pub keeps_order_in_batch: bool,
-    /// The broker drops a second copy of an event id by itself (within its window). Default `false`.
+    /// The broker deduplicates by event ID within its deduplication window. Default `false`.
     pub deduplicates: bool,
-    /// The broker says so when it drops a copy ([`Receipt::duplicate`]). Default `false`: a dropped copy is confirmed
-    /// like a new message.
+    /// The broker reports dropped duplicates ([`Receipt::duplicate`]). Default `false`: they are confirmed like new
+    /// messages.
     pub reports_duplicates: bool,
     /// The largest message in bytes, as far as it is known before sending: the body, and whatever else the broker
     /// counts. Default `None`: unknown.
@@ -37,7 +37,7 @@ impl Capabilities {
         self
     }
 
-    /// Declares that the broker drops second copies and says so.
+    /// Declares that the broker drops duplicates and reports them.
     #[must_use]
     pub const fn deduplicating(mut self) -> Self {
         self.deduplicates = true;
@@ -45,7 +45,7 @@ impl Capabilities {
         self
     }
 
-    /// Declares that the broker drops second copies without a word.
+    /// Declares that the broker drops duplicates without reporting them.
     #[must_use]
     pub const fn deduplicating_silently(mut self) -> Self {
         self.deduplicates = true;
@@ -73,7 +73,7 @@ impl Default for Capabilities {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Receipt {
-    /// The broker says that it had this event id already.
+    /// The broker reported this event ID as a duplicate.
     pub duplicate: bool,
 }
 
@@ -84,19 +84,19 @@ impl Receipt {
         Self { duplicate: false }
     }
 
-    /// Confirmed as a copy that the broker dropped.
+    /// Confirmed as a duplicate that the broker dropped.
     #[must_use]
     pub const fn duplicate() -> Self {
         Self { duplicate: true }
     }
 }
 
-/// What became of one event.
+/// The result of publishing one event.
 pub type Outcome = Result<Receipt, PublishError>;
 
 /// One outcome for each event of a batch, in the order of the batch.
 ///
-/// A slot that nobody filled is *unconfirmed*: a publisher that forgets an event can't turn it into a success.
+/// An unfilled slot counts as *unconfirmed*, so an omitted event is never treated as delivered.
 #[derive(Debug, Clone)]
 pub struct PublishReport {
     slots: Vec<Option<Outcome>>,
@@ -115,8 +115,7 @@ impl PublishReport {
         Self { slots: vec![Some(Err(error.clone())); events] }
     }
 
-    /// Fills the slot of the event at `index`. The first outcome of a slot stays; an index beyond the batch is
-    /// ignored, since there is no event that it could speak for.
+    /// Records the outcome at `index`. Does nothing if the slot is already filled or out of range.
     pub fn set(&mut self, index: usize, outcome: Outcome) {
         if let Some(slot @ None) = self.slots.get_mut(index) {
             *slot = Some(outcome);
@@ -158,16 +157,16 @@ impl FromIterator<Outcome> for PublishReport {
     }
 }
 
-/// Brings events to one destination.
+/// Publishes events to one destination.
 ///
 /// # Contract
-/// - `publish` gives one outcome for each event, in order; success means the broker's positive, durable, routed
-///   confirmation. A missing answer is [`ErrorKind::Unconfirmed`], never success and never `Unavailable`.
-/// - It cuts batches to the broker's limits itself, by count and by bytes, and checks names, headers and sizes
-///   before it sends.
-/// - Every wait is bounded, reconnecting is its own business, and calls may run concurrently.
+/// - `publish` returns one outcome per event, in order. Success means the broker confirmed that the event was routed
+///   and durably stored. A missing acknowledgement is [`ErrorKind::Unconfirmed`], never success or `Unavailable`.
+/// - The publisher splits batches to fit the broker's count and byte limits, and validates names, headers and sizes
+///   before sending.
+/// - It bounds every wait, reconnects automatically and supports concurrent calls.
 /// - An empty batch does no I/O.
-/// - No error, log line or `Debug` text shows a secret or a payload.
+/// - Errors, logs and `Debug` output never contain secrets or payloads.
 ///
 /// # Cancel safety
 /// A dropped `publish` future leaves the publisher usable; what it had sent may still arrive.
@@ -181,16 +180,16 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     /// Pure and cheap. An event whose topic can't be rendered gets any text here and `Rejected` from `publish`.
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str>;
 
-    /// Sends a batch and waits for the broker's answers.
+    /// Sends a batch and waits for the broker's acknowledgements.
     async fn publish(&self, events: &[Envelope]) -> PublishReport;
 
-    /// Asks whether the destination can be reached now: connects if need be, sends no event.
+    /// Checks that the destination is reachable, connecting if necessary. Sends no event.
     ///
     /// # Errors
-    /// What stands in the way: `Unavailable`, `Throttled` or `Misconfigured`.
+    /// Returns `Unavailable`, `Throttled` or `Misconfigured`.
     async fn check(&self) -> Result<(), PublishError>;
 
-    /// Flushes and disconnects. Idempotent; after it `publish` answers `Unavailable` for each event.
+    /// Flushes and disconnects. Idempotent. Afterwards, `publish` returns `Unavailable` for every event.
     async fn close(&self);
 }
 

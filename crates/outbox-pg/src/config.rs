@@ -1,4 +1,4 @@
-//! Where the database is and how it is reached.
+//! PostgreSQL connection settings.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -29,7 +29,7 @@ pub(crate) fn default_connections(routes: &Routes) -> u32 {
     least_connections(routes).saturating_add(SHARED)
 }
 
-/// Where the database is and how it is reached.
+/// PostgreSQL connection settings.
 ///
 /// # Encryption
 /// The certificate and the host name are verified whenever the server is not on this machine: `sslmode` `allow`,
@@ -54,12 +54,11 @@ pub struct PgConfig {
     pub listen_url: Option<String>,
     /// The schema of the outbox's tables. Default `outbox`.
     pub schema: SchemaName,
-    /// The most connections that one process opens: at least three for each route, and one more where a route leaves
-    /// events over. Low: reads, settles and retries wait for each other. High: connections that others need. 3 to 100;
-    /// `None` is two more than the least. Default `None`.
+    /// Maximum connections per process, 3 to 100. The minimum is three per route, plus one if some events may match no
+    /// route. A low value makes reads, deletes and retries contend. Default `None`: the minimum plus two.
     pub max_connections: Option<u32>,
-    /// PEM file of the authorities that may sign the server's certificate; turns verification on for this machine too.
-    /// Default: the system's authorities.
+    /// PEM file of trusted CA certificates. Also enables verification for local servers. Default: the system's CA
+    /// certificates.
     pub ca_file: Option<PathBuf>,
 }
 
@@ -69,7 +68,7 @@ impl PgConfig {
         Self { url: url.into(), ..Self::default() }
     }
 
-    /// Chooses the schema of the outbox's tables.
+    /// Sets the schema of the outbox's tables.
     #[must_use]
     pub fn with_schema(mut self, schema: SchemaName) -> Self {
         self.schema = schema;
@@ -83,21 +82,21 @@ impl PgConfig {
         self
     }
 
-    /// Chooses where the doorbell listens.
+    /// Sets where the doorbell listens.
     #[must_use]
     pub fn with_listen_url(mut self, url: impl Into<String>) -> Self {
         self.listen_url = Some(url.into());
         self
     }
 
-    /// Chooses the most connections that one process opens, 3 to 100.
+    /// Sets the maximum connections per process, 3 to 100.
     #[must_use]
     pub const fn with_max_connections(mut self, max_connections: u32) -> Self {
         self.max_connections = Some(max_connections);
         self
     }
 
-    /// Chooses the authorities that may sign the server's certificate.
+    /// Sets the trusted CA certificates.
     #[must_use]
     pub fn with_ca_file(mut self, ca_file: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(ca_file.into());
@@ -107,7 +106,7 @@ impl PgConfig {
     /// Checks that [`max_connections`](Self::max_connections) is enough for these routes.
     ///
     /// # Errors
-    /// [`ConfigError`] with the number that would do.
+    /// Returns a [`ConfigError`] stating the required number.
     pub fn check_routes(&self, routes: &Routes) -> Result<(), ConfigError> {
         let (least, count) = (least_connections(routes), routes.len());
         let too_few = self.max_connections.filter(|connections| *connections < least);

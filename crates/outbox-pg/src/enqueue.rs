@@ -23,8 +23,8 @@ const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 
 /// Writes events into the outbox of one schema. Cheap to clone; holds no connection.
 ///
-/// Each call takes the connection on which the caller's transaction is open, so an event exists exactly when the
-/// business data that it tells about does. A pool can't be passed:
+/// Each call takes the connection of the caller's open transaction, so events commit atomically with the business data.
+/// Passing a pool does not compile:
 ///
 /// ```compile_fail,E0308
 /// # async fn shows(pool: sqlx::PgPool, event: outbox_core::NewEvent) {
@@ -32,8 +32,8 @@ const CHUNK_BYTES: usize = 8 * 1024 * 1024;
 /// # }
 /// ```
 ///
-/// Enqueue **after** the statement that locks the aggregate (its `INSERT`, `UPDATE` or `SELECT … FOR UPDATE`): the
-/// place in the order is taken here, and only the lock makes it agree with the order of the commits.
+/// Enqueue **after** the statement that locks the aggregate (its `INSERT`, `UPDATE` or `SELECT … FOR UPDATE`). Order is
+/// assigned at enqueue time, and only the lock makes it match commit order.
 ///
 /// ```no_run
 /// use outbox_core::{NewEvent, Payload};
@@ -66,12 +66,12 @@ pub struct Outbox {
 #[derive(Error)]
 #[non_exhaustive]
 pub enum EnqueueError {
-    /// An event breaks a rule. Nothing was sent: the transaction is as it was and can go on.
+    /// An event failed validation. No SQL was sent, and the transaction remains usable.
     #[error("event {index} is invalid")]
     Invalid {
-        /// Its place in the call, from 0.
+        /// The zero-based index of the event in the input.
         index: usize,
-        /// The rule.
+        /// The validation failure.
         #[source]
         source: InvalidEvent,
     },
@@ -82,13 +82,13 @@ pub enum EnqueueError {
     /// PostgreSQL refused the values of an event, for example text that the database's encoding lacks.
     #[error("the database refused the values of an event: {message}")]
     Refused {
-        /// What it said, without the values.
+        /// The server's message, without the values.
         message: String,
         /// The error.
         #[source]
         source: sqlx::Error,
     },
-    /// The outbox's table is not there.
+    /// The outbox table does not exist.
     #[error("schema \"{schema}\" holds no outbox of this version: run the migrations, or name the right schema")]
     Missing {
         /// The schema.
@@ -100,7 +100,7 @@ pub enum EnqueueError {
     /// The role may not write events.
     #[error("this role may not write to the outbox: GRANT {role} TO it, or the INSERT rights of that role")]
     Denied {
-        /// The role that suffices, as an identifier in SQL.
+        /// The role to grant, as an SQL identifier.
         role: String,
         /// The error.
         #[source]
@@ -133,7 +133,7 @@ impl fmt::Debug for EnqueueError {
 }
 
 impl Outbox {
-    /// The outbox in a schema; [`Outbox::default`] is the one in `outbox`.
+    /// Creates a writer for `schema`. [`Outbox::default`] uses the schema `outbox`.
     #[must_use]
     pub fn new(schema: SchemaName) -> Self {
         let one = schema.sql(include_str!("sql/enqueue.sql"));
@@ -143,8 +143,8 @@ impl Outbox {
         Self { schema, named: true, one, many, later, cancel }
     }
 
-    /// Prepares no statement under a name, which costs a round trip for each: for connections through a pooler in
-    /// transaction mode that does not follow such names, as PgBouncer before 1.21. Call it inside a transaction only.
+    /// Disables named prepared statements, at the cost of one round trip per statement. Use this with transaction-mode
+    /// poolers that do not track them, such as PgBouncer before 1.21. All calls must then run inside a transaction.
     #[must_use]
     pub const fn without_named_statements(mut self) -> Self {
         self.named = false;
@@ -159,14 +159,14 @@ impl Outbox {
 
     /// Writes one event on the caller's connection and returns its event id.
     ///
-    /// Outside a transaction the event is committed at once, by itself: rarely what is meant.
+    /// Outside a transaction, the event commits immediately and independently of your data.
     ///
     /// # Errors
-    /// [`EnqueueError::Invalid`] before anything is sent. After any other error PostgreSQL has failed the
-    /// transaction: roll it back (or back to a savepoint).
+    /// Returns [`EnqueueError::Invalid`] before sending any SQL. Any other error aborts the transaction; roll back
+    /// fully or to a savepoint.
     ///
     /// # Cancel safety
-    /// Dropped half way, the event may or may not be part of the transaction: roll the transaction back.
+    /// If the future is dropped, the event may or may not be part of the transaction: roll the transaction back.
     pub async fn enqueue<E: Event + ?Sized>(
         &self,
         conn: &mut PgConnection,
@@ -181,14 +181,14 @@ impl Outbox {
     /// Writes any number of events on the caller's connection and returns their event ids, in the order of the input,
     /// which is also the order of delivery.
     ///
-    /// All events are checked before the first is sent. They are held in memory once more while they are written, and
-    /// go out in statements of at most 2000 events or 8 MiB. Outside a transaction each of these commits by itself.
+    /// All events are validated first, and copied in memory while being written. Each statement holds at most 2000
+    /// events or 8 MiB. Outside a transaction, each statement commits separately.
     ///
     /// # Errors
-    /// As [`Outbox::enqueue`]; the index is the place in the input.
+    /// See [`Outbox::enqueue`]. The error's index refers to the input.
     ///
     /// # Cancel safety
-    /// Dropped half way, a part of the events may be in the transaction: roll the transaction back.
+    /// If the future is dropped, a part of the events may be in the transaction: roll the transaction back.
     pub async fn enqueue_many<'e, E: Event + ?Sized + 'e>(
         &self,
         conn: &mut PgConnection,

@@ -11,7 +11,7 @@ use crate::enqueue::{EnqueueError, Outbox, Row};
 /// The longest way ahead, in microseconds: some three thousand years. PostgreSQL's times reach further.
 const MAX_MICROS: i64 = 100_000_000_000_000_000;
 
-/// What [`Outbox::cancel`] has found.
+/// The result of [`Outbox::cancel`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Cancellation {
     /// The event was scheduled, and will not be sent if the transaction commits.
@@ -21,20 +21,19 @@ pub enum Cancellation {
 }
 
 impl Outbox {
-    /// Writes one event that is sent when it is due, and returns its event id, by which it can be cancelled until then.
+    /// Schedules an event for `due`. The returned event ID can be used to cancel it until then.
     ///
-    /// It takes its place in the order when it is due, behind all that its aggregate has written by then; scheduled events
-    /// of one aggregate come in the order in which they are due, and those due at the same time as they were written. A
-    /// time that has passed is now. Consumers get the due time as the time at which the event was created.
+    /// When due, the event is ordered after all existing events of its aggregate. An aggregate's scheduled events are
+    /// ordered by due time, then by insertion. A past time is treated as now. Consumers see the due time as the
+    /// creation time.
     ///
-    /// `due` is compared with the database's clock: where this machine's may differ, use [`Outbox::enqueue_in`].
+    /// `due` is compared with the database clock. Use [`Outbox::enqueue_in`] to avoid clock skew.
     ///
     /// # Errors
-    /// As [`Outbox::enqueue`], and [`EnqueueError::TooLate`]; both [`EnqueueError::Invalid`] and that come before anything
-    /// is sent.
+    /// See [`Outbox::enqueue`]. Also returns [`EnqueueError::TooLate`], before sending any SQL.
     ///
     /// # Cancel safety
-    /// As [`Outbox::enqueue`].
+    /// See [`Outbox::enqueue`].
     pub async fn enqueue_at<E: Event + ?Sized>(
         &self,
         conn: &mut PgConnection,
@@ -45,13 +44,13 @@ impl Outbox {
         self.enqueue_later(conn, since_1970, false, event).await
     }
 
-    /// The same, due after a delay that counts from now by the database's clock.
+    /// Like [`Outbox::enqueue_at`], but takes a delay from the current database time.
     ///
     /// # Errors
-    /// As [`Outbox::enqueue_at`].
+    /// See [`Outbox::enqueue_at`].
     ///
     /// # Cancel safety
-    /// As [`Outbox::enqueue`].
+    /// See [`Outbox::enqueue`].
     pub async fn enqueue_in<E: Event + ?Sized>(
         &self,
         conn: &mut PgConnection,
@@ -79,15 +78,15 @@ impl Outbox {
 
     /// Cancels a scheduled event, as part of the caller's transaction.
     ///
-    /// Where a relay is just promoting the event, one of the two wins: this waits for the relay's transaction, a matter of
-    /// milliseconds, and then finds the event gone.
+    /// If a relay is already promoting the event, this waits for its transaction, typically milliseconds, and returns
+    /// [`Cancellation::NotScheduled`].
     ///
     /// # Errors
-    /// What the database said; the transaction has failed then. Under `REPEATABLE READ` and `SERIALIZABLE` that is also how
-    /// a simultaneous promotion shows.
+    /// Database errors abort the transaction. Under `REPEATABLE READ` and `SERIALIZABLE`, a concurrent promotion causes
+    /// such an error.
     ///
     /// # Cancel safety
-    /// Dropped half way, the event may or may not be cancelled: roll the transaction back.
+    /// If the future is dropped, the event may or may not be cancelled: roll the transaction back.
     pub async fn cancel(&self, conn: &mut PgConnection, event_id: EventId) -> Result<Cancellation, EnqueueError> {
         let query = sqlx::query_scalar(AssertSqlSafe(Arc::clone(&self.cancel))).persistent(self.named);
         let query = query.bind(event_id.as_uuid());

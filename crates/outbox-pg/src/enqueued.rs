@@ -1,4 +1,4 @@
-//! What was enqueued, for those who test a service.
+//! Test helpers for inspecting enqueued events.
 
 use outbox_core::Envelope;
 use sqlx::{AssertSqlSafe, PgConnection};
@@ -9,10 +9,9 @@ use crate::{Outbox, row};
 pub const MAX_ENQUEUED: i64 = 10_000;
 
 impl Outbox {
-    /// The events that the transaction open on this connection has enqueued, in order; the first [`MAX_ENQUEUED`]. Scheduled
-    /// events are not among them.
+    /// Returns up to [`MAX_ENQUEUED`] events enqueued by the current transaction, in order, excluding scheduled events.
     ///
-    /// For tests: it goes through the whole table, and needs the right to read it, which producers don't have.
+    /// Intended for tests: it scans the whole table and requires `SELECT`, which the producer role lacks.
     ///
     /// ```no_run
     /// # async fn shows(pool: sqlx::PgPool, event: outbox_core::NewEvent) -> Result<(), Box<dyn std::error::Error>> {
@@ -26,18 +25,18 @@ impl Outbox {
     /// ```
     ///
     /// # Errors
-    /// What the database said; the transaction has failed then.
+    /// Database errors abort the transaction.
     pub async fn enqueued(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, sqlx::Error> {
         self.written(conn, true).await
     }
 
-    /// All events that are not published yet, as this connection sees them, in order; the first [`MAX_ENQUEUED`]. Scheduled
-    /// events and dead letters are not among them.
+    /// Returns up to [`MAX_ENQUEUED`] unpublished events visible to this connection, in order, excluding scheduled
+    /// events and dead letters.
     ///
-    /// For tests, as [`Outbox::enqueued`]; it does as well after the commit.
+    /// Intended for tests, like [`Outbox::enqueued`], but also works after commit.
     ///
     /// # Errors
-    /// What the database said.
+    /// The database error.
     pub async fn pending(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, sqlx::Error> {
         self.written(conn, false).await
     }

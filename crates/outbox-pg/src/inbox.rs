@@ -1,7 +1,7 @@
-//! The consumer's side: which events were processed, so that a copy has no second effect.
+//! Consumer-side deduplication.
 //!
-//! The table stands in the consumer's own database and belongs to no outbox. An event is accepted in the transaction that
-//! holds its effect, so both are there or neither is:
+//! The inbox table lives in the consumer's database, independent of any outbox. Accept an event in the transaction that
+//! applies its effects, so that both commit atomically:
 //!
 //! ```no_run
 //! use outbox_core::EventId;
@@ -28,15 +28,15 @@ use thiserror::Error;
 
 use crate::SchemaName;
 
-/// The shortest time that [`Inbox::purge`] keeps events for: two weeks.
+/// The minimum retention for [`Inbox::purge`]: two weeks.
 ///
-/// It must be longer than a copy can be under way. A relay's own retries end within an hour by default, but the broker
-/// delivers a message again for as long as it keeps it: SQS up to 14 days, the longest of those that have a limit, Kafka
-/// 7 days by default. The relay's outbox is in another database, so nothing here can ask it.
+/// Retention must outlast any redelivery. Relay retries end within an hour by default, but brokers can redeliver while
+/// they retain a message: up to 14 days for SQS (the longest fixed limit), 7 by default for Kafka. The inbox cannot
+/// consult the outbox, which is in another database.
 pub const MIN_RETENTION: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
-/// The retention to begin with: thirty days. Beyond what brokers do by themselves it covers a person who sends a dead
-/// letter again after weeks. At a million events a day the table has some 4 GB.
+/// The recommended retention: 30 days, which also covers dead letters redriven weeks later. At a million events a day,
+/// the table takes about 4 GB.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The most rows that one statement of [`Inbox::purge`] deletes: some tens of milliseconds.
@@ -52,9 +52,9 @@ const WAIT_FOR_OTHERS: &str = "60s";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use = "a copy must have no second effect"]
 pub enum Arrival {
-    /// This consumer has not processed the event: the effect belongs into this transaction.
+    /// This consumer has not processed the event. Apply its effects in this transaction.
     First,
-    /// It has: acknowledge the message and do nothing.
+    /// The event was already processed. Acknowledge the message and skip it.
     Duplicate,
 }
 
@@ -69,7 +69,7 @@ pub struct Inbox {
     purge: Arc<str>,
 }
 
-/// Why an event was not accepted, or the inbox not made or cleaned.
+/// An error from an inbox operation.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum InboxError {
@@ -79,13 +79,13 @@ pub enum InboxError {
         /// Its length in bytes of UTF-8.
         bytes: usize,
     },
-    /// Events would be forgotten while copies of them may still come. Nothing was deleted.
+    /// The retention is too short to cover redeliveries. Nothing was deleted.
     #[error(
         "a retention of {} days is too short: copies may come for {} days", given.as_secs() / 86_400, 
         MIN_RETENTION.as_secs() / 86_400
     )]
     ShortRetention {
-        /// What was asked for.
+        /// The requested retention.
         given: Duration,
     },
     /// The table or its schema could not be created.
@@ -93,20 +93,20 @@ pub enum InboxError {
     Create {
         /// The schema.
         schema: String,
-        /// What the database said.
+        /// The database error.
         #[source]
         source: sqlx::Error,
     },
-    /// The table is not there.
+    /// The inbox table does not exist.
     #[error("schema \"{schema}\" holds no inbox: call Inbox::create once, or run the text of Inbox::sql")]
     Missing {
         /// The schema.
         schema: String,
-        /// What the database said.
+        /// The database error.
         #[source]
         source: sqlx::Error,
     },
-    /// The role lacks a right.
+    /// The role lacks a required privilege.
     #[error(
         "this role lacks a right to the inbox: USAGE on schema \"{schema}\" and INSERT on its table processed_events; who \
          purges also needs DELETE and SELECT"
@@ -114,7 +114,7 @@ pub enum InboxError {
     Denied {
         /// The schema.
         schema: String,
-        /// What the database said.
+        /// The database error.
         #[source]
         source: sqlx::Error,
     },
@@ -132,7 +132,7 @@ impl Inbox {
         Self { schema, named: true, accept, purge }
     }
 
-    /// Prepares no statement under a name, as
+    /// Disables named prepared statements. See
     /// [`Outbox::without_named_statements`](crate::Outbox::without_named_statements).
     #[must_use]
     pub const fn without_named_statements(mut self) -> Self {
@@ -140,15 +140,15 @@ impl Inbox {
         self
     }
 
-    /// Creates the table, and the schema if it is missing. Any number of programs may do it at once; where the table is
-    /// there it changes nothing and needs no right, so a consumer can call it at each start.
+    /// Creates the table and schema if missing. Safe to call concurrently and at every startup: if the table exists,
+    /// this changes nothing and needs no privileges.
     ///
     /// # Errors
     /// [`InboxError::Create`] and [`InboxError::Database`]; nothing was changed. The connection must not be inside a
     /// transaction.
     ///
     /// # Cancel safety
-    /// Dropped half way, nothing was changed or, if the commit was already sent, everything. Close the connection then.
+    /// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
     pub async fn create(&self, conn: &mut PgConnection) -> Result<(), InboxError> {
         // As with the migrations: read committed, or what others have just created would not be seen.
         let mut tx = conn.begin_with(include_str!("sql/migrate_begin.sql")).await?;
@@ -176,14 +176,13 @@ impl Inbox {
         self.schema.sql(include_str!("sql/inbox_create.sql")).as_ref().to_owned()
     }
 
-    /// Accepts an event on behalf of a consumer, in the transaction that will hold the effect.
+    /// Records an event as processed by a consumer, in the transaction that applies its effects.
     ///
-    /// Of any number of simultaneous deliveries one is the first. The others wait for its transaction: if it commits they
-    /// are duplicates, and if it is rolled back one of them is the first. Consumers with different names don't know of each
-    /// other. `lock_timeout` bounds the wait. Several events in one transaction are accepted in the same order everywhere, or
-    /// two such transactions may block each other, and PostgreSQL ends one.
+    /// Exactly one concurrent delivery is first. The others wait for its transaction, up to `lock_timeout`: on commit
+    /// they are duplicates, and on rollback one becomes first. Each consumer name is tracked independently. To avoid
+    /// deadlocks, use a consistent order when accepting several events in one transaction.
     ///
-    /// A connection without a transaction can't be passed, since the event would count as processed before its effect is:
+    /// A transaction is required; otherwise the event would be recorded before its effects commit:
     ///
     /// ```compile_fail,E0308
     /// # async fn shows(mut conn: sqlx::PgConnection, event_id: outbox_core::EventId) {
@@ -192,12 +191,12 @@ impl Inbox {
     /// ```
     ///
     /// # Errors
-    /// After [`InboxError::Consumer`] the transaction can go on. After any other PostgreSQL refuses all further statements:
-    /// roll back, don't acknowledge, and the message comes again. (In a savepoint, `tx.begin()`, only that is lost.) Under
-    /// `REPEATABLE READ` and `SERIALIZABLE` a simultaneous copy is such an error, and none when it comes again.
+    /// [`InboxError::Consumer`] leaves the transaction usable. Other errors abort it, or only the savepoint when inside
+    /// `tx.begin()`: roll back and leave the message unacknowledged for redelivery. Under `REPEATABLE READ` and
+    /// `SERIALIZABLE`, a concurrent duplicate causes such an error, which does not recur on redelivery.
     ///
     /// # Cancel safety
-    /// Dropped half way, the event may or may not be accepted in this transaction: roll it back.
+    /// If the future is dropped, the event may or may not be accepted in this transaction: roll it back.
     pub async fn accept(
         &self,
         tx: &mut Transaction<'_, Postgres>,
@@ -213,16 +212,17 @@ impl Inbox {
         Ok(if done.rows_affected() > 0 { Arrival::First } else { Arrival::Duplicate })
     }
 
-    /// Forgets events that were processed longer ago than the retention, by the database's clock, and returns how many.
+    /// Deletes entries older than `retention` by the database clock, and returns the count.
     ///
-    /// It deletes some thousands at a time, each time in a transaction of its own unless the caller has one open. Consumers
-    /// don't wait for it, and several may call it at once. Once a day is enough.
+    /// Each batch commits separately unless the caller has a transaction open. Purging does not block consumers and can
+    /// run concurrently. Once a day is enough.
     ///
     /// # Errors
-    /// [`InboxError::ShortRetention`] below [`MIN_RETENTION`]; nothing was deleted. After any other what is deleted stays so.
+    /// Returns [`InboxError::ShortRetention`] below [`MIN_RETENTION`], deleting nothing. After other errors, committed
+    /// batches stay deleted.
     ///
     /// # Cancel safety
-    /// Dropped half way, some events are forgotten and the others are not.
+    /// Dropping the future may leave the purge incomplete.
     pub async fn purge(&self, conn: &mut PgConnection, retention: Duration) -> Result<u64, InboxError> {
         if retention < MIN_RETENTION {
             return Err(InboxError::ShortRetention { given: retention });

@@ -1,14 +1,13 @@
-//! The transactional outbox over PostgreSQL: tables, the call that writes events, and the store that relays read.
+//! The PostgreSQL outbox: schema, producer API and the store used by relays.
 //!
 //! | You write | start with |
 //! |---|---|
 //! | a service that emits events | [`Outbox`], in your own transaction |
-//! | a consumer that bills once | [`inbox::Inbox`] |
+//! | an idempotent consumer | [`inbox::Inbox`] |
 //! | a relay of your own | [`PgStore`], [`Doorbell`], [`Retention`], [`Sampler`] |
 //! | a tool for operators | [`migrate`], [`check`], [`status`], and by state [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
 //!
-//! Connections are those of `sqlx`, whose version is therefore a part of this interface: an event must be written on the
-//! connection that your transaction is open on.
+//! Events must be written on your transaction's `sqlx` connection, so the `sqlx` version is part of the public API.
 
 pub mod blocked;
 pub mod check;

@@ -1,4 +1,4 @@
-//! What can be set about a route, with the reason for each default.
+//! Route configuration.
 
 use std::time::Duration;
 
@@ -16,14 +16,14 @@ pub enum Ordering {
     None,
 }
 
-/// What becomes of an event that is given up: after its last attempt, or when it can never be sent.
+/// The policy for events that exhaust their attempts or can never be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum OnDead {
-    /// It is moved to the dead letters, and its aggregate goes on without it.
+    /// Dead-letter the event and continue with the aggregate's next event.
     #[default]
     Continue,
-    /// It stays in its place, and its aggregate waits until an operator retries or skips it.
+    /// Keep the event and block its aggregate until an operator retries or skips it.
     Block,
 }
 
@@ -31,27 +31,27 @@ pub enum OnDead {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouteConfig {
-    /// Name of the route: who owns what in the table `buckets`, and the field `route` of logs. 1 to 63 bytes.
+    /// Route name, 1 to 63 bytes. Used for ownership in the `buckets` table and as the `route` log field.
     pub name: String,
     /// Which events the route matches; of several routes the first that matches takes an event. Default: all.
     pub filter: Filter,
     /// Whether events of one aggregate wait for each other. Default [`Ordering::Aggregate`].
     pub ordering: Ordering,
-    /// What becomes of an event that is given up. Default [`OnDead::Continue`]: one bad event does not hold up its aggregate.
+    /// The policy for permanently failed events. Default [`OnDead::Continue`], which does not block the aggregate.
     pub on_dead: OnDead,
-    /// Charged attempts before an event is given up, at least 1. Low: a passing fault kills events.
-    /// High: a poisoned aggregate stays behind its head for long. Default 10: dead after 4 minutes on average, 8 1/2 at most.
+    /// Maximum attempts per event, at least 1. Low values dead-letter events on transient faults; high values let a
+    /// poison event delay its aggregate. Default 10, which takes 4 minutes on average and 8.5 at most.
     pub max_attempts: u32,
-    /// Delay bound after the first charged attempt; doubles with each further one. Default 1 s.
+    /// Maximum backoff after the first failed attempt. Doubles with each attempt. Default 1 s.
     pub retry_initial: Duration,
-    /// Largest delay bound. Default 5 min: a mended fault is noticed in minutes, not days.
+    /// Upper limit on the backoff. Default 5 min.
     pub retry_max: Duration,
     /// How long one publish call may take before its events count as unconfirmed. Default 30 s.
     pub publish_timeout: Duration,
-    /// Largest pause between two probes of a destination that is away. Default 2 s, so that delivery goes on within
-    /// 5 s of the broker's return.
+    /// Maximum interval between probes of an unavailable destination. Default 2 s, so delivery resumes within 5 s of
+    /// recovery.
     pub probe_max: Duration,
-    /// Events handed to the publisher whose deletion has not committed yet: also the bound of copies after a crash.
+    /// Maximum events passed to the publisher whose deletion has not committed. Also bounds duplicates after a crash.
     /// Default 2000.
     pub window: usize,
     /// The same in bytes. Default 64 MiB.
@@ -67,24 +67,24 @@ pub struct RouteConfig {
     pub queue_bytes: usize,
     /// How long an idle route waits before it reads again. Default 50 ms: the latency when idle.
     pub poll_interval: Duration,
-    /// How long the route stays ours after the last renewal. Low: a slow database costs the route. High: a crash
-    /// delays the take-over. Default 15 s; it is renewed every third of it.
+    /// Lease duration. A short lease can expire when the database is slow; a long one delays takeover after a crash.
+    /// Renewed every third of the duration. Default 15 s.
     pub lease: Duration,
     /// How often the whole table is compared with memory, as a safety net. Default 60 s.
     pub full_sweep_interval: Duration,
-    /// How long a shutdown waits for the broker's answers. Default 20 s.
+    /// How long shutdown waits for broker acknowledgements. Default 20 s.
     pub shutdown_grace: Duration,
 }
 
 impl RouteConfig {
-    /// The smallest poll interval: below it an idle relay is load without use.
+    /// The minimum poll interval, which limits idle database load.
     pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
     /// The shortest lease: three renewals, each of which may wait a second for the database.
     pub const MIN_LEASE: Duration = Duration::from_secs(3);
     /// The longest of all durations: beyond it clocks and PostgreSQL's intervals overflow.
     pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
-    /// The defaults under a name.
+    /// Creates a named route with default settings.
     pub fn new(name: impl Into<String>) -> Self {
         const MIB: usize = 1024 * 1024;
         Self {
@@ -110,17 +110,17 @@ impl RouteConfig {
         }
     }
 
-    /// Chooses which events the route matches.
+    /// Sets which events the route matches.
     #[must_use]
     pub fn with_filter(mut self, filter: Filter) -> Self {
         self.filter = filter;
         self
     }
 
-    /// Checks each value and how they fit together.
+    /// Validates the settings individually and in combination.
     ///
     /// # Errors
-    /// Everything that is wrong, not only the first.
+    /// Returns all validation errors.
     pub fn validate(&self) -> Result<(), Errors<ConfigError>> {
         let mut errors = Vec::new();
         let mut need = |ok: bool, field: &'static str, problem: String| {

@@ -1,4 +1,4 @@
-//! A destination in this process: a function that is called for each event, for an application without a broker.
+//! In-process event handlers, for applications without a broker.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -17,8 +17,7 @@ use tokio::time::Instant;
 
 use crate::engine::panic_text;
 
-/// What a handler answers when it has not handled an event. A [`PublishError`] in it says who is to blame; any other error
-/// costs the event one attempt.
+/// A handler failure. A [`PublishError`] is treated according to its kind; any other error uses one attempt.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
 type Handling = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;
@@ -35,16 +34,16 @@ const TURN: Duration = Duration::from_secs(10);
 
 /// Calls a function of this process for each event, instead of sending it to a broker.
 ///
-/// An event is confirmed when the function has returned `Ok`: what it does must be committed by then. It may be called again
-/// for the same event, after a crash for example; `outbox_pg::inbox` keeps copies from having a second effect. Events of one
-/// aggregate come one after another, those of others beside them.
+/// Returning `Ok` confirms the event, so the handler must commit its effects first. Events can be redelivered, for
+/// example after a crash; deduplicate with `outbox_pg::inbox`. Events are handled sequentially within an aggregate and
+/// concurrently across aggregates.
 ///
-/// | the function | what becomes of the event |
+/// | Handler | Result |
 /// |---|---|
 /// | returns `Ok` | published |
-/// | returns an error, or panics | one attempt is charged; it comes again after a delay |
-/// | returns a [`PublishError`] | what its [kind](ErrorKind) says: with `Unavailable`, for a database that is away, all events wait and nothing is charged |
-/// | takes longer than the time-out | it is dropped, and the answer counts as lost: `Unconfirmed` |
+/// | returns an error or panics | uses one attempt; retried after a backoff |
+/// | returns a [`PublishError`] | depends on its [kind](ErrorKind); `Unavailable` pauses all events and uses no attempt |
+/// | times out | the future is dropped and the event is `Unconfirmed` |
 ///
 /// ```
 /// use outbox_core::Envelope;
@@ -66,7 +65,7 @@ pub struct HandlerPublisher {
 }
 
 impl HandlerPublisher {
-    /// A destination that is this function.
+    /// Creates a publisher that calls `handler` for each event.
     pub fn new<F, H>(handler: F) -> Self
     where
         F: Fn(Envelope) -> H + Send + Sync + 'static,
@@ -76,17 +75,16 @@ impl HandlerPublisher {
         Self { handler, turns: Arc::new(Semaphore::new(DEFAULT_CONCURRENCY)), timeout: DEFAULT_TIMEOUT }
     }
 
-    /// Chooses how many events are handled at once, at least 1. Low: slow handlers hold each other up. High: they wait for
-    /// connections instead. Default 8.
+    /// Sets the maximum number of concurrent calls, at least 1. Size it to the handler's connection pool. Default 8.
     #[must_use]
     pub fn with_concurrency(mut self, events: usize) -> Self {
         self.turns = Arc::new(Semaphore::new(events.clamp(1, Semaphore::MAX_PERMITS)));
         self
     }
 
-    /// Chooses how long one event may take. Default 10 s. With 10 s more it must stay below the route's
-    /// [`publish_timeout`](crate::RouteConfig::publish_timeout). What the function waits for must have a shorter one, such as a
-    /// pool's `acquire_timeout`: then it can say that a database is away.
+    /// Sets the timeout per event. Default 10 s. This plus 10 s must be less than the route's
+    /// [`publish_timeout`](crate::RouteConfig::publish_timeout). Keep timeouts inside the handler, such as a pool's
+    /// `acquire_timeout`, shorter so that it can report an unavailable database.
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;

@@ -1,9 +1,9 @@
 //! The relay of the transactional outbox.
 //!
-//! The library is the engine: it knows only `dyn Store` and `dyn Publisher` and runs inside any tokio runtime.
+//! The library is the engine: it depends only on `dyn Store` and `dyn Publisher` and runs inside any tokio runtime.
 //! The binary `outbox-relay` wires it to PostgreSQL and the brokers by a config file (feature `cli`).
 //!
-//! | feature | brings | default |
+//! | Feature | Enables | Default |
 //! |---|---|---|
 //! | `postgres` | re-export of `outbox-pg` | yes |
 //! | `rabbitmq`, `nats`, `sqs`, `kafka`, `webhook` | re-export of `outbox-rabbitmq` and so on | no |

@@ -1,4 +1,4 @@
-//! Tells the program what became of each event, and never waits for it.
+//! Non-blocking notifications of event outcomes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -15,11 +15,10 @@ const QUEUE: usize = 8192;
 /// one dead letter that somebody waits for.
 const FOR_FAILURES: usize = QUEUE / 2;
 
-/// Hears what became of each event of a [`Relay`](crate::Relay): to count, to alarm, to tell a customer service.
+/// Receives event outcomes from a [`Relay`](crate::Relay), for example for metrics or alerts.
 ///
-/// It is a queue and not a callback, so that nothing that is done with it can hold up or break the relay. One that
-/// reads too slowly, has panicked or is never read misses news, and [`missed`](Self::missed) counts them. Each costs the
-/// relay some copies of names; without an observer there is none. Payloads and headers are not kept.
+/// Notifications use a bounded queue, so an observer cannot block or crash the relay. On overflow they are dropped and
+/// counted by [`missed`](Self::missed). The relay copies event names for each observer, but never payloads or headers.
 ///
 /// ```
 /// use outbox_relay::{Became, Relay};
@@ -37,15 +36,15 @@ const FOR_FAILURES: usize = QUEUE / 2;
 /// }
 /// ```
 ///
-/// It is no second outbox: what has not been read when the process ends is gone. An event that is sent again, after a
-/// crash for example, is told of again, with the same event id. What must not be missed is in the table `dead_letters`.
+/// Unread notifications are lost when the process exits. A resent event is reported again with the same ID. For a
+/// durable record of failures, use the `dead_letters` table.
 #[derive(Debug)]
 pub struct Observer {
     queue: mpsc::Receiver<Observed>,
     missed: Arc<AtomicU64>,
 }
 
-/// An event, and what has become of it.
+/// An event and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Observed {
@@ -53,37 +52,37 @@ pub struct Observed {
     pub route: Arc<str>,
     /// Its identity, the same each time that it is sent.
     pub event_id: EventId,
-    /// What it is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Which one of these.
+    /// The aggregate ID.
     pub aggregate_id: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
-    /// What has become of it.
+    /// The outcome.
     pub became: Became,
 }
 
-/// What has become of an event, by the relay's doing. What operators do with it is not told, and neither is that it waits
-/// for a destination that is away: [`RouteHealth::watch`](crate::RouteHealth::watch) tells that.
+/// The outcome of processing an event. Operator actions and destination outages are not reported; use
+/// [`RouteHealth::watch`](crate::RouteHealth::watch) for outages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Became {
     /// The destination has confirmed it.
     Published,
-    /// An attempt failed, and it will be tried again by itself.
+    /// An attempt failed and will be retried automatically.
     Retrying(Failure),
-    /// It is given up and stays in its place; its aggregate waits for an operator
+    /// The event failed permanently and blocks its aggregate until an operator acts
     /// ([`OnDead::Block`](crate::OnDead::Block)).
     Blocked(Failure),
-    /// It is given up, and is a dead letter now.
+    /// The event was dead-lettered.
     Dead(Failure),
 }
 
-/// Why an event was not published; as it stands in the tables `retries` and `dead_letters`.
+/// A publish failure, as recorded in the `retries` and `dead_letters` tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Failure {
-    /// Attempts that were charged to the event; none for one that could never be sent.
+    /// Attempts used; zero for an event that could never be sent.
     pub attempts: u32,
     /// The kind of the last error: `rejected`, `failed`, `unconfirmed`, `crash` or `undecodable`.
     pub kind: &'static str,
@@ -92,7 +91,7 @@ pub struct Failure {
 }
 
 impl Observer {
-    /// The next news; those of one event come in their order. `None` when the relay has ended and all is read.
+    /// Returns the next notification, in order per event, or `None` once the relay has stopped and the queue is empty.
     ///
     /// # Cancel safety
     /// Nothing is lost when the future is dropped.
@@ -100,7 +99,7 @@ impl Observer {
         self.queue.recv().await
     }
 
-    /// How many news were left out so far, since too many waited. Published events are left out first.
+    /// Returns the number of notifications dropped on overflow. Those for published events are dropped first.
     #[must_use]
     pub fn missed(&self) -> u64 {
         self.missed.load(Relaxed)

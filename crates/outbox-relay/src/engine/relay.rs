@@ -1,4 +1,4 @@
-//! Several routes over one store: which event goes where, one task for each, one end for all.
+//! Runs several routes over one store.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -19,11 +19,11 @@ use crate::health::Unrouted;
 use crate::observer::{self, Observer};
 use crate::{ConfigError, RouteConfig, RouteHealth};
 
-/// Several routes over one store, ready to run. An event goes to the first route whose filter matches it, and to no
-/// other; what no route takes stays in the outbox and is told of.
+/// A set of routes over one store. Each event goes only to the first route whose filter matches. Unmatched events stay
+/// in the outbox and are reported.
 ///
-/// Each route has a reader, a window, a breaker and an ownership of its own, so that a destination that is away, slow
-/// or misconfigured costs the other routes nothing.
+/// Each route has its own reader, in-flight window, circuit breaker and lease, so an unavailable, slow or misconfigured
+/// destination does not affect other routes.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -65,11 +65,11 @@ pub struct Relay {
     promoter: Promoter,
 }
 
-/// What is wrong with one of the routes, or with all of them together.
+/// A configuration error in one route or in the route list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouteError {
-    /// The route in the order in which they were added, counted from 0; `None` when it is their list.
+    /// The zero-based route index, or `None` if the error concerns the whole list.
     pub route: Option<usize>,
     /// What is wrong.
     pub error: ConfigError,
@@ -86,7 +86,7 @@ impl fmt::Display for RouteError {
 
 impl std::error::Error for RouteError {}
 
-/// The routes of a relay, one after another.
+/// Builds a [`Relay`].
 #[derive(Debug)]
 pub struct RelayBuilder {
     store: Arc<dyn Store>,
@@ -102,14 +102,14 @@ struct Added {
 }
 
 impl RelayBuilder {
-    /// Adds a route behind those that are there.
+    /// Appends a route.
     #[must_use]
     pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
         self.routes.push(Added { config, publisher, wakeup: None });
         self
     }
 
-    /// The same with another wake-up than polling.
+    /// Appends a route that uses a custom wake-up source instead of polling.
     #[must_use]
     pub fn route_with_wakeup(
         mut self,
@@ -121,17 +121,17 @@ impl RelayBuilder {
         self
     }
 
-    /// Chooses how often it is looked for scheduled events that are due, whatever the number of routes. Default 2 s.
+    /// Sets the polling interval for scheduled events, shared by all routes. Default 2 s.
     #[must_use]
     pub const fn promoting_every(mut self, interval: Duration) -> Self {
         self.promoted_every = interval;
         self
     }
 
-    /// Puts the relay together. Nothing is connected yet.
+    /// Builds the relay without connecting.
     ///
     /// # Errors
-    /// Everything that is wrong with the routes, each by itself and all together.
+    /// Returns all route configuration errors.
     pub fn build(self) -> Result<Relay, Errors<RouteError>> {
         let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
         let routes = check(&configs)?;
@@ -174,7 +174,7 @@ pub(crate) fn check(configs: &[&RouteConfig]) -> Result<Routes, Vec<RouteError>>
 }
 
 impl Relay {
-    /// Begins with a store and no route.
+    /// Creates a builder with no routes.
     #[must_use]
     pub fn builder(store: Arc<dyn Store>) -> RelayBuilder {
         RelayBuilder { store, routes: Vec::new(), promoted_every: promoter::INTERVAL }
@@ -186,7 +186,7 @@ impl Relay {
         self.health.clone()
     }
 
-    /// Begins to tell what becomes of each event, of all routes. Each call makes another observer, which hears all.
+    /// Creates an independent observer of event outcomes on all routes.
     #[must_use]
     pub fn observe(&mut self) -> Observer {
         let (told, observer) = observer::observer();
@@ -196,14 +196,14 @@ impl Relay {
         observer
     }
 
-    /// Runs all routes, each in a task of its own, until `shutdown` comes to its end and then each route to its own, as
-    /// [`Route::run`] says. When one of them dies the others are asked to stop, and it is reported when they have.
+    /// Runs each route in its own task until `shutdown` completes, then stops them as described in [`Route::run`]. If a
+    /// route fails, the others are stopped before the error is returned.
     ///
     /// `shutdown` is any future: a signal, `cancelled_owned()` of a `CancellationToken`, or
     /// [`pending`](std::future::pending) for a relay that is never asked to stop.
     ///
     /// # Errors
-    /// [`RunError`] of the first route that died.
+    /// Returns the [`RunError`] of the first route that failed.
     ///
     /// # Cancel safety
     /// As [`Route::run`]: dropping the future stops all routes at once.
@@ -211,26 +211,25 @@ impl Relay {
         super::until(shutdown, |stop| self.run_until(stop)).await
     }
 
-    /// Publishes everything that is committed now, and ends: for tests, and for relays that a timer starts.
+    /// Publishes all committed events and returns. Intended for tests and periodic jobs.
     ///
-    /// What was committed before the call is published when it returns [`Rest::Idle`], scheduled events that were due
-    /// then among it, and so is what was enqueued while an event of this run was handled. It leaves behind:
-    /// - events that wait for their time: retries after a failure, and scheduled ones;
-    /// - events that wait for a person: dead letters, blocked aggregates, what no route takes;
-    /// - later events of an aggregate whose first one waits.
+    /// [`Rest::Idle`] means that events committed or due before the call, and events enqueued while handling this run's
+    /// events, were published, except for:
+    /// - retries and scheduled events that are not yet due;
+    /// - dead letters, blocked aggregates and unrouted events;
+    /// - events behind a waiting event of the same aggregate.
     ///
-    /// A destination that is away, or a topic that is paused, does not end the run: it waits as [`Relay::run`] does, and so it
-    /// does for the database. While new events keep coming it is not idle, and goes on with them. Bound it by `shutdown`; it
-    /// then answers [`Rest::Stopped`].
+    /// Like [`Relay::run`], this waits through destination outages, database outages and paused topics. It also
+    /// continues while new events arrive. Use `shutdown` to bound the run, which then returns [`Rest::Stopped`].
     ///
-    /// Beside other relays of the same routes it publishes its share, and answers [`Rest::Shared`]. It first waits for one and a
-    /// half times [`RouteConfig::lease`], since a relay that was killed looks the same until its lease ends.
+    /// If other relays share the routes, this publishes its share and returns [`Rest::Shared`]. It first waits 1.5
+    /// times [`RouteConfig::lease`], because a killed relay appears alive until its lease expires.
     ///
     /// # Errors
-    /// As [`Relay::run`].
+    /// See [`Relay::run`].
     ///
     /// # Cancel safety
-    /// As [`Relay::run`].
+    /// See [`Relay::run`].
     pub async fn run_until_idle(self, shutdown: impl Future<Output = ()>) -> Result<Rest, RunError> {
         super::until(shutdown, |stop| self.idle_until(stop)).await
     }
@@ -297,7 +296,7 @@ fn ended_by(route: Option<String>, error: JoinError) -> RunError {
     RunError { route: route.unwrap_or_default(), reason }
 }
 
-/// A handle on the status of all routes; cheap to clone and to ask, never touches the database.
+/// A handle to the status of all routes. Cheap to clone and query; never accesses the database.
 #[derive(Debug, Clone)]
 pub struct RelayHealth {
     routes: Vec<RouteHealth>,
@@ -311,8 +310,8 @@ impl RelayHealth {
         &self.routes
     }
 
-    /// The first event that was found and that no route takes. It is looked for as long as this relay owns one of its
-    /// routes, and may be a few seconds old.
+    /// Returns the first event found that matches no route. Updated while this relay owns a route; may be a few seconds
+    /// stale.
     #[must_use]
     pub fn unrouted(&self) -> Option<Unrouted> {
         self.unrouted.as_ref()?.borrow().clone()
