@@ -136,7 +136,7 @@ impl Doorbell {
         loop {
             let why = match Line::open(&self.listening, &self.notifying, &self.schema).await {
                 Ok(mut line) => {
-                    tracing::info!("listening for commit notifications; idle polling is suspended");
+                    tracing::info!("listening for commit notifications; idle routes wake on commit");
                     told.clear();
                     self.routes.set_listening(true);
                     let why = self.serve(&mut line).await;
