@@ -367,13 +367,10 @@ impl RabbitMq {
             .env("ERL_EPMD_PORT", self.ports.mapper.to_string())
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("LANG", "C.UTF-8")
-            .env("RABBITMQ_CTL_ERL_ARGS", "-kernel inet_dist_use_interface {127,0,0,1} +S 1:1")
+            .env("RABBITMQ_CTL_ERL_ARGS", ERLANG_FLAGS)
             // The script then becomes the node instead of a parent that would stay behind after a kill.
             .env("RABBITMQ_ALLOW_INPUT", "true")
-            .env(
-                "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS",
-                "-noinput -start_epmd false -kernel inet_dist_use_interface {127,0,0,1} +S 1:1",
-            )
+            .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", format!("-noinput -start_epmd false {ERLANG_FLAGS}"))
             .current_dir(&self.dir);
         command
     }
@@ -402,6 +399,9 @@ impl Drop for RabbitMq {
         }
     }
 }
+
+/// Loopback only, one scheduler, and no busy waiting: on a loaded machine, spinning threads make a start many times slower.
+const ERLANG_FLAGS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none";
 
 /// Whether a broker answers the AMQP protocol header with its first frame.
 fn greets(port: u16) -> bool {

@@ -88,7 +88,6 @@ impl Emulator {
                 command
                     .args(["-c", "from ministack.app import main; main()"])
                     .env("PYTHONPATH", root)
-                    .env("PYTHONDONTWRITEBYTECODE", "1")
                     .env("GATEWAY_PORT", port.to_string())
                     .env("BIND_HOST", "127.0.0.1")
                     .env("SERVICES", "sqs")
