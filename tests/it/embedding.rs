@@ -11,12 +11,14 @@ use outbox_relay::{Relay, RouteConfig};
 use tokio_util::sync::CancellationToken;
 
 use crate::database::Database;
-use crate::deadline::{pass, seconds, until, within};
+use crate::deadline::{is_full, pass, seconds, until, within};
 use crate::embedded::{Embedded, config};
 use crate::load::{self, Load};
 use crate::recorder::Recorder;
 
-const ROUNDS: usize = 30;
+fn rounds() -> usize {
+    if is_full() { 30 } else { 12 }
+}
 const WINDOW: usize = 100;
 
 /// Confirms after a moment, so that events are at the broker when a run ends.
@@ -67,7 +69,7 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
         let recorder = Recorder::new();
         let mut writers = load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, ..Load::ordinary(16_000) });
         let (mut stores, mut most, mut working) = (Vec::new(), 0, 0);
-        for round in 0..ROUNDS {
+        for round in 0..rounds() {
             // One store for several runs, and now and then another one.
             if round % 5 == 0 {
                 stores.clear();
@@ -120,7 +122,7 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
         until(seconds(20), "no session is left", || async { db.number(SESSIONS).await == 0 }).await;
         let verdict = load::history(&db).await.judge(recorder.arrivals());
         println!("{verdict}");
-        assert!(verdict.holds() && verdict.duplicates <= ROUNDS * WINDOW, "{verdict}");
+        assert!(verdict.holds() && verdict.duplicates <= rounds() * WINDOW, "{verdict}");
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
     })
     .await;

@@ -175,7 +175,9 @@ async fn a_backlog_that_is_taken_over_is_begun_before_it_is_read() {
         let proxy = FaultProxy::start(rest.split('/').next().unwrap()).await.unwrap();
         proxy.set_mode(Mode::Refuse);
         load::prepare(&db).await;
-        // One that can't reach the broker, and one that can.
+        // The backlog keeps the database busy, and neither relay may lose its lease before the kill.
+let config = config.with("relay.lease", "10s");
+// One that can't reach the broker, and one that can.
         let lame = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
         until(seconds(20), "it owns all", || async { lame.buckets().await == 64 }).await;
         let well = config.with_rabbitmq(&url, &queue.name).with("log.level", "debug").start().await;
@@ -190,13 +192,11 @@ async fn a_backlog_that_is_taken_over_is_begun_before_it_is_read() {
         .await;
         let waiting = db.count("events").await;
         assert!(waiting > events / 5 * 2, "{waiting}");
-        // The consumer is behind the broker's confirms.
-        consumer.wait_for(usize::try_from(events - waiting).unwrap(), seconds(60)).await;
-        let before = consumer.count();
-        lame.kill9().await;
-        consumer.wait_for(before + 1, LEASE + seconds(30)).await;
-        let lines = well.log();
-        let since = lines.iter().skip_while(|line| line["message"] != "this relay owns the route");
+        let before = well.log().len();
+lame.kill9().await;
+until(LEASE + seconds(60), "the backlog is taken over", async || db.count("events").await < waiting).await;
+let lines = well.log();
+let since = lines[before..].iter().skip_while(|line| line["message"] != "this relay owns the route");
         let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
         let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
         println!("{waiting} events taken over, {read} of them read before the first was confirmed");

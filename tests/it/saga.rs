@@ -43,8 +43,12 @@ async fn copy_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
                 let (to, key, options) =
                     (exchange.as_str().into(), message.routing_key, BasicPublishOptions::default());
                 let sent = channel.basic_publish(to, key, options, &message.data, message.properties).await.unwrap();
-                sent.await.unwrap();
-                told.send_modify(|count| *count += 1);
+                // Each confirm waits for a disk sync, so they are awaited concurrently.
+                let told = told.clone();
+                tokio::spawn(async move {
+                    sent.await.unwrap();
+                    told.send_modify(|count| *count += 1);
+                });
             }
         }
     });

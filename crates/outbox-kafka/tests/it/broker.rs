@@ -85,7 +85,7 @@ impl Topic {
 
     async fn read_to_the_end(&self, reader: &mut Reader) {
         let count = || record_count(&self.broker, &self.name, PARTITIONS.cast_unsigned());
-        let count = tokio::task::block_in_place(count).unwrap();
+
         if reader.consumer.is_none() {
             let consumer = self.client.consumer_without_group();
             let consumer = consumer.auto_offset_reset(AutoOffsetReset::Earliest).build().await.unwrap();
@@ -94,8 +94,9 @@ impl Topic {
         }
         let consumer = reader.consumer.as_ref().unwrap();
         let deadline = tokio::time::Instant::now() + PATIENCE;
-        while reader.records.len() < count {
-            assert!(tokio::time::Instant::now() < deadline, "read {} of {count} records", reader.records.len());
+        // Count again after each poll: records that arrive meanwhile must not stand in for unread ones of another partition.
+        while reader.records.len() < tokio::task::block_in_place(count).unwrap() {
+            assert!(tokio::time::Instant::now() < deadline, "read only {} records", reader.records.len());
             reader.records.extend(consumer.poll(Duration::from_secs(1)).await.unwrap());
         }
     }

@@ -310,7 +310,7 @@ fn a_redrive_ends_though_nothing_was_mended() {
     }
     assert_eq!(sent, [1000, 1000, 500]);
     let twice = api.expect(400, "POST", "/dead-letters/redrive", r#"{"all": true, "dry_run": true, "dry_run": false}"#);
-    assert!(twice["error"].as_str().unwrap().contains("`dry_run` is given twice"), "{twice}");
+    assert!(twice["error"].as_str().unwrap().contains("duplicate field `dry_run`"), "{twice}");
 }
 
 #[test]
