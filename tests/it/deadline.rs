@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
-use tokio::time::{Instant, interval, sleep_until, timeout};
+use tokio::time::{Instant, sleep_until, timeout};
 
 /// How often a condition is looked at that can't be waited for.
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
+
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Looks until it is so.
 ///
@@ -15,10 +17,14 @@ const LOOK_AGAIN: Duration = Duration::from_millis(10);
 pub(crate) fn until(limit: Duration, what: &str, mut so: impl AsyncFnMut() -> bool) -> impl Future<Output = ()> {
     let place = std::panic::Location::caller();
     async move {
-        let mut look = interval(LOOK_AGAIN);
         let looked = async {
-            while !so().await {
-                look.tick().await;
+            loop {
+                let started = Instant::now();
+                if so().await {
+                    break;
+                }
+                // Many conditions open a database connection. Polling those back to back would starve the servers under test.
+                pass((started.elapsed() * 8).clamp(LOOK_AGAIN, MAX_POLL_INTERVAL)).await;
             }
         };
         let in_time = timeout(limit, looked).await.is_ok();

@@ -67,7 +67,8 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
     within(seconds(280), async {
         load::prepare(&db).await;
         let recorder = Recorder::new();
-        let mut writers = load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, ..Load::ordinary(16_000) });
+        let mut writers =
+            load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, ..Load::ordinary(500 * rounds()) });
         let (mut stores, mut most, mut working) = (Vec::new(), 0, 0);
         for round in 0..rounds() {
             // One store for several runs, and now and then another one.
