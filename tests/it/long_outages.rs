@@ -22,6 +22,7 @@ const WINDOW: usize = 500;
 const LINES_A_MINUTE: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn own_broker_rabbitmq_away_for_long() {
     if let Some(queue) = RabbitMqQueue::own().await {
         stays_away(queue).await;

@@ -52,6 +52,7 @@ async fn sqs_fifo_queue() {
 
 /// Stopped politely as well. A standard queue promises no order, so none is judged.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn sqs_standard_queue() {
     if let Some(queue) = SqsQueue::own(SqsKind::Standard) {
         is_killed_again_and_again(queue).await;

@@ -10,6 +10,7 @@ use crate::queue::{Kind, Queue, error, events, ids, publish, until};
 
 /// The emulator that keeps what it had over a polite stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; runs with --full"]
 async fn own_broker_that_is_stopped_again_and_again_loses_nothing_that_was_confirmed() {
     let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Ministack)));
     let Some(mut server) = server else { return };
