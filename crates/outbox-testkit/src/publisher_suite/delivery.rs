@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use outbox_core::{Headers, Payload, Receipt};
+use outbox_core::{ErrorKind, Headers, Payload, Receipt};
 
 use super::{
     Fault, PublisherHarness, arrived_ids, event, events, fill, ids, kinds, not_claimed, partly_not_claimed, publish,
@@ -74,7 +74,20 @@ pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHar
     for event in batch.iter_mut().step_by(50) {
         event.payload = Payload::bytes(vec![b'x'; 60_000], "text/plain");
     }
-    publish_all(&*publisher, &batch).await;
+    // A call is bounded in time, so a publisher may return the unsent rest as throttled. The relay then submits it again.
+    let mut unsent = batch.clone();
+    while !unsent.is_empty() {
+        let outcomes = publish(&*publisher, &unsent).await;
+        assert!(outcomes.iter().any(Result::is_ok), "no progress: {:?}", outcomes[0]);
+        for outcome in &outcomes {
+            match outcome {
+                Ok(receipt) => assert_eq!(*receipt, Receipt::confirmed()),
+                Err(error) => assert_eq!(error.kind(), ErrorKind::Throttled, "{error}"),
+            }
+        }
+        unsent =
+            unsent.into_iter().zip(outcomes).filter_map(|(event, outcome)| outcome.is_err().then_some(event)).collect();
+    }
     let arrived = harness.arrived(batch.len()).await;
     assert_eq!(sorted(arrived_ids(&arrived)), sorted(ids(&batch)));
 }
