@@ -122,10 +122,17 @@ fn postgres_from_pip(major: u32, target: &Path) -> Result<()> {
 /// Installs RabbitMQ 4 from conda-forge, unless version 4 is present or [`rabbitmq::ROOT_VARIABLE`] is set.
 ///
 /// If that fails, it falls back to any installed version and then to the Debian package (3.10 on Debian 12).
+/// Returns the root of the installation.
 ///
 /// # Errors
 /// When RabbitMQ is not installed and neither `micromamba` nor `apt-get` can download it.
-pub fn rabbitmq(progress: &dyn Fn(&str)) -> Result<rabbitmq::Binaries> {
+pub fn rabbitmq(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let sbin = rabbitmq_binaries(progress)?.sbin;
+    let root_of = |lib: &str| sbin.ancestors().find(|root| sbin.starts_with(root.join(lib)));
+    Ok(root_of("usr/lib/rabbitmq").or_else(|| root_of("lib/rabbitmq")).unwrap_or(&sbin).to_owned())
+}
+
+fn rabbitmq_binaries(progress: &dyn Fn(&str)) -> Result<rabbitmq::Binaries> {
     let installed = rabbitmq::Binaries::find();
     let is_explicit = std::env::var_os(rabbitmq::ROOT_VARIABLE).is_some();
     if installed.as_ref().is_ok_and(|found| is_explicit || found.version.starts_with("4.")) {
