@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 /// The longest time for a read of ordinary size: 16 MiB over a slow link, or a page through many dead rows.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(20);
+pub(crate) const BASE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Doublings of the patience: up to 10 minutes, in which a link of 2 MB/s brings the largest row there can be.
+/// Doublings of the timeout: up to 10 minutes, in which a link of 2 MB/s brings the largest row there can be.
 const MAX_DOUBLINGS: u32 = 5;
 
 /// Steps by which the bytes are cut, a quarter each: from 16 MiB to one row alone.
@@ -29,8 +29,8 @@ impl Pace {
         max_bytes.checked_shr(2 * self.steps).unwrap_or(0).max(1)
     }
 
-    pub(crate) fn patience(&self) -> Duration {
-        PATIENCE * 2_u32.pow(self.steps.min(MAX_DOUBLINGS))
+    pub(crate) fn timeout(&self) -> Duration {
+        BASE_TIMEOUT * 2_u32.pow(self.steps.min(MAX_DOUBLINGS))
     }
 
     /// Whether a read needs more time than the transaction's usual limit.
@@ -46,7 +46,7 @@ impl Pace {
     /// the server, which `was_ended` by then.
     pub(crate) fn failed(&mut self, after: Duration, was_ended: bool) {
         let responded = std::mem::take(&mut self.responded);
-        if was_ended || (responded && after >= self.patience() - self.patience() / 10) {
+        if was_ended || (responded && after >= self.timeout() - self.timeout() / 10) {
             self.steps = (self.steps + 1).min(MAX_STEPS);
             self.in_time = 0;
         }
@@ -73,8 +73,8 @@ mod tests {
         for _ in 0..3 {
             pace.responded();
             pace.succeeded();
-            pace.failed(PATIENCE, false);
-            assert_eq!(pace.patience(), PATIENCE);
+            pace.failed(BASE_TIMEOUT, false);
+            assert_eq!(pace.timeout(), BASE_TIMEOUT);
         }
     }
 
@@ -83,15 +83,15 @@ mod tests {
         const MIB: usize = 1024 * 1024;
         let mut pace = Pace::default();
         pace.failed(Duration::from_secs(1), false);
-        assert_eq!((pace.bytes(16 * MIB), pace.patience(), pace.is_slow()), (16 * MIB, PATIENCE, false));
+        assert_eq!((pace.bytes(16 * MIB), pace.timeout(), pace.is_slow()), (16 * MIB, BASE_TIMEOUT, false));
         pace.responded();
-        pace.failed(PATIENCE, false);
-        assert_eq!((pace.bytes(16 * MIB), pace.patience(), pace.is_slow()), (4 * MIB, 2 * PATIENCE, true));
+        pace.failed(BASE_TIMEOUT, false);
+        assert_eq!((pace.bytes(16 * MIB), pace.timeout(), pace.is_slow()), (4 * MIB, 2 * BASE_TIMEOUT, true));
         for _ in 0..50 {
             pace.responded();
             pace.failed(Duration::from_secs(3600), false);
         }
-        assert_eq!((pace.bytes(16 * MIB), pace.patience()), (1, 32 * PATIENCE));
+        assert_eq!((pace.bytes(16 * MIB), pace.timeout()), (1, 32 * BASE_TIMEOUT));
         for _ in 0..MAX_STEPS * READS_PER_STEP {
             pace.succeeded();
         }

@@ -17,7 +17,7 @@ use self::begin::Begun;
 use crate::identity::Identity;
 use crate::matching::Matching;
 use crate::memory::{End, Memory, Start};
-use crate::pace::{PATIENCE, Pace};
+use crate::pace::{BASE_TIMEOUT, Pace};
 use crate::page::Page;
 use crate::plans::Guess;
 use crate::reach::Reach;
@@ -123,7 +123,7 @@ impl PgLane {
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
         let (sessions, sql) = (Arc::clone(&self.sessions), Arc::clone(&self.sql));
-        let (max_bytes, patience, begun) = (self.pace.bytes(max_bytes), self.pace.patience(), Instant::now());
+        let (max_bytes, timeout, begun) = (self.pace.bytes(max_bytes), self.pace.timeout(), Instant::now());
         let max_row_bytes = max_bytes / max_events.max(1);
         // Where little comes, what is unwanted costs less to read than to pass over.
         let passes_over = !unwanted.keys.is_empty() && !self.trickles;
@@ -132,8 +132,9 @@ impl PgLane {
             let mut session = sessions.open().await?;
             let guess = if filtered { None } else { self.guess(max_events, max_bytes) };
             // Opening transfers little data, so its timeout never grows.
-            let opened =
-                sessions.within("reading events", PATIENCE, self.note_and_begin(&mut session, guess.as_ref())).await?;
+            let opened = sessions
+                .within("reading events", BASE_TIMEOUT, self.note_and_begin(&mut session, guess.as_ref()))
+                .await?;
             self.pace.responded();
             let snapshot = match opened {
                 Begun::NothingNew => {
@@ -182,7 +183,7 @@ impl PgLane {
             commit(session).await?;
             Ok(Some((snapshot, page, passed_over)))
         };
-        let read = sessions.within("reading events", patience, read).await;
+        let read = sessions.within("reading events", timeout, read).await;
         self.trickles = false;
         match &read {
             Ok(Some((_, Page { end: End::Reach(_), .. }, _))) => self.reach.crossed(begun.elapsed()),
@@ -256,12 +257,12 @@ impl PgLane {
         max_bytes: usize,
     ) -> Result<ReadBatch, StoreError> {
         let sessions = Arc::clone(&self.sessions);
-        let (max_bytes, patience, begun) = (self.pace.bytes(max_bytes), self.pace.patience(), Instant::now());
+        let (max_bytes, timeout, begun) = (self.pace.bytes(max_bytes), self.pace.timeout(), Instant::now());
         // The span counts no rows that can't be vacuumed, so ids are a limit too.
         let end = through.min(after.saturating_add(self.keys_reach.ids()));
         let read = async {
             let mut session = sessions.open().await?;
-            sessions.within("reading events again", PATIENCE, self.begin(session.connection())).await?;
+            sessions.within("reading events again", BASE_TIMEOUT, self.begin(session.connection())).await?;
             self.pace.responded();
             let start = self.memory.keys(after);
             let sql = &self.reads().keys;
@@ -292,7 +293,7 @@ impl PgLane {
             commit(session).await?;
             Ok((page.events, covered))
         };
-        let read = sessions.within("reading events again", patience, read).await;
+        let read = sessions.within("reading events again", timeout, read).await;
         match &read {
             Ok((_, covered)) => self.keys_reach.looked(*covered, end, through, begun.elapsed()),
             Err(_) => self.keys_reach.begin_small(),

@@ -94,7 +94,7 @@ impl PgLane {
     /// A transaction has begun, in this snapshot.
     async fn begun(&self, connection: &mut PgConnection, snapshot: &PgRow) -> Result<Snapshot, CallError> {
         if self.pace.is_slow() {
-            let milliseconds = self.pace.patience().as_millis().to_string();
+            let milliseconds = self.pace.timeout().as_millis().to_string();
             let patience = sqlx::query(AssertSqlSafe(&*self.sql.patience)).persistent(false).bind(milliseconds);
             connection.execute(patience).await?;
         }
