@@ -39,10 +39,6 @@ impl<'a> Source<'a> {
         Self { path, lines, tests_from }
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.lines.len()
-    }
-
     /// Whether the file starts with the documentation of its module.
     pub(super) fn is_documented(&self) -> bool {
         self.lines

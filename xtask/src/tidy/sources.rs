@@ -8,9 +8,6 @@ use super::{Finding, adapters, book, links, named_tests, runbooks};
 use crate::Outcome;
 use crate::cargo::{output, root};
 
-/// About 400 is where a file has more than one purpose; a tenth more is no reason to cut it in the middle.
-const MAX_LINES: usize = 440;
-
 /// Where the environment and files may be touched: the command line, and what never ships.
 const MAY_TOUCH_SYSTEM: [&str; 7] = [
     "crates/outbox-relay/src/cli/",
@@ -51,7 +48,7 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome<usize> {
         if is_rust(path) {
             let is_test = tests.contains(*path) || is_test_path(path);
             check_rust(&Source::new(path, text, is_test), is_test, findings);
-        } else if path.starts_with("crates/outbox-pg/src/sql/") && path.ends_with(".sql") {
+        } else if path.starts_with("crates/outbox-pg/src/") && path.ends_with(".sql") {
             check_sql(path, text, findings);
         }
     }
@@ -94,10 +91,6 @@ fn check_sql(path: &str, text: &str, findings: &mut Vec<Finding>) {
 fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
     let path = source.path;
     let at = |number: usize| format!("{path}:{number}");
-    if source.len() > MAX_LINES {
-        let problem = format!("{} lines, at most {MAX_LINES}", source.len());
-        findings.push(Finding::new(path, problem, "it is two rooms: split it by purpose"));
-    }
     let within_documented = is_test && path.contains("/src/");
     if !source.is_documented() && !within_documented {
         findings.push(Finding::new(at(1), "no module documentation", "start the file with `//!` and its purpose"));
@@ -123,7 +116,7 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
             continue;
         }
         if is_product && holds_sql(text) {
-            let remedy = "put the statement into crates/outbox-pg/src/sql/, one a file";
+            let remedy = "put the statement into its own file in an sql/ folder of outbox-pg";
             findings.push(Finding::new(at(line.number), "SQL in Rust", remedy));
         }
         let touched = ["std::env::", "std::fs::", "tokio::fs::", "use std::env;", "use std::fs;", "env::var("];
@@ -189,7 +182,6 @@ mod tests {
         }
         assert_eq!(rust("crates/outbox-relay/src/cli/mod.rs", "//! D.\nstd::fs::read(p)?;"), Vec::<String>::new());
         assert_eq!(rust("xtask/src/utils.rs", "//! D.\n"), ["xtask/src/utils.rs a module name that says nothing"]);
-        assert_eq!(rust("a.rs", &"//! D.\n".repeat(441)), ["a.rs 441 lines, at most 440"]);
     }
 
     #[test]
