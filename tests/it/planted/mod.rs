@@ -1,8 +1,8 @@
 //! Defects planted on purpose: in each scene the history checker must tell them, and find nothing wrong without them.
 //!
 //! Scenes run on silent servers, since others' work hides the worst holes. What can't be planted from outside is left
-//! out of the models instead: bounds from snapshots, forgetting at the settle (`outbox-pg/src/memory_tests.rs`), notifying
-//! before the unlock (`outbox-pg/src/doorbell/bell_tests.rs`).
+//! out of the models instead: bounds from snapshots, forgetting at the settle (`outbox-pg/src/reader/cursor/tests.rs`), notifying
+//! before the unlock (`outbox-pg/src/doorbell/state/tests.rs`).
 
 mod store;
 

@@ -1,15 +1,13 @@
 //! The doorbell: an idle relay sleeps until a producer's commit rings.
 //!
 //! A trigger notifies only while a relay sleeps, so producers pay next to nothing while there is work. When it may sleep
-//! is decided by [`bell`], without I/O; a test searches every interleaving of it. [`line`] is the session that listens.
+//! is decided by [`state`], without I/O; a test searches every interleaving of it. [`listener`] is the session that listens.
 //! The fallback poll is always on: only the death of the key's holder needs it.
 
-mod bell;
-#[cfg(test)]
-mod bell_tests;
-mod habit;
-mod line;
+mod listener;
+mod notify_rate;
 mod routes;
+mod state;
 
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
@@ -20,13 +18,13 @@ use outbox_core::units::format_duration;
 use outbox_core::{Beat, ConfigError, WakeCause, Wakeup};
 use tokio::time::{Instant, sleep};
 
-use self::bell::{Bell, Cover, Key, Seen};
-use self::habit::Habit;
-use self::line::{Line, Silent};
+use self::listener::{Line, Silent};
+use self::notify_rate::Habit;
 use self::routes::{RouteWakeup, Routes};
-use crate::config::PgConfig;
-use crate::connect::Connector;
-use crate::schema::SchemaName;
+use self::state::{Bell, Cover, Key, Seen};
+use crate::db::config::PgConfig;
+use crate::db::connect::Connector;
+use crate::db::schema::SchemaName;
 
 /// Where commits come so often, a relay that has just been rung stays awake for this long: to sleep between them would
 /// make each of them notify.

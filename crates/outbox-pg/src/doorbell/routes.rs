@@ -9,7 +9,7 @@ use outbox_core::{Activity, WakeCause, Wakeup};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::bell::Seen;
+use super::state::Seen;
 
 /// The pauses of a route that polls: short behind an event, longer when nothing comes.
 const SHORTEST_POLL: Duration = Duration::from_millis(2);

@@ -6,7 +6,7 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 
 use super::{CREATE_SCHEMA, MigrateError, WAIT_FOR_TABLES, wait_at_most};
 use crate::SchemaName;
-use crate::migrate_steps::{STEPS, Step};
+use crate::migrate::steps::{STEPS, Step};
 
 /// Returns the migrations whose objects the schema already has.
 ///
@@ -44,14 +44,14 @@ pub(super) async fn existing_steps(
 }
 
 async fn objects(conn: &mut PgConnection, schema: &SchemaName) -> Result<BTreeSet<String>, sqlx::Error> {
-    let query = sqlx::query_scalar(include_str!("../sql/migrate_objects.sql")).persistent(false).bind(schema.as_str());
+    let query = sqlx::query_scalar(include_str!("sql/migrate_objects.sql")).persistent(false).bind(schema.as_str());
     Ok(query.fetch_all(conn).await?.into_iter().collect())
 }
 
 /// Inserts the row of `config_in_force` if it is missing.
 pub(super) async fn config_row(conn: &mut PgConnection, schema: &SchemaName) -> Result<(), sqlx::Error> {
     let mut savepoint = conn.begin().await?;
-    let insert = sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("../sql/migrate_config_row.sql"))));
+    let insert = sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/migrate_config_row.sql"))));
     match insert.execute(&mut *savepoint).await {
         Ok(_) => savepoint.commit().await,
         // Services call `up` on a current schema without any privilege on this table.

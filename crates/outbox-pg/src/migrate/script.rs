@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use super::{CREATE_TABLE, WAIT_FOR_TABLES, search_path};
 use crate::SchemaName;
-use crate::migrate_steps::{STEPS, Step};
+use crate::migrate::steps::{STEPS, Step};
 
 /// Returns a script that does what [`up`](super::up) does in an empty database. A second run fails and changes nothing.
 #[must_use]

@@ -9,33 +9,34 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use crate::database::{Database, run};
 use crate::lane::{ROUTE, Reader, confirmed, ids, insert, migrated, silent};
 
-pub(crate) const BEGIN: &str = include_str!("../../src/sql/read_begin.sql");
-const BEGIN_WRITE: &str = include_str!("../../src/sql/begin_write.sql");
+pub(crate) const BEGIN: &str = include_str!("../../src/reader/sql/read_begin.sql");
+const BEGIN_WRITE: &str = include_str!("../../src/db/sql/begin_write.sql");
 const FORWARD: (&str, &str) =
-    (include_str!("../../src/sql/read_forward.sql"), "bigint, bigint[], bigint, bigint, bigint");
+    (include_str!("../../src/reader/sql/read_forward.sql"), "bigint, bigint[], bigint, bigint, bigint");
 const FORWARD_SIZED: (&str, &str) =
-    (include_str!("../../src/sql/read_forward_sized.sql"), "bigint, bigint[], bigint, bigint, bigint");
+    (include_str!("../../src/reader/sql/read_forward_sized.sql"), "bigint, bigint[], bigint, bigint, bigint");
 const KEYS: (&str, &str) =
-    (include_str!("../../src/sql/read_keys.sql"), "bigint, bigint[], bigint, bigint, bigint, bigint[], bigint");
-const SWEEP: (&str, &str) = (include_str!("../../src/sql/sweep.sql"), "bigint, bigint, bigint");
-const SPAN: (&str, &str) = (include_str!("../../src/sql/read_span.sql"), "bigint, bigint, bigint");
-const SETTLE: (&str, &str) = (include_str!("../../src/sql/settle.sql"), "bigint[], uuid[]");
-const SETTLE_RANGE: (&str, &str) = (include_str!("../../src/sql/settle_range.sql"), "bytea, bigint, bigint");
+    (include_str!("../../src/reader/sql/read_keys.sql"), "bigint, bigint[], bigint, bigint, bigint, bigint[], bigint");
+const SWEEP: (&str, &str) = (include_str!("../../src/reader/sql/sweep.sql"), "bigint, bigint, bigint");
+const SPAN: (&str, &str) = (include_str!("../../src/reader/sql/read_span.sql"), "bigint, bigint, bigint");
+const SETTLE: (&str, &str) = (include_str!("../../src/store/sql/settle.sql"), "bigint[], uuid[]");
+const SETTLE_RANGE: (&str, &str) = (include_str!("../../src/store/sql/settle_range.sql"), "bytea, bigint, bigint");
 const SETTLE_HISTORY_RANGE: (&str, &str) =
-    (include_str!("../../src/sql/settle_history_range.sql"), "bytea, bigint, bigint");
+    (include_str!("../../src/store/sql/settle_history_range.sql"), "bytea, bigint, bigint");
 const SETTLE_RETRIED: (&str, &str) =
-    (include_str!("../../src/sql/settle_retried.sql"), "bigint[], uuid[], bigint[], uuid[]");
+    (include_str!("../../src/store/sql/settle_retried.sql"), "bigint[], uuid[], bigint[], uuid[]");
 const SETTLE_HISTORY: (&str, &str) =
-    (include_str!("../../src/sql/settle_history.sql"), "bigint[], uuid[], bigint[], uuid[]");
-const LOCKED: (&str, &str) = (include_str!("../../src/sql/locked.sql"), "bigint[], uuid[], bigint[], uuid[]");
+    (include_str!("../../src/store/sql/settle_history.sql"), "bigint[], uuid[], bigint[], uuid[]");
+const LOCKED: (&str, &str) = (include_str!("../../src/store/sql/locked.sql"), "bigint[], uuid[], bigint[], uuid[]");
 const RETRY: (&str, &str) = (
-    include_str!("../../src/sql/retry.sql"),
+    include_str!("../../src/store/sql/retry.sql"),
     "bigint[], uuid[], integer[], integer[], float8[], text[], text[], boolean[]",
 );
-const ACQUIT: (&str, &str) = (include_str!("../../src/sql/acquit.sql"), "bigint[], uuid[]");
-const RETRY_GONE: (&str, &str) = (include_str!("../../src/sql/retry_gone.sql"), "bigint[], uuid[]");
-const BURY: (&str, &str) = (include_str!("../../src/sql/bury.sql"), "bigint[], uuid[], integer[], text[], text[]");
-const RETRY_STATES: (&str, &str) = (include_str!("../../src/sql/retry_states.sql"), "bigint[], uuid[]");
+const ACQUIT: (&str, &str) = (include_str!("../../src/store/sql/acquit.sql"), "bigint[], uuid[]");
+const RETRY_GONE: (&str, &str) = (include_str!("../../src/store/sql/retry_gone.sql"), "bigint[], uuid[]");
+const BURY: (&str, &str) =
+    (include_str!("../../src/store/sql/bury.sql"), "bigint[], uuid[], integer[], text[], text[]");
+const RETRY_STATES: (&str, &str) = (include_str!("../../src/store/sql/retry_states.sql"), "bigint[], uuid[]");
 
 /// The plan for these values, as the store's statements get it: planned anew each time.
 pub(crate) async fn plan(conn: &mut PgConnection, begin: &str, (sql, kinds): (&str, &str), values: &str) -> String {

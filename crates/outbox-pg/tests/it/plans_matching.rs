@@ -7,19 +7,19 @@ use crate::database::{Database, run};
 use crate::plans::{BEGIN, READS, assert_by_index, plan};
 
 const FORWARD: (&str, &str) = (
-    include_str!("../../src/sql/read_forward_matching.sql"),
+    include_str!("../../src/reader/sql/read_forward_matching.sql"),
     "bigint, bigint[], bigint, bigint, bigint, text[], text[], text[], text[], text[], text[], bigint, bigint, bigint[]",
 );
 const FORWARD_SIZED: (&str, &str) = (
-    include_str!("../../src/sql/read_forward_sized_matching.sql"),
+    include_str!("../../src/reader/sql/read_forward_sized_matching.sql"),
     "bigint, bigint[], bigint, bigint, bigint, text[], text[], text[], text[], text[], text[], bigint, bigint, bigint[]",
 );
 const KEYS: (&str, &str) = (
-    include_str!("../../src/sql/read_keys_matching.sql"),
+    include_str!("../../src/reader/sql/read_keys_matching.sql"),
     "bigint, bigint[], bigint, bigint, bigint, bigint[], bigint, text[], text[], text[], text[], text[], text[], bigint",
 );
 const SWEEP: (&str, &str) = (
-    include_str!("../../src/sql/sweep_matching.sql"),
+    include_str!("../../src/reader/sql/sweep_matching.sql"),
     "bigint, bigint, bigint, text[], text[], text[], text[], text[], text[], bigint",
 );
 

@@ -11,8 +11,8 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use crate::database::{Database, event, event_types, number, run};
 use crate::lane::ROUTE;
 
-const PROMOTE: &str = include_str!("../../src/sql/promote.sql");
-const DUE: &str = include_str!("../../src/sql/promote_due.sql");
+const PROMOTE: &str = include_str!("../../src/store/sql/promote.sql");
+const DUE: &str = include_str!("../../src/store/sql/promote_due.sql");
 
 /// Events whose aggregate has an earlier one behind them.
 const DISORDERED: &str = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER (PARTITION BY aggregate_id ORDER BY id) \

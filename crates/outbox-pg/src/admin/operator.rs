@@ -1,0 +1,362 @@
+//! What operators do to events that they choose: dead letters, blocked, scheduled and published events.
+//!
+//! Each change is one transaction, and leaves a row in the table `audit`. Operators take turns, so that each event is
+//! changed by one of them, and in its old order.
+
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{EventId, rfc3339_micros};
+use serde::{Serialize, Serializer};
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::{
+    Arguments as _, AssertSqlSafe, Connection as _, Executor as _, FromRow, PgConnection, Postgres, Row as _,
+    Transaction,
+};
+use uuid::Uuid;
+
+use crate::SchemaName;
+use crate::db::session::{self, Begin};
+
+/// The longest time for one statement, waiting for another operator included.
+const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
+
+/// The most bytes of bodies that one transaction moves, but for the first event: they are written anew, which must not come
+/// near [`STATEMENT_LIMIT`]. As with scheduled events that are due.
+const MAX_BYTES: i64 = 16 * 1024 * 1024;
+
+/// How often a transaction is begun anew that the server broke off in favour of another.
+const TRIES: usize = 5;
+
+/// Which events. All conditions must hold; without any it is all of them.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct Selector {
+    /// One of these.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub event_ids: Vec<EventId>,
+    /// Of aggregates of this type.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aggregate_type: Option<String>,
+    /// Of aggregates with this id.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub aggregate_id: Option<String>,
+    /// Of this event type.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub event_type: Option<String>,
+    /// Given up for an error of this kind, such as `failed`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
+    /// Given up, scheduled or published at this time or later, by the database's clock.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
+    pub since: Option<SystemTime>,
+    /// Given up, scheduled or published before this time, by the database's clock.
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
+    pub before: Option<SystemTime>,
+}
+
+/// Who acts, and why: for the table `audit`, beside the database's own user.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Operator {
+    /// The user of the operating system.
+    pub os_user: Option<String>,
+    /// Why.
+    pub reason: Option<String>,
+}
+
+/// What a change has done.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Changed {
+    /// So many events.
+    pub affected: u64,
+    /// Where to go on, `None` at the end: one transaction changes a bounded number of events.
+    pub next: Option<i64>,
+}
+
+impl Operator {
+    /// Names the user of the operating system.
+    #[must_use]
+    pub fn with_os_user(mut self, name: impl Into<String>) -> Self {
+        self.os_user = Some(name.into());
+        self
+    }
+
+    /// Says why.
+    #[must_use]
+    pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
+        self.reason = Some(reason.into());
+        self
+    }
+}
+
+impl Changed {
+    /// So many events, and where to go on.
+    #[must_use]
+    pub const fn new(affected: u64, next: Option<i64>) -> Self {
+        Self { affected, next }
+    }
+}
+
+/// What time it is by the clock that events are dated by.
+///
+/// # Errors
+/// What the database said.
+pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
+    let micros: i64 = conn.fetch_one(sqlx::raw_sql(include_str!("sql/now.sql"))).await?.try_get(0)?;
+    Ok(SystemTime::UNIX_EPOCH + Duration::from_micros(u64::try_from(micros).unwrap_or(0)))
+}
+
+/// Begins a transaction that only reads, and in which the server ends each statement after `limit`: for questions that
+/// nobody may wait for any more.
+///
+/// # Errors
+/// What the database said.
+pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
+    // Zero would mean no limit.
+    let begin = include_str!("sql/operator_look.sql").replace("{limit_ms}", &limit.as_millis().max(1).to_string());
+    conn.begin_with(AssertSqlSafe(begin)).await
+}
+
+impl Selector {
+    /// Chooses events by their identity.
+    #[must_use]
+    pub fn with_event_ids(mut self, ids: impl IntoIterator<Item = EventId>) -> Self {
+        self.event_ids = ids.into_iter().collect();
+        self
+    }
+
+    /// Chooses aggregates of one type.
+    #[must_use]
+    pub fn with_aggregate_type(mut self, name: impl Into<String>) -> Self {
+        self.aggregate_type = Some(name.into());
+        self
+    }
+
+    /// Chooses aggregates with one id.
+    #[must_use]
+    pub fn with_aggregate_id(mut self, id: impl Into<String>) -> Self {
+        self.aggregate_id = Some(id.into());
+        self
+    }
+
+    /// Chooses one event type.
+    #[must_use]
+    pub fn with_event_type(mut self, name: impl Into<String>) -> Self {
+        self.event_type = Some(name.into());
+        self
+    }
+
+    /// Chooses events that were given up for one kind of error.
+    #[must_use]
+    pub fn with_kind(mut self, kind: impl Into<String>) -> Self {
+        self.kind = Some(kind.into());
+        self
+    }
+
+    /// Leaves out what was earlier.
+    #[must_use]
+    pub const fn with_since(mut self, time: SystemTime) -> Self {
+        self.since = Some(time);
+        self
+    }
+
+    /// Leaves out what was at this time or later.
+    #[must_use]
+    pub const fn with_before(mut self, time: SystemTime) -> Self {
+        self.before = Some(time);
+        self
+    }
+
+    /// The parameters $1 to $9 of each statement that selects: where to begin, how many, and the conditions.
+    pub(crate) fn arguments(&self, after: i64, most: u32) -> Result<PgArguments, sqlx::Error> {
+        let event_ids: Vec<Uuid> = self.event_ids.iter().map(|id| id.as_uuid()).collect();
+        let mut arguments = PgArguments::default();
+        let add = || {
+            arguments.add(after)?;
+            arguments.add(i64::from(most))?;
+            arguments.add((!event_ids.is_empty()).then_some(event_ids))?;
+            for text in [&self.aggregate_type, &self.aggregate_id, &self.event_type, &self.kind] {
+                arguments.add(text.as_deref())?;
+            }
+            for time in [self.since, self.before] {
+                arguments.add(time.map(micros))?;
+            }
+            Ok(())
+        };
+        add().map_err(sqlx::Error::Encode)?;
+        Ok(arguments)
+    }
+
+    /// What a statement that selects finds: up to `most` with ids above `after`, each made of its row by `read`.
+    pub(crate) async fn page<Row, Found>(
+        &self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+        sql: &str,
+        after: i64,
+        most: u32,
+        read: fn(Row) -> Found,
+    ) -> Result<Vec<Found>, sqlx::Error>
+    where
+        Row: for<'r> FromRow<'r, PgRow> + Send + Unpin,
+    {
+        let listing = sqlx::query_as_with(AssertSqlSafe(schema.sql(sql)), self.arguments(after, most)?);
+        let mut looking = session::looking(conn).await?;
+        let rows: Vec<Row> = listing.persistent(false).fetch_all(&mut *looking).await?;
+        looking.commit().await?;
+        Ok(rows.into_iter().map(read).collect())
+    }
+}
+
+/// What is done to the events that are chosen.
+pub(crate) struct Change {
+    /// For the table `audit`.
+    pub(crate) action: &'static str,
+    /// Chooses and locks them.
+    pub(crate) choose: &'static str,
+    /// Changes them; returns how many.
+    pub(crate) change: &'static str,
+    /// The parameter $3 of `change`, if it has one.
+    pub(crate) option: Option<bool>,
+    /// The most events in one transaction: no lock is held for much longer than a second.
+    pub(crate) most: u32,
+}
+
+impl Change {
+    pub(crate) async fn make(
+        &self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+        selector: &Selector,
+        operator: &Operator,
+        after: i64,
+    ) -> Result<Changed, sqlx::Error> {
+        let mut tries = 1;
+        loop {
+            match self.once(conn, schema, selector, operator, after).await {
+                Err(error) if tries < TRIES && is_broken_off(&error) => tries += 1,
+                made => return made,
+            }
+        }
+    }
+
+    async fn once(
+        &self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+        selector: &Selector,
+        operator: &Operator,
+        after: i64,
+    ) -> Result<Changed, sqlx::Error> {
+        let mut transaction = begin(conn, schema).await?;
+        let arguments = selector.arguments(after, self.most)?;
+        let mut chosen: Vec<(i64, Uuid, i64)> = sqlx::query_as_with(AssertSqlSafe(schema.sql(self.choose)), arguments)
+            .persistent(false)
+            .fetch_all(&mut *transaction)
+            .await?;
+        let (found, fit) = (chosen.len(), fitting(chosen.iter().map(|(id, _, bytes)| (*id, *bytes))));
+        let is_more = fit < found || u32::try_from(found).is_ok_and(|rows| rows >= self.most);
+        chosen.truncate(fit);
+        let next = chosen.last().filter(|_| is_more).map(|(id, ..)| *id);
+        let (ids, event_ids): (Vec<i64>, Vec<Uuid>) =
+            chosen.into_iter().map(|(id, event_id, _)| (id, event_id)).unzip();
+        let change = sqlx::query_scalar(AssertSqlSafe(schema.sql(self.change))).persistent(false);
+        let change = change.bind(ids).bind(event_ids);
+        let change = if let Some(option) = self.option { change.bind(option) } else { change };
+        let affected: i64 = change.fetch_one(&mut *transaction).await?;
+        let affected = affected.unsigned_abs();
+        if affected > 0 {
+            audit(&mut transaction, schema, self.action, selector, operator, affected).await?;
+        }
+        transaction.commit().await?;
+        Ok(Changed { affected, next })
+    }
+}
+
+/// How many events one transaction changes, by their ids and the bytes of their bodies. Those that share an id stay
+/// together: the next page begins behind it.
+pub(crate) fn fitting(chosen: impl Iterator<Item = (i64, i64)>) -> usize {
+    let (mut bytes_before, mut last) = (0_i64, None);
+    let fits = |(id, bytes): &(i64, i64)| {
+        let fits = bytes_before < MAX_BYTES || last == Some(*id);
+        (bytes_before, last) = (bytes_before.saturating_add(*bytes), Some(*id));
+        fits
+    };
+    chosen.take_while(fits).count()
+}
+
+/// Begins the transaction of a change, when it is this operator's turn.
+pub(crate) async fn begin<'c>(
+    conn: &'c mut PgConnection,
+    schema: &SchemaName,
+) -> Result<Transaction<'c, Postgres>, sqlx::Error> {
+    let begin = Begin::new(schema).sql(STATEMENT_LIMIT);
+    let mut transaction = conn.begin_with(AssertSqlSafe(begin)).await?;
+    // A statement of its own: the next one sees what the operator before has left.
+    let turn = sqlx::query(include_str!("sql/operator_turn.sql")).persistent(false).bind(schema.as_str());
+    transaction.execute(turn).await?;
+    Ok(transaction)
+}
+
+/// Notes in the table `audit` what was done, in the same transaction.
+pub(crate) async fn audit(
+    transaction: &mut PgConnection,
+    schema: &SchemaName,
+    action: &str,
+    selector: &Selector,
+    operator: &Operator,
+    affected: u64,
+) -> Result<(), sqlx::Error> {
+    let filter = serde_json::to_string(selector).map_err(|error| sqlx::Error::Encode(error.into()))?;
+    let audit = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/audit.sql"))))
+        .persistent(false)
+        .bind(action)
+        .bind(filter)
+        .bind(i64::try_from(affected).unwrap_or(i64::MAX))
+        .bind(operator.reason.as_deref())
+        .bind(operator.os_user.as_deref());
+    transaction.execute(audit).await.map(|_| ())
+}
+
+/// A deadlock, or a serialization failure: the other side goes on, and it may be tried again.
+fn is_broken_off(error: &sqlx::Error) -> bool {
+    let code = error.as_database_error().and_then(|error| error.code());
+    matches!(code.as_deref(), Some("40P01" | "40001"))
+}
+
+/// Microseconds since 1970; times that no event has are cut off.
+pub(crate) fn micros(time: SystemTime) -> i64 {
+    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
+}
+
+/// A time that the database tells as microseconds since 1970. Before that is possible, by hand, and past what a clock of
+/// the system holds too.
+pub(crate) fn system_time(micros: i64) -> SystemTime {
+    let (since, epoch) = (Duration::from_micros(micros.unsigned_abs()), SystemTime::UNIX_EPOCH);
+    let time = if micros < 0 { epoch.checked_sub(since) } else { epoch.checked_add(since) };
+    time.unwrap_or(epoch)
+}
+
+#[allow(clippy::ref_option, reason = "serde calls it so")]
+fn as_text<S: Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
+    time.map(rfc3339_micros).serialize(serializer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bodies_are_bounded_and_equal_ids_stay_together() {
+        let check = |chosen: &[(i64, i64)], expected| {
+            assert_eq!(fitting(chosen.iter().copied()), expected, "{chosen:?}");
+        };
+        check(&[], 0);
+        check(&[(1, i64::MAX), (2, i64::MAX)], 1);
+        check(&[(1, MAX_BYTES - 1), (2, 9), (3, 0)], 2);
+        check(&[(1, MAX_BYTES), (1, MAX_BYTES), (2, 0)], 2);
+        check(&[(1, 0), (2, 0), (3, 0)], 3);
+    }
+}

@@ -1,0 +1,281 @@
+//! PostgreSQL connection settings.
+
+use std::fmt;
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+
+use outbox_core::{ConfigError, Routes, SecretSource, StoreError};
+use sqlx::postgres::{PgConnectOptions, PgConnection};
+
+use crate::SchemaName;
+use crate::db::connect::Connector;
+use crate::db::session::{PER_ROUTE, SHARED};
+
+/// What [`PgConfig::max_connections`] may be: a route needs three, as [`least_connections`] says; more than a hundred
+/// are of no use to a relay and belong to others.
+const MAX_CONNECTIONS: RangeInclusive<u32> = 3..=100;
+
+/// The connections without which these routes could not be kept apart: for each route one for its lease and two so
+/// that reads and settles don't wait for each other, and one for the reader that looks for events that no route takes,
+/// where there could be any.
+pub(crate) fn least_connections(routes: &Routes) -> u32 {
+    let each = u32::try_from(routes.len()).unwrap_or(u32::MAX).saturating_mul(PER_ROUTE);
+    each.saturating_add(u32::from(!routes.match_all()))
+}
+
+/// How many connections are opened at most when [`PgConfig::max_connections`] is not set: those, and two more for
+/// whichever route has much to do. 5 for one route.
+pub(crate) fn default_connections(routes: &Routes) -> u32 {
+    least_connections(routes).saturating_add(SHARED)
+}
+
+/// PostgreSQL connection settings.
+///
+/// # Encryption
+/// The certificate and the host name are verified whenever the server is not on this machine: `sslmode` `allow`,
+/// `prefer` (the default) and `require` count as `verify-full` there. `sslmode=disable` in the URL turns encryption
+/// off, `verify-ca` leaves out the host name.
+#[derive(Clone, serde::Deserialize)]
+#[serde(default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct PgConfig {
+    /// A libpq connection string: `postgres://user:password@host1:port,host2:port/database?sslmode=…` or `host=… user=…`.
+    /// Of several hosts, the first writable one is used. Missing parts come from the `PG…` variables and the password file.
+    /// Hidden in `Debug` and in errors. No default.
+    pub url: String,
+    /// Replaces `url`, and is called on every connect so that credentials can be rotated. Default `None`.
+    #[serde(skip)]
+    pub url_source: Option<SecretSource>,
+    /// Replaces `listen_url` in the same way. Default `None`.
+    #[serde(skip)]
+    pub listen_url_source: Option<SecretSource>,
+    /// Where the [`Doorbell`](crate::Doorbell) listens: a direct connection to the same database when `url` leads through
+    /// a pooler in transaction mode. Hidden as `url` is. Default: `url`.
+    pub listen_url: Option<String>,
+    /// The schema of the outbox's tables. Default `outbox`.
+    pub schema: SchemaName,
+    /// Maximum connections per process, 3 to 100. The minimum is three per route, plus one if some events may match no
+    /// route. A low value makes reads, deletes and retries contend. Default `None`: the minimum plus two.
+    pub max_connections: Option<u32>,
+    /// PEM file of trusted CA certificates. Also enables verification for local servers. Default: the system's CA
+    /// certificates.
+    pub ca_file: Option<PathBuf>,
+}
+
+impl PgConfig {
+    /// The defaults for the database at a URL.
+    pub fn new(url: impl Into<String>) -> Self {
+        Self { url: url.into(), ..Self::default() }
+    }
+
+    /// Sets the schema of the outbox's tables.
+    #[must_use]
+    pub fn with_schema(mut self, schema: SchemaName) -> Self {
+        self.schema = schema;
+        self
+    }
+
+    /// Obtains the connection string from `source` on every connect.
+    #[must_use]
+    pub fn with_url_source(mut self, source: SecretSource) -> Self {
+        self.url_source = Some(source);
+        self
+    }
+
+    /// Sets where the doorbell listens.
+    #[must_use]
+    pub fn with_listen_url(mut self, url: impl Into<String>) -> Self {
+        self.listen_url = Some(url.into());
+        self
+    }
+
+    /// Sets the maximum connections per process, 3 to 100.
+    #[must_use]
+    pub const fn with_max_connections(mut self, max_connections: u32) -> Self {
+        self.max_connections = Some(max_connections);
+        self
+    }
+
+    /// Sets the trusted CA certificates.
+    #[must_use]
+    pub fn with_ca_file(mut self, ca_file: impl Into<PathBuf>) -> Self {
+        self.ca_file = Some(ca_file.into());
+        self
+    }
+
+    /// Checks that [`max_connections`](Self::max_connections) is enough for these routes.
+    ///
+    /// # Errors
+    /// Returns a [`ConfigError`] stating the required number.
+    pub fn check_routes(&self, routes: &Routes) -> Result<(), ConfigError> {
+        let (least, count) = (least_connections(routes), routes.len());
+        let too_few = self.max_connections.filter(|connections| *connections < least);
+        let left_over = if routes.match_all() { "" } else { ", one to look for events that no route takes" };
+        too_few.map_or(Ok(()), |connections| {
+            let plural = if count == 1 { "route" } else { "routes" };
+            let problem =
+                format!("must be at least {least} for {count} {plural} (three for each{left_over}), got {connections}");
+            Err(ConfigError::new("max_connections", problem))
+        })
+    }
+
+    /// Validates the configuration and returns the driver's options for the first host. Does not connect.
+    ///
+    /// The result prints the password in its `Debug`: never log it.
+    ///
+    /// # Errors
+    /// [`ConfigError`] with the field that is wrong.
+    pub fn connect_options(&self) -> Result<PgConnectOptions, ConfigError> {
+        if let Some(connections) = self.max_connections.filter(|connections| !MAX_CONNECTIONS.contains(connections)) {
+            let (low, high) = (MAX_CONNECTIONS.start(), MAX_CONNECTIONS.end());
+            let problem = format!("must be {low} to {high}, got {connections}");
+            return Err(ConfigError::new("max_connections", problem));
+        }
+        first_host("url", &self.connector())
+    }
+
+    /// As [`connect_options`](Self::connect_options), for the connection that listens.
+    ///
+    /// # Errors
+    /// [`ConfigError`] with the field that is wrong.
+    pub fn listen_options(&self) -> Result<PgConnectOptions, ConfigError> {
+        let is_set = self.listen_url.is_some() || self.listen_url_source.is_some();
+        first_host(if is_set { "listen_url" } else { "url" }, &self.listen_connector())
+    }
+
+    /// Opens a connection to the first usable host. Cancel safe.
+    ///
+    /// # Errors
+    /// Reports why each host failed, without the password.
+    pub async fn connect(&self) -> Result<PgConnection, StoreError> {
+        self.connector().connect().await
+    }
+
+    pub(crate) fn connector(&self) -> Connector {
+        Connector::new(self.url_source.clone().unwrap_or_else(|| constant(self.url.clone())), self.ca_file.clone())
+    }
+
+    pub(crate) fn listen_connector(&self) -> Connector {
+        let url = self.listen_url_source.clone().or_else(|| self.listen_url.clone().map(constant));
+        url.map_or_else(|| self.connector(), |url| Connector::new(url, self.ca_file.clone()))
+    }
+
+    pub(crate) fn validated_connector(&self) -> Result<Connector, ConfigError> {
+        self.connect_options().map(|_| self.connector())
+    }
+}
+
+fn constant(url: String) -> SecretSource {
+    SecretSource::new(move || url.clone())
+}
+
+fn first_host(field: &'static str, connector: &Connector) -> Result<PgConnectOptions, ConfigError> {
+    Ok(connector.target().map_err(|problem| ConfigError::new(field, problem))?.hosts.swap_remove(0))
+}
+
+impl Default for PgConfig {
+    fn default() -> Self {
+        let (url, schema) = (String::new(), SchemaName::default());
+        Self {
+            url,
+            listen_url: None,
+            url_source: None,
+            listen_url_source: None,
+            schema,
+            max_connections: None,
+            ca_file: None,
+        }
+    }
+}
+
+/// Hides the URL: it holds the password.
+impl fmt::Debug for PgConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PgConfig")
+            .field("schema", &self.schema)
+            .field("max_connections", &self.max_connections)
+            .field("ca_file", &self.ca_file)
+            .finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encryption_is_verified_beyond_this_machine() {
+        let check = |url: &str, ca_file: Option<&str>, expected: &str| {
+            let mut config = PgConfig::new(url);
+            config.ca_file = ca_file.map(PathBuf::from);
+            let options = config.connect_options().unwrap();
+            assert_eq!(format!("{:?}", options.get_ssl_mode()), expected, "{url}");
+        };
+        check("postgres://u@localhost/a", None, "Prefer");
+        check("postgres://u@127.0.0.1:1/a", None, "Prefer");
+        check("postgres://u@[::1]/a", None, "Prefer");
+        check("postgres://u@localhost/a?host=/run/postgresql", None, "Prefer");
+        check("postgres://u@localhost/a", Some("ca.pem"), "VerifyFull");
+        check("postgres://u@db.example/a", None, "VerifyFull");
+        check("postgres://u@db.example/a?sslmode=require", None, "VerifyFull");
+        check("postgres://u@db.example/a?sslmode=verify-ca", None, "VerifyCa");
+        check("postgres://u@db.example/a?sslmode=disable", None, "Disable");
+    }
+
+    #[test]
+    fn no_secret_is_shown() {
+        let config = PgConfig::new("postgres://u:hunter2@h/a");
+        assert!(!format!("{config:?}").contains("hunter2"));
+        for url in
+            ["postgres://u:hunter2@h:port/a", "mysql://u:hunter2@h/a", "hunter2", "postgres://u:hunter2@h/a?sslmode=x"]
+        {
+            let error = PgConfig::new(url).connect_options().unwrap_err();
+            assert_eq!(error.field, "url");
+            assert!(!format!("{error} {error:?}").contains("hunter2"), "{error}");
+        }
+        let error = PgConfig::new("postgres://h/a").with_max_connections(2).connect_options().unwrap_err();
+        assert_eq!(error.to_string(), "max_connections: must be 3 to 100, got 2");
+    }
+
+    #[test]
+    fn an_unknown_parameter_is_refused_by_name_and_its_value_never_shown() {
+        let problem = |query: &str| {
+            let error = PgConfig::new(format!("postgres://u:geheim@h/a?{query}")).connect_options().unwrap_err();
+            assert!(!format!("{error} {error:?}").contains("geheim"), "{error}");
+            error.to_string()
+        };
+        assert!(problem("pasword=geheim").starts_with("url: unknown parameter `pasword`; did you mean `password`?"));
+        assert!(problem("sslmode=disable&ssl=geheim").contains("`ssl`"));
+        // A piece of a password with special characters of its own.
+        assert!(problem("geheim").contains("`…`") && problem("geheim@h=1").contains("`…`"));
+        let bare = PgConfig::new("postgres://u:a?geheim=b@h/a").connect_options().unwrap_err();
+        assert!(bare.problem.contains("`…`") && !bare.problem.contains("geheim"), "{bare}");
+        for fits in ["", "sslmode=disable&host=/run", "options[search_path]=x&options=-c%20a=b", "user=a&password=b&"] {
+            PgConfig::new(format!("postgres://h/a?{fits}")).connect_options().unwrap();
+        }
+        let stray = PgConfig::new("postgres://u:geheim%zz@h/a").connect_options().unwrap_err();
+        assert!(stray.problem.starts_with("has a `%`") && !stray.problem.contains("geheim"), "{stray}");
+        for url in ["postgres://u:geheim%zz@h/a", "postgres://h/a?pasword=geheim"] {
+            let error = PgConfig::new("postgres://h/a").with_listen_url(url).listen_options().unwrap_err();
+            assert!(error.field == "listen_url" && !error.problem.contains("geheim"), "{error}");
+        }
+    }
+
+    #[test]
+    fn each_route_has_connections_of_its_own() {
+        let filter = |name: &str| outbox_core::Filter::default().aggregate_types([name]).unwrap();
+        let one = Routes::everything("a");
+        let some = Routes::new([("a", filter("x")), ("b", filter("y"))]).unwrap();
+        let all = Routes::new([("a", filter("x")), ("b", outbox_core::Filter::default())]).unwrap();
+        let counts = [&one, &all, &some].map(|routes| (least_connections(routes), default_connections(routes)));
+        assert_eq!(counts, [(3, 5), (6, 8), (7, 9)]);
+        let config = PgConfig::new("postgres://h/a");
+        config.check_routes(&some).unwrap();
+        config.clone().with_max_connections(3).check_routes(&one).unwrap();
+        config.clone().with_max_connections(7).check_routes(&some).unwrap();
+        let error = config.with_max_connections(6).check_routes(&some).unwrap_err();
+        let expected =
+            "must be at least 7 for 2 routes (three for each, one to look for events that no route takes), got 6";
+        assert_eq!((&*error.field, error.problem.as_str()), ("max_connections", expected));
+    }
+}

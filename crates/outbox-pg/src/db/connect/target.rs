@@ -1,0 +1,261 @@
+//! Translates libpq parameters into driver options, one set per host.
+
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use outbox_core::Redactor;
+use outbox_core::wire::percent_encode;
+use sqlx::ConnectOptions as _;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+use super::conninfo::{self, MALFORMED, Parameters};
+
+/// Shown in `pg_stat_activity` unless the connection string sets a name.
+const APPLICATION_NAME: &str = "outbox-relay";
+
+/// Longer parameter names are not quoted in errors.
+const MAX_NAME_BYTES: usize = 40;
+
+/// How a parameter is handled.
+enum Support {
+    /// Passed to sqlx.
+    Driver,
+    /// Implemented in this module.
+    Connector,
+    /// A transport hint that sqlx lacks and that does not affect security.
+    Hint,
+    /// Only these values match what sqlx does. Others are refused with the remedy.
+    Only(&'static [&'static str], &'static str),
+}
+
+use Support::{Connector, Driver, Hint, Only};
+
+const VERIFY_INSTEAD: &str = "remove it and authenticate the server with `sslmode=verify-full`";
+
+/// The parameters of libpq 18, and the additional spellings that sqlx accepts.
+const PARAMETERS: &[(&[&str], Support)] = &[
+    (&["user", "password", "dbname", "options", "application_name", "statement-cache-capacity"], Driver),
+    (&["sslcert", "ssl-cert", "sslkey", "ssl-key"], Driver),
+    (&["host", "hostaddr", "port", "connect_timeout", "fallback_application_name"], Connector),
+    (SSL_MODE, Connector),
+    (SSL_ROOT, Connector),
+    (&["keepalives", "keepalives_idle", "keepalives_interval", "keepalives_count", "tcp_user_timeout"], Hint),
+    (&["client_encoding", "load_balance_hosts", "max_protocol_version", "sslcompression", "sslnegotiation"], Hint),
+    (&["krbsrvname", "gsslib", "gssdelegation"], Hint),
+    (
+        &["target_session_attrs"],
+        Only(
+            &["any", "read-write", "primary", "prefer-standby"],
+            "the outbox needs the primary; use `target_session_attrs=read-write`",
+        ),
+    ),
+    (&["channel_binding"], Only(&["disable", "prefer"], "use `sslmode=verify-full&channel_binding=disable`")),
+    (&["gssencmode"], Only(&["disable", "prefer"], "use `sslmode=verify-full&gssencmode=disable`")),
+    (&["ssl"], Only(&["true"], "use `sslmode`")),
+    (&["requiressl"], Only(&["0", "1"], "use `sslmode`")),
+    (&["sslsni"], Only(&["1"], "remove it; the server name is always sent")),
+    (&["sslcertmode"], Only(&["allow"], "remove it; a certificate is sent if `sslcert` is set")),
+    (&["ssl_min_protocol_version"], Only(&["TLSv1", "TLSv1.1", "TLSv1.2"], "set it on the server instead")),
+    (&["ssl_max_protocol_version"], Only(&["TLSv1.3"], "set it on the server instead")),
+    (&["min_protocol_version"], Only(&["3.0"], "remove it; protocol 3.0 is used")),
+    (&["replication"], Only(&["0", "false", "off", "no"], "remove it")),
+    (&["require_auth", "requirepeer", "sslcrl", "sslcrldir"], Only(&[], VERIFY_INSTEAD)),
+    (&["sslkeylogfile"], Only(&[], "remove it")),
+    (&["sslpassword"], Only(&[], "decrypt the key with `openssl pkey` and pass the result as `sslkey`")),
+    (&["passfile"], Only(&[], "set the environment variable PGPASSFILE instead")),
+    (&["service"], Only(&[], "copy the service's parameters into the connection string")),
+    (
+        &[
+            "scram_client_key",
+            "scram_server_key",
+            "oauth_issuer",
+            "oauth_client_id",
+            "oauth_client_secret",
+            "oauth_scope",
+        ],
+        Only(&[], "use a password or a client certificate"),
+    ),
+];
+
+const SSL_MODE: &[&str] = &["sslmode", "ssl-mode"];
+const SSL_ROOT: &[&str] = &["sslrootcert", "ssl-root-cert", "ssl-ca"];
+
+/// A validated connection string. It has no `Debug`, because the driver's options print the password.
+pub(crate) struct Target {
+    /// Never empty.
+    pub(crate) hosts: Vec<PgConnectOptions>,
+    pub(super) connect_timeout: Option<Duration>,
+    /// Whether to skip replicas and read-only servers.
+    pub(super) needs_writable: bool,
+    pub(super) redactor: Redactor,
+}
+
+impl Target {
+    /// Errors name parameters but never quote values.
+    pub(crate) fn parse(text: &str, ca_file: Option<&Path>) -> Result<Self, String> {
+        let parameters = conninfo::parse(text)?;
+        // After a wrong separator or an empty value, the password would become part of a name that errors quote.
+        let swallows = |(name, value): &&(String, String)| match name.as_str() {
+            "host" | "hostaddr" => value.contains('='),
+            "user" | "dbname" => value.to_lowercase().contains("password="),
+            _ => false,
+        };
+        if let Some((name, _)) = parameters.iter().find(swallows) {
+            return Err(format!(
+                "`{name}` contains another parameter; separate parameters with spaces, or with `&` in a URL"
+            ));
+        }
+        let query = driver_query(&parameters, text)?;
+        let list = |names| last(&parameters, names).unwrap_or_default().split(',').map(str::trim).collect::<Vec<_>>();
+        let (names, ports) = (list(&["host", "hostaddr"]), list(&["port"]));
+        if ports.len() != 1 && ports.len() != names.len() {
+            return Err(format!("lists {} hosts but {} ports", names.len(), ports.len()));
+        }
+        let mut hosts = Vec::new();
+        for (host, port) in names.iter().zip(ports.iter().cycle()) {
+            // Parsing a URL is the only way to make sqlx look up this host in the password file.
+            let authority = if host.is_empty() { "" } else { "localhost" };
+            let url = format!("postgres://{authority}?{}{}{query}", pair("host", host), pair("port", port));
+            let mut options: PgConnectOptions = url.parse().map_err(|_| MALFORMED)?;
+            if options.get_application_name().is_none() {
+                options = options
+                    .application_name(last(&parameters, &["fallback_application_name"]).unwrap_or(APPLICATION_NAME));
+            }
+            // Poolers reject `extra_float_digits` at startup; `read_begin.sql` sets it where it matters.
+            hosts.push(with_tls(options, &parameters, ca_file)?.extra_float_digits(None).disable_statement_logging());
+        }
+        let seconds = last(&parameters, &["connect_timeout"]).unwrap_or("0").trim().parse::<i32>();
+        let seconds = seconds.map_err(|_| "`connect_timeout` must be a whole number of seconds")?;
+        let mut redactor = Redactor::default();
+        redactor.add(last(&parameters, &["password"]).unwrap_or_default());
+        Ok(Self {
+            connect_timeout: u64::try_from(seconds).ok().filter(|seconds| *seconds > 0).map(Duration::from_secs),
+            needs_writable: hosts.len() > 1
+                || matches!(last(&parameters, &["target_session_attrs"]), Some("read-write" | "primary")),
+            hosts,
+            redactor,
+        })
+    }
+}
+
+/// Rejects unsupported parameters, and encodes those that sqlx implements.
+fn driver_query(parameters: &Parameters, text: &str) -> Result<String, String> {
+    let mut query = String::new();
+    for (name, value) in parameters {
+        let key = if name.starts_with("options[") && name.ends_with(']') { "options" } else { name };
+        match PARAMETERS.iter().find(|(names, _)| names.contains(&key)).map(|(_, support)| support) {
+            None => return Err(unknown(name, text)),
+            Some(Driver) => query.push_str(&pair(name, value)),
+            Some(Only(allowed, remedy)) if !value.is_empty() && !allowed.contains(&value.as_str()) => {
+                return Err(format!("the driver does not support this setting of `{name}`; {remedy}"));
+            }
+            Some(_) => {}
+        }
+    }
+    Ok(query)
+}
+
+fn unknown(name: &str, text: &str) -> String {
+    // An unescaped `?` or space in a password turns the rest of it into a parameter name.
+    let in_password = text.split_once('?').is_none_or(|(_, rest)| rest.contains('@'));
+    let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    let name = if plain && (1..=MAX_NAME_BYTES).contains(&name.len()) { name } else { "…" };
+    let known = PARAMETERS.iter().flat_map(|(names, _)| *names);
+    match known.map(|known| (strsim::damerau_levenshtein(name, known), known)).min() {
+        Some((..=2, known)) => format!("unknown parameter `{name}`; did you mean `{known}`?"),
+        _ => {
+            format!("unknown parameter `{}`; only libpq parameters are accepted", if in_password { "…" } else { name })
+        }
+    }
+}
+
+/// Applies the policy documented on [`PgConfig`](crate::PgConfig). `PGSSLMODE` is ignored, so it cannot disable verification.
+fn with_tls(
+    options: PgConnectOptions,
+    parameters: &Parameters,
+    ca_file: Option<&Path>,
+) -> Result<PgConnectOptions, &'static str> {
+    let default =
+        if matches!(last(parameters, &["ssl", "requiressl"]), Some("true" | "1")) { "require" } else { "prefer" };
+    let mode = last(parameters, SSL_MODE).unwrap_or(default).parse();
+    let mode = mode.map_err(|_| "`sslmode` must be disable, allow, prefer, require, verify-ca or verify-full")?;
+    let (root, host) = (last(parameters, SSL_ROOT), options.get_host());
+    let local = host == "localhost" || host.starts_with('/') || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let verify = !local || ca_file.is_some() || root == Some("system");
+    let options = options.ssl_mode(match mode {
+        PgSslMode::Disable | PgSslMode::VerifyCa if root == Some("system") => {
+            return Err("`sslrootcert=system` requires `sslmode=verify-full`");
+        }
+        PgSslMode::Allow | PgSslMode::Prefer | PgSslMode::Require if verify => PgSslMode::VerifyFull,
+        PgSslMode::Require if root.is_some() => PgSslMode::VerifyCa,
+        mode => mode,
+    });
+    Ok(match ca_file.or(root.filter(|root| *root != "system").map(Path::new)) {
+        Some(file) => options.ssl_root_cert(file),
+        None => options,
+    })
+}
+
+/// The last value given under any of these names. As in libpq, an empty value selects the default.
+fn last<'a>(parameters: &'a Parameters, names: &[&str]) -> Option<&'a str> {
+    let (_, value) = parameters.iter().rfind(|(name, _)| names.contains(&name.as_str()))?;
+    Some(value.as_str()).filter(|value| !value.is_empty())
+}
+
+fn pair(name: &str, value: &str) -> String {
+    let encode = |text| percent_encode(text, |character| character.is_ascii_alphanumeric());
+    if value.is_empty() { String::new() } else { format!("{}={}&", encode(name), encode(value)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Target;
+    use crate::db::connect::address;
+
+    #[test]
+    fn accepts_libpq_connection_strings() {
+        for (text, expected) in [
+            ("postgres://app:pw@a:1/db?connect_timeout=10&keepalives=1&channel_binding=prefer", "a:1 VerifyFull"),
+            ("postgres://app@localhost:1/db?sslrootcert=system", "localhost:1 VerifyFull"),
+            ("postgres://app@localhost:1/db?ssl=true", "localhost:1 Require"),
+            ("postgresql://app:pw@/db?host=/run/pg&port=1", "/run/pg:1 Prefer"),
+            ("postgresql://app@%2Frun%2Fpg:1/db", "/run/pg:1 Prefer"),
+            ("postgresql://app:p,w@a:1,[::1]:2/db?target_session_attrs=read-write", "a:1 VerifyFull, ::1:2 Prefer"),
+            ("postgres:///db?host=a,b&port=1&user=app&sslmode=disable", "a:1 Disable, b:1 Disable"),
+            (r"host=a,b port = 1,2 password='p \' w' user=app dbname='db'", "a:1 VerifyFull, b:2 VerifyFull"),
+        ] {
+            let hosts = Target::parse(text, None).unwrap().hosts;
+            let found: Vec<_> =
+                hosts.iter().map(|host| format!("{} {:?}", address(host), host.get_ssl_mode())).collect();
+            assert_eq!(found.join(", "), expected, "{text}");
+            assert!(
+                hosts.iter().all(|host| host.get_username() == "app" && host.get_database() == Some("db")),
+                "{text}"
+            );
+        }
+    }
+
+    #[test]
+    fn refusals_give_the_remedy_without_the_password() {
+        for (text, remedy) in [
+            ("postgres://u:s3cret@a/db,postgres://u:s3cret@b/db", "list the hosts in one"),
+            (
+                "postgres://u:s3cret@a/db?sslmode=require&channel_binding=require",
+                "sslmode=verify-full&channel_binding=disable",
+            ),
+            ("postgres://a/db?sslcrl=revoked.pem", "`sslcrl`"),
+            ("postgres://a/db?sslpassword=s3cret", "openssl pkey"),
+            ("postgres://a/db?conect_timeout=1", "did you mean `connect_timeout`?"),
+            ("postgres://a/db?target_session_attrs=standby", "needs the primary"),
+            ("host=a,b,c port=1,2", "3 hosts but 2 ports"),
+            ("password=my s3cret=1", "unknown parameter"),
+            ("host=a,b;password=s3cret", "`host` contains another"),
+            ("user= password=s3cret", "`user` contains another"),
+            ("password='s3cret", "must look like"),
+        ] {
+            let error = Target::parse(text, None).err().unwrap();
+            assert!(error.contains(remedy) && !error.contains("s3cret"), "{text}: {error}");
+        }
+    }
+}

@@ -1,0 +1,9 @@
+//! Database access shared by all other modules: configuration, connections, timeouts and error classification.
+
+pub(crate) mod config;
+pub(crate) mod connect;
+pub(crate) mod error;
+pub(crate) mod row;
+pub(crate) mod schema;
+pub(crate) mod sequence;
+pub(crate) mod session;

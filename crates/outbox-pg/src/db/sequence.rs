@@ -1,0 +1,40 @@
+//! Detects id sequences that are behind their table, as after logical replication, which copies rows but not sequences.
+
+use sqlx::{AssertSqlSafe, PgConnection};
+
+use crate::SchemaName;
+use crate::db::schema::filled;
+use crate::db::session;
+
+/// Returns a message for each sequence that is behind, among those that this role may read.
+pub(crate) async fn problems(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
+    let mut problems = Vec::new();
+    for table in ["events", "scheduled", "audit"] {
+        let sql = filled(&schema.sql(include_str!("sql/check_sequence.sql")), &[("{table}", table)]);
+        if holds(conn, &sql).await? {
+            problems.push(problem(schema, table));
+        }
+    }
+    Ok(problems)
+}
+
+/// Evaluates a condition. It is false if a table or a privilege is missing, which other checks report.
+pub(crate) async fn holds(conn: &mut PgConnection, sql: &str) -> Result<bool, sqlx::Error> {
+    let mut savepoint = session::looking(conn).await?;
+    let result = sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(&mut *savepoint).await;
+    savepoint.rollback().await?;
+    match result {
+        Err(sqlx::Error::Database(error)) if error.code().is_some_and(|code| code.starts_with("42")) => Ok(false),
+        result => result,
+    }
+}
+
+/// Describes the problem, with a fix that never moves the sequence backwards while writers are stopped.
+pub(crate) fn problem(schema: &SchemaName, table: &str) -> String {
+    let (sequence, schema) = (schema.literal(&format!("{table}_id_seq")), schema.quoted());
+    // tidy: this text is printed, not executed
+    let fix = format!("SELECT setval({sequence}, greatest(max(id), nextval({sequence}))) FROM {schema}.{table};");
+    format!(
+        "{schema}.{table} has ids above its sequence, so new rows overtake or collide with old ones; stop writers and run: {fix}"
+    )
+}

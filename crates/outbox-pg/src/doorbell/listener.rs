@@ -1,0 +1,267 @@
+//! The listening session: one connection that receives notifications and holds the key.
+
+use std::time::Duration;
+
+use sqlx::postgres::{PgConnection, PgListener, PgPoolOptions};
+use sqlx::{Acquire, Connection, Executor, Postgres, Row as _};
+use tokio::time::{Instant, timeout, timeout_at};
+use uuid::Uuid;
+
+use super::state::{Cover, Key, Ring};
+use crate::SchemaName;
+use crate::db::connect::Connector;
+
+/// What a relay says with its notification when it has given the key back; producers say nothing.
+const RETURNED: &str = "returned";
+
+/// The longest time to connect, login included.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
+
+/// The longest wait for an answer to a statement that never waits for a lock.
+const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+
+/// How long a notification to itself may take: without one there is no session, only somebody's connection.
+const ECHO_DEADLINE: Duration = Duration::from_secs(2);
+
+/// How often it is asked which session of the server two connections meet.
+const LOOKS: usize = 10;
+
+/// An idle session is asked for a sign of life this often: the driver has no keepalive of its own.
+const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+
+/// Why there is no doorbell.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum Silent {
+    /// The trigger that rings is missing or disabled.
+    #[error(
+        "the trigger outbox_doorbell on {schema}.events is missing or disabled; run `outbox-relay migrate up --doorbell`"
+    )]
+    NoTrigger { schema: String },
+    /// Producers ring with another table's key.
+    #[error("the table {schema}.events has been replaced by another; the doorbell begins anew")]
+    Replaced { schema: String },
+    /// A pooler hands the session to others between transactions.
+    #[error(
+        "this connection shares its session with others, behind a pooler in transaction mode; set database.listen_url to a \
+         direct connection"
+    )]
+    Shared,
+    /// Notifications don't come through.
+    #[error(
+        "a notification sent to this connection did not arrive within {ECHO_DEADLINE:?}, as behind a pooler in \
+         transaction mode; set database.listen_url to a direct connection"
+    )]
+    NoEcho,
+    /// No answer in time.
+    #[error("no answer from the database within {0:?}")]
+    Late(Duration),
+    /// The connection closed.
+    #[error("the connection closed")]
+    Closed,
+    /// What the database said.
+    #[error(transparent)]
+    Sql(#[from] sqlx::Error),
+    #[error(transparent)]
+    Connect(#[from] outbox_core::StoreError),
+}
+
+#[derive(Debug)]
+pub(super) struct Line {
+    listener: PgListener,
+    /// The number of the table `events`, whose trigger rings.
+    events: i64,
+    schema: SchemaName,
+    channel: String,
+    answered: Instant,
+}
+
+impl Line {
+    /// Connects, listens, and proves that a notification reaches this session before anything is held by it.
+    pub(super) async fn open(
+        listening: &Connector,
+        notifying: &Connector,
+        schema: &SchemaName,
+    ) -> Result<Self, Silent> {
+        let (second, host) = listening.select_host().await?;
+        let connecting = async {
+            // Of one connection, which the listener keeps; a lost one is never replaced behind our back.
+            let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
+            let pool = pool.acquire_timeout(CONNECT_DEADLINE).connect_with(host).await?;
+            let mut listener = PgListener::connect_with(&pool).await?;
+            listener.ignore_pool_close_event(true);
+            listener.eager_reconnect(false);
+            Ok::<_, sqlx::Error>(listener)
+        };
+        let mut listener = within(CONNECT_DEADLINE, connecting).await?;
+        let events = rings_for(&mut listener, schema).await?;
+        prove(&mut listener, second, notifying).await?;
+        let channel = format!("outbox_{events}");
+        within(ANSWER_DEADLINE, listener.listen(&channel)).await?;
+        let settings = sqlx::raw_sql(include_str!("sql/doorbell_session.sql"));
+        within(ANSWER_DEADLINE, listener.execute(settings)).await?;
+        Ok(Self { listener, events, schema: schema.clone(), channel, answered: Instant::now() })
+    }
+
+    /// Forgets what has rung so far, and then tries to get the key. Never waits for it.
+    pub(super) async fn ask(&mut self) -> Result<Key, Silent> {
+        while self.listener.next_buffered().is_some() {}
+        // Prepared once: the session is proved to be its own.
+        let ask = sqlx::query_as(include_str!("sql/doorbell_ask.sql")).bind(self.events);
+        let answer: (bool, bool) = within(ANSWER_DEADLINE, ask.fetch_one(&mut self.listener)).await?;
+        self.answered = Instant::now();
+        Ok(match answer {
+            (true, _) => Key::Got,
+            (false, true) => Key::Held,
+            (false, false) => Key::Busy,
+        })
+    }
+
+    /// Gives the key back, and notifies whom it covered.
+    pub(super) async fn give_back(&mut self) -> Result<(), Silent> {
+        let back = sqlx::query(include_str!("sql/doorbell_give_back.sql")).persistent(false);
+        let back = back.bind(self.events).bind(&self.channel).bind(RETURNED).execute(&mut self.listener);
+        within(ANSWER_DEADLINE, back).await?;
+        self.answered = Instant::now();
+        Ok(())
+    }
+
+    /// Whether commits that notify wait for each other at this moment.
+    pub(super) async fn is_crowded(&mut self) -> Result<bool, Silent> {
+        let crowded = sqlx::query_scalar(include_str!("sql/doorbell_crowd.sql")).fetch_one(&mut self.listener);
+        let crowded = within(ANSWER_DEADLINE, crowded).await?;
+        self.answered = Instant::now();
+        Ok(crowded)
+    }
+
+    /// Takes what rings, for as long as nobody waits for it: what is not read stays in the server's queue, which is one for
+    /// all its databases. Returns when the session is lost.
+    pub(super) async fn ignore(&mut self) -> Silent {
+        loop {
+            if let Err(why) = self.rung(Cover::Other).await {
+                return why;
+            }
+        }
+    }
+
+    /// Whether the last sign of life is old.
+    pub(super) fn is_silent(&self) -> bool {
+        self.answered.elapsed() >= SIGN_OF_LIFE
+    }
+
+    /// A sign of life, if the last one is old: whether the trigger is there still, and the table.
+    pub(super) async fn check(&mut self) -> Result<(), Silent> {
+        if self.is_silent() {
+            if rings_for(&mut self.listener, &self.schema).await? != self.events {
+                return Err(Silent::Replaced { schema: self.schema.quoted().to_owned() });
+            }
+            self.answered = Instant::now();
+        }
+        Ok(())
+    }
+
+    /// Returns who has rung, when somebody has for a relay that is covered so.
+    ///
+    /// Cancel safe: what has arrived and is not returned is returned by the next call, or forgotten by
+    /// [`Line::ask`].
+    pub(super) async fn rung(&mut self, cover: Cover) -> Result<Ring, Silent> {
+        loop {
+            match self.listener.try_recv().await {
+                Ok(Some(heard)) if heard.channel() == self.channel => {
+                    if heard.payload() != RETURNED {
+                        return Ok(Ring::Commit);
+                    }
+                    if cover.ends_with_return() {
+                        return Ok(Ring::Return);
+                    }
+                }
+                Ok(Some(_)) => {}
+                Ok(None) => return Err(Silent::Closed),
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+}
+
+/// The number of the table whose trigger rings.
+async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, Silent> {
+    let looking = async {
+        // In a transaction: at first nothing has proved that this is one session.
+        let mut looking = Acquire::begin(listener).await?;
+        let ready = sqlx::query_as(include_str!("sql/doorbell_ready.sql")).persistent(false);
+        let ready: Option<(i64, bool)> = ready.bind(schema.as_str()).fetch_optional(&mut *looking).await?;
+        looking.commit().await?;
+        Ok(ready)
+    };
+    match within(ANSWER_DEADLINE, looking).await? {
+        Some((events, true)) => Ok(events),
+        _ => Err(Silent::NoTrigger { schema: schema.quoted().to_owned() }),
+    }
+}
+
+/// Proves that this session is nobody else's, and that a notification from another connection reaches it.
+async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Connector) -> Result<(), Silent> {
+    // First without listening: in a pooler's session that would last, and its next users get what they never asked for.
+    if within(CONNECT_DEADLINE, is_shared(listener, second)).await? {
+        return Err(Silent::Shared);
+    }
+    within(ANSWER_DEADLINE, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_forget.sql")))).await?;
+    let echo = format!("outbox_echo_{}", Uuid::now_v7().simple());
+    within(ANSWER_DEADLINE, listener.listen(&echo)).await?;
+    let mut other = notifying.connect().await?;
+    let sent = async {
+        let mut transaction = Connection::begin(&mut other).await?;
+        let notify = sqlx::query(include_str!("sql/doorbell_notify.sql")).persistent(false);
+        notify.bind(&echo).execute(&mut *transaction).await?;
+        transaction.commit().await?;
+        other.close().await
+    };
+    within(CONNECT_DEADLINE, sent).await?;
+    heard(listener, &echo).await?;
+    within(ANSWER_DEADLINE, listener.unlisten(&echo)).await
+}
+
+/// Whether a pooler in transaction mode stands between: then two connections meet one session of the server sooner or
+/// later, or one meets several.
+async fn is_shared(listener: &mut PgListener, mut other: PgConnection) -> Result<bool, sqlx::Error> {
+    let mut before = None::<(i32, i32)>;
+    for look in 0..LOOKS {
+        // In turns, for relays that look in step with each other may go round with the pooler, and meet the same each time.
+        let met = if look.is_multiple_of(2) {
+            let first = which(&mut *listener).await?;
+            (first, which(&mut other).await?)
+        } else {
+            let first = which(&mut other).await?;
+            (which(&mut *listener).await?, first)
+        };
+        if met.0 == met.1 || before.is_some_and(|before| before != met) {
+            return Ok(true);
+        }
+        before = Some(met);
+    }
+    other.close().await?;
+    Ok(false)
+}
+
+async fn which(conn: impl Executor<'_, Database = Postgres>) -> Result<i32, sqlx::Error> {
+    conn.fetch_one(sqlx::raw_sql(include_str!("sql/doorbell_which.sql"))).await?.try_get(0)
+}
+
+async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), Silent> {
+    let deadline = Instant::now() + ECHO_DEADLINE;
+    loop {
+        match timeout_at(deadline, listener.try_recv()).await {
+            Ok(Ok(Some(heard))) if heard.channel() == channel => return Ok(()),
+            Ok(Ok(Some(_))) => {}
+            Ok(Ok(None)) => return Err(Silent::Closed),
+            Ok(Err(error)) => return Err(error.into()),
+            Err(_) => return Err(Silent::NoEcho),
+        }
+    }
+}
+
+async fn within<T>(deadline: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, Silent> {
+    match timeout(deadline, call).await {
+        Ok(result) => Ok(result?),
+        Err(_) => Err(Silent::Late(deadline)),
+    }
+}

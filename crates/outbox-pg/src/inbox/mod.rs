@@ -1,0 +1,261 @@
+//! Consumer-side deduplication.
+//!
+//! The inbox table lives in the consumer's database, independent of any outbox. Accept an event in the transaction that
+//! applies its effects, so that both commit atomically:
+//!
+//! ```no_run
+//! use outbox_core::EventId;
+//! use outbox_pg::inbox::{Arrival, Inbox};
+//!
+//! # async fn shows(pool: sqlx::PgPool, event_id: EventId) -> Result<(), Box<dyn std::error::Error>> {
+//! let inbox = Inbox::default();
+//! let mut tx = pool.begin().await?;
+//! if inbox.accept(&mut tx, "billing", event_id).await? == Arrival::First {
+//!     sqlx::query("UPDATE accounts SET orders = orders + 1").execute(&mut *tx).await?;
+//! }
+//! tx.commit().await?;
+//! // Acknowledge the message only now, a copy too.
+//! # Ok(())
+//! # }
+//! ```
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{EventId, MAX_NAME_BYTES};
+use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
+use thiserror::Error;
+
+use crate::SchemaName;
+
+/// The minimum retention for [`Inbox::purge`]: two weeks.
+///
+/// Retention must outlast any redelivery. Relay retries end within an hour by default, but brokers can redeliver while
+/// they retain a message: up to 14 days for SQS (the longest fixed limit), 7 by default for Kafka. The inbox cannot
+/// consult the outbox, which is in another database.
+pub const MIN_RETENTION: Duration = Duration::from_secs(14 * 24 * 60 * 60);
+
+/// The recommended retention: 30 days, which also covers dead letters redriven weeks later. At a million events a day,
+/// the table takes about 4 GB.
+pub const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+
+/// The most rows that one statement of [`Inbox::purge`] deletes: some tens of milliseconds.
+const PURGED_AT_ONCE: u32 = 10_000;
+
+/// Longer ones are cut to a thousand years: PostgreSQL's times do not begin much earlier.
+const MAX_RETENTION_MICROS: i64 = 1000 * 365 * 24 * 60 * 60 * 1_000_000;
+
+/// How long [`Inbox::create`] waits for others who do the same.
+const WAIT_FOR_OTHERS: &str = "60s";
+
+/// Whether an event has come before.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[must_use = "a copy must have no second effect"]
+pub enum Arrival {
+    /// This consumer has not processed the event. Apply its effects in this transaction.
+    First,
+    /// The event was already processed. Acknowledge the message and skip it.
+    Duplicate,
+}
+
+/// The inbox in one schema of the consumer's database. Cheap to clone; holds no connection.
+///
+/// [`Inbox::default`] is the one in the schema `inbox`. Any schema will do, that of the consumer's own tables too.
+#[derive(Debug, Clone)]
+pub struct Inbox {
+    schema: SchemaName,
+    named: bool,
+    accept: Arc<str>,
+    purge: Arc<str>,
+}
+
+/// An error from an inbox operation.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum InboxError {
+    /// A consumer's name must have 1 to 255 bytes and no U+0000. Nothing was sent: the transaction can go on.
+    #[error("the consumer's name must have 1 to {MAX_NAME_BYTES} bytes and no U+0000, got {bytes} bytes")]
+    Consumer {
+        /// Its length in bytes of UTF-8.
+        bytes: usize,
+    },
+    /// The retention is too short to cover redeliveries. Nothing was deleted.
+    #[error(
+        "a retention of {} days is too short: copies may come for {} days", given.as_secs() / 86_400, 
+        MIN_RETENTION.as_secs() / 86_400
+    )]
+    ShortRetention {
+        /// The requested retention.
+        given: Duration,
+    },
+    /// The table or its schema could not be created.
+    #[error("no inbox could be made in schema \"{schema}\": let an administrator do it, or grant this role CREATE")]
+    Create {
+        /// The schema.
+        schema: String,
+        /// The database error.
+        #[source]
+        source: sqlx::Error,
+    },
+    /// The inbox table does not exist.
+    #[error("schema \"{schema}\" holds no inbox: call Inbox::create once, or run the text of Inbox::sql")]
+    Missing {
+        /// The schema.
+        schema: String,
+        /// The database error.
+        #[source]
+        source: sqlx::Error,
+    },
+    /// The role lacks a required privilege.
+    #[error(
+        "this role lacks a right to the inbox: USAGE on schema \"{schema}\" and INSERT on its table processed_events; who \
+         purges also needs DELETE and SELECT"
+    )]
+    Denied {
+        /// The schema.
+        schema: String,
+        /// The database error.
+        #[source]
+        source: sqlx::Error,
+    },
+    /// Anything else, for example a lost connection or a serialization failure: roll back, and let the message come again.
+    #[error("the inbox could not be used")]
+    Database(#[from] sqlx::Error),
+}
+
+impl Inbox {
+    /// The inbox in a schema.
+    #[must_use]
+    pub fn new(schema: SchemaName) -> Self {
+        let accept = schema.sql(include_str!("sql/inbox_accept.sql"));
+        let purge = schema.sql(include_str!("sql/inbox_purge.sql"));
+        Self { schema, named: true, accept, purge }
+    }
+
+    /// Disables named prepared statements. See
+    /// [`Outbox::without_named_statements`](crate::Outbox::without_named_statements).
+    #[must_use]
+    pub const fn without_named_statements(mut self) -> Self {
+        self.named = false;
+        self
+    }
+
+    /// Creates the table and schema if missing. Safe to call concurrently and at every startup: if the table exists,
+    /// this changes nothing and needs no privileges.
+    ///
+    /// # Errors
+    /// [`InboxError::Create`] and [`InboxError::Database`]; nothing was changed. The connection must not be inside a
+    /// transaction.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
+    pub async fn create(&self, conn: &mut PgConnection) -> Result<(), InboxError> {
+        // As with the migrations: read committed, or what others have just created would not be seen.
+        let mut tx = conn.begin_with(include_str!("../migrate/sql/migrate_begin.sql")).await?;
+        let settings = sqlx::query(include_str!("../migrate/sql/migrate_settings.sql")).persistent(false);
+        settings.bind(format!("{}, pg_temp", self.schema.quoted())).bind(WAIT_FOR_OTHERS).execute(&mut *tx).await?;
+        let lock = sqlx::query(include_str!("../migrate/sql/migrate_lock.sql")).persistent(false);
+        lock.bind(self.schema.as_str()).execute(&mut *tx).await?;
+        let found = sqlx::query_as(include_str!("sql/inbox_found.sql")).persistent(false).bind(self.schema.as_str());
+        let (has_schema, has_table): (bool, bool) = found.fetch_one(&mut *tx).await?;
+        let refused = |source| InboxError::Create { schema: self.schema.to_string(), source };
+        if !has_schema {
+            let schema = self.schema.sql(include_str!("../migrate/sql/migrate_schema.sql"));
+            sqlx::raw_sql(AssertSqlSafe(schema)).execute(&mut *tx).await.map_err(refused)?;
+        }
+        if !has_table {
+            let table = self.schema.sql(include_str!("sql/inbox_create.sql"));
+            sqlx::raw_sql(AssertSqlSafe(table)).execute(&mut *tx).await.map_err(refused)?;
+        }
+        Ok(tx.commit().await?)
+    }
+
+    /// The statements that create the table in an existing schema, for the tool that migrates the consumer's database.
+    #[must_use]
+    pub fn sql(&self) -> String {
+        self.schema.sql(include_str!("sql/inbox_create.sql")).as_ref().to_owned()
+    }
+
+    /// Records an event as processed by a consumer, in the transaction that applies its effects.
+    ///
+    /// Exactly one concurrent delivery is first. The others wait for its transaction, up to `lock_timeout`: on commit
+    /// they are duplicates, and on rollback one becomes first. Each consumer name is tracked independently. To avoid
+    /// deadlocks, use a consistent order when accepting several events in one transaction.
+    ///
+    /// A transaction is required; otherwise the event would be recorded before its effects commit:
+    ///
+    /// ```compile_fail,E0308
+    /// # async fn shows(mut conn: sqlx::PgConnection, event_id: outbox_core::EventId) {
+    /// let _ = outbox_pg::inbox::Inbox::default().accept(&mut conn, "billing", event_id).await;
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// [`InboxError::Consumer`] leaves the transaction usable. Other errors abort it, or only the savepoint when inside
+    /// `tx.begin()`: roll back and leave the message unacknowledged for redelivery. Under `REPEATABLE READ` and
+    /// `SERIALIZABLE`, a concurrent duplicate causes such an error, which does not recur on redelivery.
+    ///
+    /// # Cancel safety
+    /// If the future is dropped, the event may or may not be accepted in this transaction: roll it back.
+    pub async fn accept(
+        &self,
+        tx: &mut Transaction<'_, Postgres>,
+        consumer: &str,
+        event_id: EventId,
+    ) -> Result<Arrival, InboxError> {
+        if !(1..=MAX_NAME_BYTES).contains(&consumer.len()) || consumer.contains('\0') {
+            return Err(InboxError::Consumer { bytes: consumer.len() });
+        }
+        let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.accept))).persistent(self.named);
+        let query = query.bind(consumer).bind(event_id.as_uuid());
+        let done = query.execute(&mut **tx).await.map_err(|error| self.error(error))?;
+        Ok(if done.rows_affected() > 0 { Arrival::First } else { Arrival::Duplicate })
+    }
+
+    /// Deletes entries older than `retention` by the database clock, and returns the count.
+    ///
+    /// Each batch commits separately unless the caller has a transaction open. Purging does not block consumers and can
+    /// run concurrently. Once a day is enough.
+    ///
+    /// # Errors
+    /// Returns [`InboxError::ShortRetention`] below [`MIN_RETENTION`], deleting nothing. After other errors, committed
+    /// batches stay deleted.
+    ///
+    /// # Cancel safety
+    /// Dropping the future may leave the purge incomplete.
+    pub async fn purge(&self, conn: &mut PgConnection, retention: Duration) -> Result<u64, InboxError> {
+        if retention < MIN_RETENTION {
+            return Err(InboxError::ShortRetention { given: retention });
+        }
+        let micros = i64::try_from(retention.as_micros()).unwrap_or(i64::MAX).min(MAX_RETENTION_MICROS);
+        let mut purged = 0;
+        loop {
+            let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.purge))).persistent(self.named);
+            let query = query.bind(micros).bind(i64::from(PURGED_AT_ONCE));
+            let mut tx = conn.begin().await?;
+            let done = query.execute(&mut *tx).await.map_err(|error| self.error(error))?.rows_affected();
+            tx.commit().await?;
+            purged += done;
+            if done < u64::from(PURGED_AT_ONCE) {
+                return Ok(purged);
+            }
+        }
+    }
+
+    /// Names what happened, by SQLSTATE: <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
+    fn error(&self, source: sqlx::Error) -> InboxError {
+        let schema = || self.schema.to_string();
+        match source.as_database_error().and_then(|error| error.code()).as_deref() {
+            // undefined_table, invalid_schema_name, undefined_column
+            Some("42P01" | "3F000" | "42703") => InboxError::Missing { schema: schema(), source },
+            Some("42501") => InboxError::Denied { schema: schema(), source },
+            _ => InboxError::Database(source),
+        }
+    }
+}
+
+impl Default for Inbox {
+    fn default() -> Self {
+        Self::new(SchemaName::inbox())
+    }
+}

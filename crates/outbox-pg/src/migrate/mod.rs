@@ -1,0 +1,392 @@
+//! Creates the outbox's tables, keeps them up to date, and takes them away again.
+//!
+//! All that is pending is applied in one transaction: it is there in whole or not at all. Any number of programs may
+//! do it at once, also through a pooler: they queue up on a lock that ends with the transaction.
+//!
+//! The bookkeeping table `_sqlx_migrations` stands in the outbox's schema and is laid out as that of sqlx.
+
+mod restore;
+pub(crate) mod roles;
+mod script;
+mod steps;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
+use thiserror::Error;
+
+pub use self::script::{sql, sql_from};
+use self::steps::{STEPS, Step};
+use crate::SchemaName;
+use crate::db::session;
+
+/// How long a runner waits for other runners: far longer than a migration takes.
+const WAIT_FOR_RUNNERS: Duration = Duration::from_secs(60);
+
+/// How long a run waits for tables, all its steps together. Producers queue up behind it, so it gives up soon; but not
+/// before PostgreSQL has taken an autovacuum out of its way, after its `deadlock_timeout` of a second.
+const WAIT_FOR_TABLES: Duration = Duration::from_secs(2);
+
+/// What a step may wait though others have used up the time: a lock that is held for a moment is no reason to give up.
+const WAIT_AT_LEAST: Duration = Duration::from_millis(100);
+
+const BEGIN: &str = include_str!("sql/migrate_begin.sql");
+const LOCK: &str = include_str!("sql/migrate_lock.sql");
+const SETTINGS: &str = include_str!("sql/migrate_settings.sql");
+const HOLDERS: &str = include_str!("sql/migrate_holders.sql");
+const FOUND: &str = include_str!("sql/migrate_found.sql");
+const CREATE_SCHEMA: &str = include_str!("sql/migrate_schema.sql");
+const CREATE_TABLE: &str = include_str!("sql/migrate_table.sql");
+const APPLIED: &str = include_str!("sql/migrate_applied.sql");
+const RECORD: &str = include_str!("sql/migrate_record.sql");
+const FORGET: &str = include_str!("sql/migrate_forget.sql");
+const DOORBELL_READY: &str = include_str!("../doorbell/sql/doorbell_ready.sql");
+const DOORBELL_ON: &str = include_str!("sql/doorbell_on.sql");
+const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
+
+/// Which migrations a schema has.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MigrationStatus {
+    /// Versions that are applied, oldest first.
+    pub applied: Vec<i64>,
+    /// Versions that this program knows and the schema lacks, oldest first.
+    pub pending: Vec<i64>,
+    /// Versions that the schema has and this program does not know: it is older than the schema.
+    pub unknown: Vec<i64>,
+}
+
+impl MigrationStatus {
+    /// Whether the schema has everything that this program needs.
+    #[must_use]
+    pub const fn is_current(&self) -> bool {
+        self.pending.is_empty()
+    }
+
+    /// Whether the schema has migrations that no version of this program has made: its table `_sqlx_migrations` is another
+    /// program's, and the outbox needs a schema of its own.
+    #[must_use]
+    pub fn is_foreign(&self) -> bool {
+        self.unknown.iter().any(|version| is_foreign(*version, |step| self.applied.contains(&step)))
+    }
+}
+
+/// Why the schema could not be changed. Nothing was changed then.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum MigrateError {
+    /// The schema is newer than this program.
+    #[error("the schema has migration {version}, which this program does not know: use a newer program")]
+    Unknown {
+        /// The version.
+        version: i64,
+    },
+    /// Another program keeps its own migrations in this schema.
+    #[error(
+        "the table _sqlx_migrations in schema {schema} holds migrations of another program: give the outbox a schema of its \
+         own (database.schema)"
+    )]
+    Foreign {
+        /// The schema, quoted.
+        schema: String,
+    },
+    /// An applied migration differs from the one that this program has.
+    #[error("migration {version} was applied with another text than this program has")]
+    Changed {
+        /// The version.
+        version: i64,
+    },
+    /// Another tool began this migration and did not finish it.
+    #[error("migration {version} was begun by another tool and not finished: mend it and the table _sqlx_migrations")]
+    Unfinished {
+        /// The version.
+        version: i64,
+    },
+    /// The connection is inside a transaction of the caller.
+    #[error("the connection is already inside a transaction")]
+    InTransaction,
+    /// The schema is not there and could not be created.
+    #[error(
+        "schema \"{schema}\" could not be created; let an administrator create it, or grant CREATE on the database"
+    )]
+    CreateSchema {
+        /// The schema.
+        schema: String,
+        /// What the database said.
+        #[source]
+        source: sqlx::Error,
+    },
+    /// A table was not to be had within two seconds. Run it again when the transactions that use it have ended.
+    #[error("the outbox is in use, and writers would wait behind this; run it again later: {holders}")]
+    InUse {
+        /// The oldest transactions that use the outbox's tables: which process, whose, since when.
+        holders: String,
+        /// What the database said.
+        #[source]
+        source: sqlx::Error,
+    },
+    /// A migration failed.
+    #[error("migration {version} failed")]
+    Step {
+        /// The version.
+        version: i64,
+        /// What the database said.
+        #[source]
+        source: sqlx::Error,
+    },
+    /// Something else failed at the database.
+    #[error("the migrations could not be run")]
+    Database(#[from] sqlx::Error),
+    /// The schema has outbox tables but no migration records, and does not match a known version.
+    #[error("schema {schema} has no migration records and cannot be verified: {reason}")]
+    Unverified {
+        /// The schema, quoted.
+        schema: String,
+        /// The first difference, with the remedy.
+        reason: String,
+    },
+}
+
+/// Applies all pending migrations, creating the schema if it is missing. Returns the versions that it applied.
+///
+/// If the tables exist without their bookkeeping rows, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the schema
+/// and restores the rows.
+///
+/// Run again it does nothing. The connection must not be inside a transaction.
+/// Services go on writing meanwhile: none of them waits for more than about two seconds, whatever stands in the way.
+///
+/// # Errors
+/// [`MigrateError`]; nothing was changed.
+///
+/// # Cancel safety
+/// Dropped half way, nothing was changed or, if the commit was already sent, everything. Close the connection then.
+pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
+    let done = apply(conn, schema).await;
+    name_holders(conn, schema, done).await
+}
+
+async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
+    let mut tx = begin(conn, schema).await?;
+    let (has_schema, has_table) = found(&mut tx, schema).await?;
+    if !has_schema {
+        let created = sqlx::raw_sql(AssertSqlSafe(schema.sql(CREATE_SCHEMA))).execute(&mut *tx).await;
+        created.map_err(|source| MigrateError::CreateSchema { schema: schema.to_string(), source })?;
+    }
+    if !has_table {
+        sqlx::raw_sql(AssertSqlSafe(schema.sql(CREATE_TABLE))).execute(&mut *tx).await?;
+    }
+    let applied = applied(&mut tx, schema).await?;
+    verify(&applied, schema)?;
+    let existing = if has_schema && applied.is_empty() { restore::existing_steps(&mut tx, schema).await? } else { &[] };
+    let (mut done, begun) = (Vec::new(), Instant::now());
+    for step in STEPS.iter().filter(|step| !applied.contains_key(&step.version)) {
+        let version = step.version;
+        wait_at_most(&mut tx, schema, left(begun)).await?;
+        if existing.iter().all(|existing| existing.version != version) {
+            let ran = sqlx::raw_sql(step.up).execute(&mut *tx).await;
+            ran.map_err(|source| MigrateError::Step { version, source })?;
+        }
+        let record = sqlx::query(AssertSqlSafe(schema.sql(RECORD))).persistent(false);
+        record.bind(version).bind(step.name).bind(step.checksum()).execute(&mut *tx).await?;
+        done.push(version);
+    }
+    restore::config_row(&mut tx, schema).await?;
+    tx.commit().await?;
+    Ok(done)
+}
+
+/// Takes back all migrations above `target`, newest first; 0 takes back everything. Returns what it took back.
+///
+/// **Events that are not delivered yet are deleted with their tables.** The schema itself stays.
+///
+/// # Errors
+/// [`MigrateError`]; nothing was changed.
+///
+/// # Cancel safety
+/// As [`up`].
+pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
+    let done = take_back(conn, schema, target).await;
+    name_holders(conn, schema, done).await
+}
+
+async fn take_back(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
+    let mut tx = begin(conn, schema).await?;
+    let (mut done, begun) = (Vec::new(), Instant::now());
+    if found(&mut tx, schema).await?.1 {
+        let applied = applied(&mut tx, schema).await?;
+        verify(&applied, schema)?;
+        let above = |step: &&Step| step.version > target && applied.contains_key(&step.version);
+        for step in STEPS.iter().rev().filter(above) {
+            let version = step.version;
+            wait_at_most(&mut tx, schema, left(begun)).await?;
+            let ran = sqlx::raw_sql(step.down).execute(&mut *tx).await;
+            ran.map_err(|source| MigrateError::Step { version, source })?;
+            let forget = sqlx::query(AssertSqlSafe(schema.sql(FORGET))).persistent(false);
+            forget.bind(version).execute(&mut *tx).await?;
+            done.push(version);
+        }
+    }
+    tx.commit().await?;
+    Ok(done)
+}
+
+/// Brings the trigger of the doorbell back. Tells whether it was missing. [`up`] makes it once, and then leaves it as it is.
+///
+/// # Errors
+/// [`MigrateError`]; nothing was changed.
+///
+/// # Cancel safety
+/// As [`up`].
+pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
+    let changed = hang_or_take(conn, schema, true).await;
+    name_holders(conn, schema, changed).await
+}
+
+/// Takes the trigger of the doorbell away. Tells whether it was there.
+///
+/// Without it relays that want to be rung poll. A transaction that rings can't be prepared (`PREPARE TRANSACTION`).
+///
+/// # Errors
+/// [`MigrateError`]; nothing was changed.
+///
+/// # Cancel safety
+/// As [`up`].
+pub async fn remove_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
+    let changed = hang_or_take(conn, schema, false).await;
+    name_holders(conn, schema, changed).await
+}
+
+async fn hang_or_take(conn: &mut PgConnection, schema: &SchemaName, wanted: bool) -> Result<bool, MigrateError> {
+    let mut tx = begin(conn, schema).await?;
+    let ready = sqlx::query_as(DOORBELL_READY).persistent(false).bind(schema.as_str());
+    let ready: Option<(i64, bool)> = ready.fetch_optional(&mut *tx).await?;
+    let change = ready.is_some_and(|(_, rings)| rings != wanted);
+    if change {
+        let sql = schema.sql(if wanted { DOORBELL_ON } else { DOORBELL_OFF });
+        sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut *tx).await?;
+    }
+    tx.commit().await?;
+    Ok(change)
+}
+
+/// The statement that takes the doorbell away, for administrators who run [`sql`] themselves.
+#[must_use]
+pub fn no_doorbell_sql(schema: &SchemaName) -> String {
+    schema.sql(DOORBELL_OFF).as_ref().to_owned()
+}
+
+/// Tells which migrations the schema has. Changes nothing and takes no lock.
+///
+/// # Errors
+/// What the database said, for example that the bookkeeping table may not be read.
+pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<MigrationStatus, sqlx::Error> {
+    let mut looking = session::looking(conn).await?;
+    let (_, has_table) = found(&mut looking, schema).await?;
+    let rows = if has_table { applied(&mut looking, schema).await? } else { Applied::new() };
+    looking.commit().await?;
+    let finished: Vec<i64> = rows.iter().filter(|(_, row)| row.success).map(|(version, _)| *version).collect();
+    let known = |version: &i64| STEPS.iter().any(|step| step.version == *version);
+    Ok(MigrationStatus {
+        pending: STEPS.iter().map(|step| step.version).filter(|version| !finished.contains(version)).collect(),
+        unknown: finished.iter().copied().filter(|version| !known(version)).collect(),
+        applied: finished,
+    })
+}
+
+/// Statements that create the schema's roles, such as `outbox_producer` (see [`Role`](crate::Role)), and give each the rights
+/// that it needs and no more. To be run after the migrations, by an administrator.
+#[must_use]
+pub fn roles_sql(schema: &SchemaName) -> String {
+    roles::sql(schema)
+}
+
+struct AppliedRow {
+    checksum: Vec<u8>,
+    success: bool,
+}
+
+type Applied = BTreeMap<i64, AppliedRow>;
+
+async fn begin<'c>(conn: &'c mut PgConnection, schema: &SchemaName) -> Result<Transaction<'c, Postgres>, MigrateError> {
+    let mut tx = conn.begin_with(BEGIN).await.map_err(|error| match error {
+        sqlx::Error::InvalidSavePointStatement => MigrateError::InTransaction,
+        other => MigrateError::Database(other),
+    })?;
+    wait_at_most(&mut tx, schema, WAIT_FOR_RUNNERS).await?;
+    sqlx::query(LOCK).persistent(false).bind(schema.as_str()).execute(&mut *tx).await?;
+    wait_at_most(&mut tx, schema, WAIT_FOR_TABLES).await?;
+    Ok(tx)
+}
+
+/// How long the next statements of a migration may wait for a lock, each of them.
+async fn wait_at_most(conn: &mut PgConnection, schema: &SchemaName, wait: Duration) -> Result<(), sqlx::Error> {
+    let settings = sqlx::query(SETTINGS).persistent(false).bind(search_path(schema));
+    settings.bind(format!("{}ms", wait.as_millis())).execute(conn).await.map(drop)
+}
+
+/// What a run that began its steps then may still wait.
+fn left(begun: Instant) -> Duration {
+    WAIT_FOR_TABLES.saturating_sub(begun.elapsed()).max(WAIT_AT_LEAST)
+}
+
+/// Says whose transactions are in the way, where a lock was not to be had.
+async fn name_holders<T>(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    done: Result<T, MigrateError>,
+) -> Result<T, MigrateError> {
+    let source = match done {
+        Err(MigrateError::Step { source, .. } | MigrateError::Database(source)) if is_lock_timeout(&source) => source,
+        done => return done,
+    };
+    let query = sqlx::query_scalar(HOLDERS).persistent(false).bind(schema.as_str());
+    // What went wrong first is what counts.
+    let Ok(holders): Result<Vec<String>, _> = query.fetch_all(conn).await else {
+        return Err(MigrateError::Database(source));
+    };
+    let holders = if holders.is_empty() { "who used it has just ended".to_owned() } else { holders.join("; ") };
+    Err(MigrateError::InUse { holders, source })
+}
+
+fn is_lock_timeout(error: &sqlx::Error) -> bool {
+    error.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
+}
+
+fn search_path(schema: &SchemaName) -> String {
+    format!("{}, pg_temp", schema.quoted())
+}
+
+async fn found(conn: &mut PgConnection, schema: &SchemaName) -> Result<(bool, bool), sqlx::Error> {
+    sqlx::query_as(FOUND).persistent(false).bind(schema.as_str()).fetch_one(conn).await
+}
+
+async fn applied(conn: &mut PgConnection, schema: &SchemaName) -> Result<Applied, sqlx::Error> {
+    let query = sqlx::query_as::<_, (i64, Vec<u8>, bool)>(AssertSqlSafe(schema.sql(APPLIED))).persistent(false);
+    let rows = query.fetch_all(conn).await?;
+    Ok(rows.into_iter().map(|(version, checksum, success)| (version, AppliedRow { checksum, success })).collect())
+}
+
+/// Whether an unknown version is another program's, and not a newer one's of ours: that one has all steps that we know, and its
+/// own behind them.
+fn is_foreign(version: i64, is_applied: impl Fn(i64) -> bool) -> bool {
+    STEPS.iter().any(|step| step.version > version || !is_applied(step.version))
+}
+
+fn verify(applied: &Applied, schema: &SchemaName) -> Result<(), MigrateError> {
+    for (&version, row) in applied {
+        let Some(step) = STEPS.iter().find(|step| step.version == version) else {
+            return Err(match is_foreign(version, |step| applied.contains_key(&step)) {
+                true => MigrateError::Foreign { schema: schema.quoted().to_owned() },
+                false => MigrateError::Unknown { version },
+            });
+        };
+        if !row.success {
+            return Err(MigrateError::Unfinished { version });
+        }
+        if row.checksum != step.checksum() {
+            return Err(MigrateError::Changed { version });
+        }
+    }
+    Ok(())
+}

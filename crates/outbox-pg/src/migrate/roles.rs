@@ -1,0 +1,103 @@
+//! The roles that an outbox's logins have. Roles belong to the whole cluster, so they are named by the schema: who has a
+//! right to one outbox has none to another.
+
+use std::borrow::Cow;
+
+use crate::db::schema::{SchemaName, filled};
+
+/// The longest name in bytes, as that of a schema.
+const MAX_BYTES: usize = 63;
+
+/// A role of `migrate roles`, of which each schema has its own.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Role {
+    /// Writes events.
+    Producer,
+    /// Sends them.
+    Relay,
+    /// Sees everything and decides about events that were given up.
+    Operator,
+    /// Sees everything.
+    Reader,
+    /// Owns the tables, and so may run migrations.
+    Migrator,
+}
+
+impl Role {
+    const ALL: [Self; 5] = [Self::Producer, Self::Relay, Self::Operator, Self::Reader, Self::Migrator];
+
+    /// The role's name in this schema as an identifier in SQL, such as `outbox_producer`, or `"My-Schema_producer"`.
+    ///
+    /// Of a schema whose name has more than 54 bytes it begins with 37 of them and a number that is made of all.
+    #[must_use]
+    pub fn of(self, schema: &SchemaName) -> String {
+        let name = format!("{}_{}", stem(schema.as_str()), self.duty());
+        let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase())
+            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+        if is_plain { name } else { quoted(&name) }
+    }
+
+    const fn duty(self) -> &'static str {
+        match self {
+            Self::Producer => "producer",
+            Self::Relay => "relay",
+            Self::Operator => "operator",
+            Self::Reader => "reader",
+            Self::Migrator => "migrator",
+        }
+    }
+}
+
+/// The roles with their rights.
+pub(crate) fn sql(schema: &SchemaName) -> String {
+    let mut places = vec![("{roles}".to_owned(), quoted(&stem(schema.as_str())))];
+    places.extend(Role::ALL.map(|role| (format!("{{{}}}", role.duty()), role.of(schema))));
+    let places: Vec<(&str, &str)> = places.iter().map(|(place, value)| (&**place, &**value)).collect();
+    filled(&schema.sql(include_str!("sql/roles.sql")), &places).trim_start().to_owned()
+}
+
+/// What the names of a schema's roles begin with. PostgreSQL would cut long names silently, and schemas that begin alike
+/// would share their roles.
+fn stem(schema: &str) -> Cow<'_, str> {
+    if schema == "pg" {
+        // PostgreSQL keeps names that begin with `pg_` for itself.
+        return Cow::Borrowed("outbox_pg");
+    }
+    let room = MAX_BYTES - "_producer".len();
+    if schema.len() <= room {
+        return Cow::Borrowed(schema);
+    }
+    // FNV-1a: it must never change.
+    let number = schema
+        .bytes()
+        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
+    let kept = schema.floor_char_boundary(room - "_0123456789abcdef".len());
+    Cow::Owned(format!("{}_{number:016x}", &schema[..kept]))
+}
+
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_schema_has_names_of_its_own_that_fit() {
+        let check = |schema: &str, role: Role, name: &str| {
+            assert_eq!(role.of(&SchemaName::new(schema).unwrap()), name);
+        };
+        check("outbox", Role::Producer, "outbox_producer");
+        check("billing2", Role::Migrator, "billing2_migrator");
+        check("My \"box\"", Role::Relay, "\"My \"\"box\"\"_relay\"");
+        check("2nd", Role::Reader, "\"2nd_reader\"");
+        check("pg", Role::Reader, "outbox_pg_reader");
+        check(&"x".repeat(54), Role::Operator, &format!("{}_operator", "x".repeat(54)));
+        check(&"x".repeat(55), Role::Operator, &format!("{}_2003c3128635871f_operator", "x".repeat(37)));
+
+        let long = |last: &str| SchemaName::new(format!("{}{last}", "ż".repeat(30))).unwrap();
+        let names = ["a", "b"].map(|last| Role::Producer.of(&long(last)));
+        assert!(names[0] != names[1] && names.iter().all(|name| name.len() - "\"\"".len() <= MAX_BYTES), "{names:?}");
+    }
+}

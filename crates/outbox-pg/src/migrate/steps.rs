@@ -1,0 +1,106 @@
+//! The steps of the schema's life: every migration there is, with the checksum that sqlx would keep.
+
+use sqlx::SqlSafeStr;
+use sqlx::migrate::{Migration, MigrationType};
+
+/// One step of the schema's life, with the texts that do and undo it.
+pub(crate) struct Step {
+    pub(crate) version: i64,
+    pub(crate) name: &'static str,
+    pub(crate) up: &'static str,
+    pub(crate) down: &'static str,
+}
+
+/// All steps, oldest first. A test compares this list with the directory.
+pub(crate) const STEPS: &[Step] = &[
+    Step {
+        version: 20_261_130_000_001,
+        name: "outbox",
+        up: include_str!("../../migrations/20261130000001_outbox.up.sql"),
+        down: include_str!("../../migrations/20261130000001_outbox.down.sql"),
+    },
+    Step {
+        version: 20_261_201_000_001,
+        name: "doorbell",
+        up: include_str!("../../migrations/20261201000001_doorbell.up.sql"),
+        down: include_str!("../../migrations/20261201000001_doorbell.down.sql"),
+    },
+    Step {
+        version: 20_261_217_000_001,
+        name: "sharing",
+        up: include_str!("../../migrations/20261217000001_sharing.up.sql"),
+        down: include_str!("../../migrations/20261217000001_sharing.down.sql"),
+    },
+    Step {
+        version: 20_261_217_000_002,
+        name: "audit",
+        up: include_str!("../../migrations/20261217000002_audit.up.sql"),
+        down: include_str!("../../migrations/20261217000002_audit.down.sql"),
+    },
+    Step {
+        version: 20_261_217_000_003,
+        name: "condition",
+        up: include_str!("../../migrations/20261217000003_condition.up.sql"),
+        down: include_str!("../../migrations/20261217000003_condition.down.sql"),
+    },
+    Step {
+        version: 20_261_217_000_005,
+        name: "history",
+        up: include_str!("../../migrations/20261217000005_history.up.sql"),
+        down: include_str!("../../migrations/20261217000005_history.down.sql"),
+    },
+    Step {
+        version: 20_261_218_000_001,
+        name: "cancel",
+        up: include_str!("../../migrations/20261218000001_cancel.up.sql"),
+        down: include_str!("../../migrations/20261218000001_cancel.down.sql"),
+    },
+    Step {
+        version: 20_261_223_000_001,
+        name: "doorbell_condition",
+        up: include_str!("../../migrations/20261223000001_doorbell_condition.up.sql"),
+        down: include_str!("../../migrations/20261223000001_doorbell_condition.down.sql"),
+    },
+    Step {
+        version: 20_261_225_000_001,
+        name: "replica_identity",
+        up: include_str!("../../migrations/20261225000001_replica_identity.up.sql"),
+        down: include_str!("../../migrations/20261225000001_replica_identity.down.sql"),
+    },
+    Step {
+        version: 20_261_225_000_002,
+        name: "enqueue_jsonb",
+        up: include_str!("../../migrations/20261225000002_enqueue_jsonb.up.sql"),
+        down: include_str!("../../migrations/20261225000002_enqueue_jsonb.down.sql"),
+    },
+];
+
+impl Step {
+    /// The checksum that sqlx would keep for this step.
+    pub(crate) fn checksum(&self) -> Vec<u8> {
+        let up = self.up.into_sql_str();
+        Migration::new(self.version, self.name.into(), MigrationType::ReversibleUp, up, false).checksum.into_owned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_list_has_every_file_of_the_directory() {
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/migrations");
+        let mut files: Vec<String> = std::fs::read_dir(directory)
+            .unwrap()
+            .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+            .filter(|name| name.ends_with(".sql"))
+            .collect();
+        files.sort();
+        let listed: Vec<String> = STEPS
+            .iter()
+            .flat_map(|step| ["down", "up"].map(|way| format!("{}_{}.{way}.sql", step.version, step.name)))
+            .collect();
+        assert_eq!(files, listed);
+        assert!(STEPS.is_sorted_by_key(|step| step.version));
+    }
+}

@@ -1,0 +1,59 @@
+//! The statements of a lane, with the schema's name in them.
+
+use std::sync::Arc;
+
+use crate::SchemaName;
+use crate::reader::plans::Plans;
+
+#[derive(Debug)]
+pub(crate) struct ReadSql {
+    pub(crate) schema: SchemaName,
+    pub(crate) plans: Plans,
+    pub(crate) begin: Arc<str>,
+    pub(crate) patience: Arc<str>,
+    pub(crate) span: Arc<str>,
+    pub(crate) large: Arc<str>,
+    pub(crate) passed_over: Arc<str>,
+    /// Where each row is to be returned.
+    pub(crate) all: Reads,
+    /// Where a row must be looked at to tell.
+    pub(crate) matching: Reads,
+}
+
+#[derive(Debug)]
+pub(crate) struct Reads {
+    pub(crate) forward: Arc<str>,
+    /// Where rows are large or compressed.
+    pub(crate) forward_sized: Arc<str>,
+    pub(crate) keys: Arc<str>,
+    pub(crate) sweep: Arc<str>,
+}
+
+impl ReadSql {
+    pub(crate) fn new(schema: &SchemaName) -> Self {
+        let begin = schema.sql(include_str!("sql/read_begin.sql"));
+        let all = Reads {
+            forward: schema.sql(include_str!("sql/read_forward.sql")),
+            forward_sized: schema.sql(include_str!("sql/read_forward_sized.sql")),
+            keys: schema.sql(include_str!("sql/read_keys.sql")),
+            sweep: schema.sql(include_str!("sql/sweep.sql")),
+        };
+        let matching = Reads {
+            forward: schema.sql(include_str!("sql/read_forward_matching.sql")),
+            forward_sized: schema.sql(include_str!("sql/read_forward_sized_matching.sql")),
+            keys: schema.sql(include_str!("sql/read_keys_matching.sql")),
+            sweep: schema.sql(include_str!("sql/sweep_matching.sql")),
+        };
+        Self {
+            schema: schema.clone(),
+            plans: Plans::new(schema, &begin, &all.forward_sized),
+            begin,
+            patience: schema.sql(include_str!("sql/read_patience.sql")),
+            large: schema.sql(include_str!("sql/read_large.sql")),
+            span: schema.sql(include_str!("sql/read_span.sql")),
+            passed_over: schema.sql(include_str!("sql/read_passed_over.sql")),
+            all,
+            matching,
+        }
+    }
+}

@@ -1,0 +1,231 @@
+//! The store that a relay works with: connections, and the statements with the schema's name in them.
+
+mod destination;
+mod locked;
+mod ownership;
+mod promote;
+pub(crate) mod settle;
+mod write_back;
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use async_trait::async_trait;
+use outbox_core::{
+    Acquisition, Buckets, Condition, ConfigError, Confirmed, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
+    Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+};
+use sqlx::AssertSqlSafe;
+use uuid::Uuid;
+
+use self::destination::Destination;
+use self::ownership::{Newcomer, OwnershipSql};
+use self::promote::PromoteSql;
+use self::settle::{History, SettleSql};
+use self::write_back::WriteBackSql;
+use crate::db::config::{PgConfig, default_connections, least_connections};
+use crate::db::session::{Begin, Pool, Sessions};
+use crate::reader::lane::PgLane;
+use crate::reader::matching::Matching;
+use crate::reader::statements::ReadSql;
+
+/// The longest time to find out whether a lane may be opened.
+const OPEN_DEADLINE: Duration = Duration::from_secs(10);
+
+const HIDDEN_ROWS: &str = "row-level security hides events from the relay's role, so it would lose them; give the role \
+                           BYPASSRLS or disable row-level security on the table events";
+
+const CACHED_IDS: &str = "the sequence events_id_seq must hand out ids one by one, otherwise late ones would be passed \
+                          over; run ALTER SEQUENCE … CACHE 1 INCREMENT 1 NO CYCLE";
+
+/// The outbox of one PostgreSQL database, seen by one relay.
+///
+/// Connections are made when they are needed: the relay starts while the database is down. No session
+/// setting outlives its transaction, and a prepared statement is named by its own text, so a pooler in transaction mode may
+/// stand between.
+#[derive(Debug)]
+pub struct PgStore {
+    pool: Arc<Pool>,
+    config: PgConfig,
+    /// Each route's own connections, shared out when they are first needed, and its id while it stands by.
+    routes: Mutex<HashMap<String, (Arc<Sessions>, Uuid)>>,
+    /// That of the reader that belongs to no route.
+    unrouted: Arc<Sessions>,
+    is_shared_out: AtomicBool,
+    relay_name: String,
+    destinations: HashMap<String, Destination>,
+    history: History,
+    ownership: OwnershipSql,
+    settle: SettleSql,
+    write_back: WriteBackSql,
+    promote: PromoteSql,
+    begin: Begin,
+    lane_ready: Arc<str>,
+    read: Arc<ReadSql>,
+}
+
+impl PgStore {
+    /// A store for the database of a config; `relay_name` is a label in the table `relays`.
+    ///
+    /// # Errors
+    /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
+    pub fn new(config: &PgConfig, relay_name: impl Into<String>) -> Result<Self, ConfigError> {
+        let pool = Pool::new(config.validated_connector()?);
+        Ok(Self {
+            unrouted: Sessions::of_reader(&pool),
+            pool,
+            config: config.clone(),
+            routes: Mutex::default(),
+            is_shared_out: AtomicBool::new(false),
+            relay_name: relay_name.into(),
+            destinations: HashMap::new(),
+            history: History::Off,
+            ownership: OwnershipSql::new(&config.schema),
+            settle: SettleSql::new(&config.schema),
+            write_back: WriteBackSql::new(&config.schema),
+            promote: PromoteSql::new(&config.schema),
+            begin: Begin::new(&config.schema),
+            lane_ready: config.schema.sql(include_str!("sql/lane_ready.sql")),
+            read: Arc::new(ReadSql::new(&config.schema)),
+        })
+    }
+
+    /// Copies each published event to the table `history` when it is deleted. [`Retention`](crate::Retention) removes the
+    /// copies again.
+    #[must_use]
+    pub const fn with_history(mut self) -> Self {
+        self.history = History::Kept;
+        self
+    }
+
+    /// Describes where a route publishes to. A warning is logged if a live relay describes the same route differently. Only a
+    /// short hash of the description is stored.
+    #[must_use]
+    pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
+        self.destinations.insert(route.into(), Destination::new(description));
+        self
+    }
+
+    /// Ends all idle connections in order. Calls made later connect again.
+    pub async fn close(&self) {
+        self.pool.close().await;
+    }
+
+    /// The connections of a route.
+    fn sessions(&self, route: &str) -> Arc<Sessions> {
+        self.route(route).0
+    }
+
+    fn route(&self, route: &str) -> (Arc<Sessions>, Uuid) {
+        // A panic while the map was locked leaves a map all the same.
+        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(known) = routes.get(route) {
+            return known.clone();
+        }
+        routes.entry(route.to_owned()).or_insert_with(|| (Sessions::of_route(&self.pool), Uuid::new_v4())).clone()
+    }
+
+    /// Shares out the connections among these routes, once: the first to be acquired says how many there are.
+    fn share_out(&self, routes: &Routes) -> Result<(), StoreError> {
+        let wrong = |error: ConfigError| StoreError::new(StoreErrorKind::Unprepared, error.to_string());
+        self.config.check_routes(routes).map_err(wrong)?;
+        if !self.is_shared_out.swap(true, Ordering::Relaxed) {
+            let most = self.config.max_connections.unwrap_or_else(|| default_connections(routes));
+            self.pool.share(most.saturating_sub(least_connections(routes)));
+        }
+        Ok(())
+    }
+
+    async fn lane(
+        &self,
+        sessions: Arc<Sessions>,
+        matching: Matching,
+        buckets: Buckets,
+    ) -> Result<Box<dyn Lane>, StoreError> {
+        let ready = async {
+            let mut session = sessions.open().await?;
+            session.begin(&self.begin, OPEN_DEADLINE).await?;
+            let ready: Option<(bool, bool)> = sqlx::query_as(AssertSqlSafe(&*self.lane_ready))
+                .persistent(false)
+                .fetch_optional(session.connection())
+                .await?;
+            session.commit().await?;
+            let refuse = |why| Err(StoreError::new(StoreErrorKind::Unprepared, why).into());
+            match ready {
+                Some((false, true)) => Ok(()),
+                Some((true, _)) => refuse(HIDDEN_ROWS),
+                Some((false, false)) => refuse(CACHED_IDS),
+                None => refuse("the sequence events_id_seq is missing; run `outbox-relay migrate up`"),
+            }
+        };
+        sessions.within("opening a lane", OPEN_DEADLINE, ready).await?;
+        Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.read), matching, buckets)))
+    }
+}
+
+#[async_trait]
+impl Store for PgStore {
+    async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
+        self.share_out(route.routes())?;
+        let (sessions, standby) = self.route(route.name());
+        let newcomer = Newcomer { name: &self.relay_name, standby };
+        ownership::acquire(&sessions, &self.ownership, newcomer, route, lease).await
+    }
+
+    async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
+        ownership::take_more(&self.sessions(ownership.route()), &self.ownership, ownership).await
+    }
+
+    async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
+        ownership::give_back(&self.sessions(ownership.route()), &self.ownership, ownership, buckets).await
+    }
+
+    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
+        let route = ownership.route();
+        ownership::renew(&self.sessions(route), &self.ownership, ownership, condition, self.destinations.get(route))
+            .await
+    }
+
+    async fn release(&self, ownership: &Ownership) -> Result<(), StoreError> {
+        ownership::release(&self.sessions(ownership.route()), &self.ownership, ownership).await
+    }
+
+    async fn open_lane(&self, ownership: &Ownership) -> Result<Box<dyn Lane>, StoreError> {
+        let sessions = self.sessions(ownership.route());
+        self.lane(sessions, Matching::of(&ownership.selection), ownership.buckets()).await
+    }
+
+    async fn open_unrouted_lane(&self, routes: &Routes) -> Result<Box<dyn Lane>, StoreError> {
+        self.lane(Arc::clone(&self.unrouted), Matching::left_over(routes), Buckets::ALL).await
+    }
+
+    async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
+        settle::settle(&self.sessions(route), &self.settle, confirmed, self.history).await
+    }
+
+    async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
+        promote::promote(&self.sessions(route), &self.promote).await
+    }
+
+    async fn write_back(
+        &self,
+        ownership: &Ownership,
+        changes: &[WriteBack],
+    ) -> Result<Vec<WriteBackStatus>, StoreError> {
+        write_back::write_back(&self.sessions(ownership.route()), &self.write_back, ownership, changes).await
+    }
+
+    async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
+        ownership::forget_deaths(&self.sessions(ownership.route()), &self.ownership, ownership, buckets).await
+    }
+
+    async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
+        write_back::retry_states(&self.sessions(route), &self.write_back, waiting).await
+    }
+
+    async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
+        settle::settle(&self.sessions(route), &self.settle, confirmed, History::Off).await
+    }
+}

@@ -1,0 +1,205 @@
+//! Confirmed events leave the table. Unfenced: that is right whoever owns their buckets now.
+
+use std::borrow::Cow;
+use std::fmt::{self, Write as _};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use outbox_core::{Confirmed, EventId, StoreError, StoreErrorKind};
+use sqlx::error::DatabaseError;
+use sqlx::{AssertSqlSafe, Executor as _};
+use uuid::Uuid;
+
+use crate::db::error::Refusal;
+use crate::db::schema::{SchemaName, filled};
+use crate::db::session::{Begin, Sessions};
+use crate::store::locked::{PATIENCE, is_locked, lock_others};
+
+/// The longest time for one statement over some thousand rows, waiting for locks included.
+pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
+
+/// Whether what is published is copied when it is deleted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum History {
+    Kept,
+    Off,
+}
+
+#[derive(Debug)]
+pub(crate) struct SettleSql {
+    deadline: Duration,
+    begin: Begin,
+    /// Whether the last settle got no answer in time.
+    in_doubt: AtomicBool,
+    settle: Arc<str>,
+    settle_range: Arc<str>,
+    settle_retried: Arc<str>,
+    settle_history: Arc<str>,
+    settle_history_range: Arc<str>,
+    locked: Arc<str>,
+}
+
+impl SettleSql {
+    pub(crate) fn new(schema: &SchemaName) -> Self {
+        Self {
+            deadline: DEADLINE,
+            begin: Begin::new(schema),
+            in_doubt: AtomicBool::new(false),
+            settle: schema.sql(include_str!("sql/settle.sql")),
+            settle_range: schema.sql(include_str!("sql/settle_range.sql")),
+            settle_retried: schema.sql(include_str!("sql/settle_retried.sql")),
+            settle_history: schema.sql(include_str!("sql/settle_history.sql")),
+            settle_history_range: schema.sql(include_str!("sql/settle_history_range.sql")),
+            locked: schema.sql(include_str!("sql/locked.sql")),
+        }
+    }
+}
+
+/// Deletes them, and returns the ids of those that stay since other sessions have locked their rows.
+pub(crate) async fn settle(
+    sessions: &Sessions,
+    sql: &SettleSql,
+    confirmed: &[Confirmed],
+    history: History,
+) -> Result<Vec<i64>, StoreError> {
+    if confirmed.is_empty() {
+        return Ok(Vec::new());
+    }
+    let copies_in_doubt = history == History::Kept && sql.in_doubt.load(Ordering::Relaxed);
+    // What was locked a moment ago is not waited for again.
+    let waits = !copies_in_doubt && !confirmed.iter().any(|event| event.locked);
+    let (begun, mut copying) = (Instant::now(), history == History::Kept);
+    let work = async {
+        let mut session = sessions.open().await?;
+        let mut undo = "";
+        if waits {
+            let (begin, delete) = (sql.begin.sql(sql.deadline), sql.delete(confirmed, history));
+            let message = format!("{begin};\n{PATIENCE};\n{delete};\nCOMMIT");
+            match session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await {
+                Err(error) if is_locked(&error) => undo = "ROLLBACK;\n",
+                done => {
+                    done?;
+                    session.keep();
+                    return Ok(Vec::new());
+                }
+            }
+        }
+        // A lock on the whole table is waited for here: it holds up everything, and says nothing about single events.
+        copying = false;
+        let begin = format!("{undo}{}", sql.begin.sql(sql.deadline.saturating_sub(begun.elapsed())));
+        session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
+        let events = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
+        let locked = lock_others(session.connection(), &sql.locked, retried(confirmed), events).await?;
+        copying = history == History::Kept;
+        let free: Vec<Confirmed> = confirmed.iter().filter(|event| !locked.contains(&event.id)).copied().collect();
+        let patience = if copies_in_doubt { PATIENCE } else { "" };
+        let message = format!("{patience};\n{};\nCOMMIT", sql.delete(&free, history));
+        session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await?;
+        session.keep();
+        Ok(locked.into_iter().collect())
+    };
+    let settled = sessions.within("settling confirmed events", sql.deadline, work).await;
+    sql.in_doubt.store(settled.is_err(), Ordering::Relaxed);
+    settled.map_err(|error| if copying { of_history(error) } else { error })
+}
+
+impl SettleSql {
+    /// The usual statement over these events.
+    fn delete(&self, confirmed: &[Confirmed], history: History) -> String {
+        let (retried_ids, retried_event_ids) = retried(confirmed);
+        let kept = history == History::Kept;
+        if retried_ids.is_empty()
+            && let Some((lowest, highest)) = close_together(confirmed)
+        {
+            let statement = if kept { &self.settle_history_range } else { &self.settle_range };
+            return with_values(statement, &[places(confirmed, lowest), lowest.to_string(), highest.to_string()]);
+        }
+        let (ids, event_ids) = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
+        let mut values = vec![list(&ids), list(&event_ids)];
+        let statement = match (kept, retried_ids.is_empty()) {
+            (true, _) => &self.settle_history,
+            (false, false) => &self.settle_retried,
+            (false, true) => return with_values(&self.settle, &values),
+        };
+        values.extend([list(&retried_ids), list(&retried_event_ids)]);
+        with_values(statement, &values)
+    }
+}
+
+/// Those that may have a retry row.
+fn retried(confirmed: &[Confirmed]) -> (Vec<i64>, Vec<Uuid>) {
+    pairs(confirmed.iter().filter(|event| event.retried).map(|event| (event.id, event.event_id)))
+}
+
+/// The statement with its parameters written out, so that it can be sent in one message with the begin and the end of its
+/// transaction. For ids alone: what comes from elsewhere is bound.
+fn with_values(statement: &str, values: &[String]) -> String {
+    let places: Vec<_> = values.iter().zip(1..).map(|(value, number)| (format!("${number}"), value.as_str())).collect();
+    filled(statement, &places)
+}
+
+/// An array of ids as a literal.
+pub(crate) fn list(ids: &[impl fmt::Display]) -> String {
+    let mut list = String::with_capacity(4 + ids.len() * 37); // a UUID and a comma
+    list.push_str("'{");
+    for (place, id) in ids.iter().enumerate() {
+        let comma = if place > 0 { "," } else { "" };
+        let _ = write!(list, "{comma}{id}"); // writing to a String can't fail
+    }
+    list.push_str("}'");
+    list
+}
+
+/// Whose fault a refusal is can't be told from it: without copies the events are deleted, or refused once more. An outage,
+/// a login that fails and what goes better the next time are no refusals.
+fn of_history(error: StoreError) -> StoreError {
+    let refused = sqlstate(&error).is_some_and(|state| {
+        let passes = ["08", "28", "3D", "40", "57"].iter().any(|class| state.starts_with(class));
+        !passes && !["25006", "53300"].contains(&&*state)
+    });
+    if !refused {
+        return error;
+    }
+    StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed").with_source(error)
+}
+
+pub(crate) fn sqlstate(error: &StoreError) -> Option<String> {
+    let refusal = error.cause_as::<Refusal>()?;
+    refusal.0.as_database_error().and_then(DatabaseError::code).map(Cow::into_owned)
+}
+
+/// The lowest and the highest id, if at most every second one between them is not to be settled.
+fn close_together(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
+    let ids = || confirmed.iter().map(|event| event.id);
+    let (lowest, highest) = (ids().min()?, ids().max()?);
+    let most = i64::try_from(confirmed.len()).ok()?.saturating_mul(2);
+    (highest.checked_sub(lowest)? < most).then_some((lowest, highest))
+}
+
+/// The event ids as a literal of bytes, each in the place of its id. In the others is one that was made just now.
+fn places(confirmed: &[Confirmed], lowest: i64) -> String {
+    let place = |id: i64| id.checked_sub(lowest).and_then(|place| usize::try_from(place).ok()).unwrap_or(usize::MAX);
+    let count = confirmed.iter().map(|event| place(event.id).saturating_add(1)).max().unwrap_or(0);
+    let mut event_ids = vec![Uuid::now_v7(); count];
+    for event in confirmed {
+        if let Some(at) = event_ids.get_mut(place(event.id)) {
+            *at = event.event_id.as_uuid();
+        }
+    }
+    let mut literal = String::with_capacity(6 + count * 32);
+    literal.push_str(r"E'\\x");
+    for id in event_ids {
+        literal.push_str(id.simple().encode_lower(&mut Uuid::encode_buffer()));
+    }
+    literal.push('\'');
+    literal
+}
+
+/// Ids and event ids.
+pub(crate) fn pairs(events: impl Iterator<Item = (i64, EventId)>) -> (Vec<i64>, Vec<Uuid>) {
+    events.map(|(id, event_id)| (id, event_id.as_uuid())).unzip()
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,232 @@
+//! What a call that was given up leaves behind on the server.
+
+use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
+use sqlx::Connection as _;
+use sqlx::postgres::PgConnection;
+
+use outbox_core::{Condition, Ownership, Selection};
+
+use super::*;
+use crate::db::config::PgConfig;
+use crate::db::session::Pool;
+use crate::migrate;
+use crate::store::ownership::{self, Newcomer, OwnershipSql};
+use crate::store::write_back::{WriteBackSql, retry_states};
+
+/// The deadline of calls that are to be given up.
+const SHORT: Duration = Duration::from_millis(400);
+
+const WAITING: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
+                       AND wait_event_type = 'Lock'";
+
+async fn migrated(name: &str) -> Option<(TestDb, PgConnection)> {
+    let database = test_database_or_skip(name)?;
+    let mut conn = PgConnection::connect(&database.url).await.unwrap();
+    migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
+    Some((database, conn))
+}
+
+fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
+    let pool = Pool::new(PgConfig::new(&database.url).connector());
+    pool.share(shared);
+    Sessions::of_route(&pool)
+}
+
+async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
+    let route = Selection::everything("orders");
+    let newcomer = Newcomer { name: "test", standby: Uuid::new_v4() };
+    ownership::acquire(sessions, sql, newcomer, &route, lease).await.unwrap().owned().unwrap()
+}
+
+async fn waiting(conn: &mut PgConnection) -> i64 {
+    sqlx::query_scalar(WAITING).fetch_one(conn).await.unwrap()
+}
+
+async fn no_one_waits(conn: &mut PgConnection) {
+    let end = tokio::time::Instant::now() + Duration::from_secs(20);
+    while waiting(conn).await > 0 {
+        assert!(tokio::time::Instant::now() < end, "a backend still waits for the lock");
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn calls_that_are_given_up_do_not_pile_up_on_the_server() {
+    let Some((database, mut conn)) = migrated("pile_up").await else { return };
+    let mut watch = PgConnection::connect(&database.url).await.unwrap();
+    let sessions = sessions(&database, 2);
+    let mut sql = SettleSql { deadline: SHORT, ..SettleSql::new(&SchemaName::default()) };
+    let mut looking = WriteBackSql::new(&SchemaName::default());
+    looking.deadline = SHORT;
+    let event_id = EventId::from_uuid(Uuid::now_v7());
+    let (plain, retried) = (
+        [Confirmed { id: 1, event_id, retried: false, locked: false }],
+        [Confirmed { id: 1, event_id, retried: true, locked: false }],
+    );
+    conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
+    let mut most = 0;
+    for _ in 0..8 {
+        let given_up = settle(&sessions, &sql, &plain, History::Off).await.unwrap_err();
+        assert_eq!(given_up.kind(), StoreErrorKind::Unavailable, "{given_up}");
+        settle(&sessions, &sql, &retried, History::Off).await.unwrap_err();
+        retry_states(&sessions, &looking, &[(1, event_id)]).await.unwrap_err();
+        most = most.max(waiting(&mut watch).await);
+    }
+    // The server ends each call at about the time it is given up.
+    assert!(most <= 3, "{most} backends wait after 24 calls");
+    conn.execute("COMMIT").await.unwrap();
+    sql.deadline = DEADLINE;
+    settle(&sessions, &sql, &plain, History::Off).await.unwrap();
+    assert!(!sql.in_doubt.load(Ordering::Relaxed));
+    no_one_waits(&mut watch).await;
+}
+
+#[tokio::test]
+async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
+    let Some((database, mut conn)) = migrated("slow_renewal").await else { return };
+    let mut watch = PgConnection::connect(&database.url).await.unwrap();
+    let sessions = sessions(&database, 0);
+    let sql = OwnershipSql::new(&SchemaName::default());
+    let lease = Duration::from_secs(12);
+    let owned = acquire(&sessions, &sql, lease).await;
+    conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
+    let given_up = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None).await.unwrap_err();
+    assert_eq!(given_up.kind(), StoreErrorKind::Unavailable);
+    // The client and the server both enforce a third of the lease; either may report first.
+    let cause = format!("{given_up:?}");
+    assert!(cause.contains("within 4s") || cause.contains("canceling statement"), "{cause}");
+    no_one_waits(&mut watch).await;
+    conn.execute("ROLLBACK").await.unwrap();
+}
+
+#[tokio::test]
+async fn a_renewal_never_waits_for_other_work() {
+    let Some((database, _)) = migrated("reserved").await else { return };
+    let sessions = sessions(&database, 0);
+    let sql = OwnershipSql::new(&SchemaName::default());
+    let lease = Duration::from_secs(60);
+    let owned = acquire(&sessions, &sql, lease).await;
+    let (_read, _settle) = (sessions.open().await.unwrap(), sessions.open().await.unwrap());
+    let third = tokio::time::timeout(SHORT, sessions.open()).await;
+    assert!(third.is_err(), "no more than was allowed");
+    assert!(ownership::renew(&sessions, &sql, &owned, &Condition::default(), None).await.unwrap().is_held());
+    ownership::release(&sessions, &sql, &owned).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_route_that_hangs_takes_no_connection_from_another() {
+    let Some((database, _)) = migrated("budgets").await else { return };
+    let pool = Pool::new(PgConfig::new(&database.url).connector());
+    pool.share(1);
+    let (hanging, other) = (Sessions::of_route(&pool), Sessions::of_route(&pool));
+    let mut held = Vec::new();
+    for _ in 0..3 {
+        held.push(hanging.open().await.unwrap());
+    }
+    assert!(tokio::time::timeout(SHORT, hanging.open()).await.is_err(), "two of its own and the shared one");
+    let _both = (other.open().await.unwrap(), other.open().await.unwrap());
+    assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "no more than was allowed");
+    let sql = OwnershipSql::new(&SchemaName::default());
+    let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
+    assert!(ownership::renew(&hanging, &sql, &owned, &Condition::default(), None).await.unwrap().is_held());
+    held.pop().unwrap().roll_back().await.unwrap();
+    other.open().await.unwrap().keep();
+}
+
+/// Somebody who holds a lock on the history holds up the copies, and no event.
+#[tokio::test]
+async fn a_history_that_is_locked_refuses_copies_and_nothing_else() {
+    let Some((database, mut conn)) = migrated("locked_history").await else { return };
+    let sessions = sessions(&database, 2);
+    let mut sql = SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default()) };
+    let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
+    conn.execute("BEGIN; LOCK TABLE outbox.history IN ACCESS EXCLUSIVE MODE").await.unwrap();
+    for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
+        let refused = settle(&sessions, &sql, &event, History::Kept).await.unwrap_err();
+        assert_eq!(refused.kind(), expected, "{refused}");
+        // Only the first call is to be given up.
+        sql.deadline = DEADLINE;
+    }
+    settle(&sessions, &sql, &event, History::Off).await.unwrap();
+    conn.execute("ROLLBACK").await.unwrap();
+    settle(&sessions, &sql, &event, History::Kept).await.unwrap();
+}
+
+#[test]
+fn ids_that_lie_close_together_are_one_range() {
+    let confirmed = |id| Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
+    let check = |ids: &[i64], expected| {
+        let events: Vec<_> = ids.iter().copied().map(confirmed).collect();
+        assert_eq!(close_together(&events), expected, "{ids:?}");
+    };
+    check(&[], None);
+    check(&[7], Some((7, 7)));
+    check(&[9, 7], Some((7, 9)));
+    check(&[7, 11], None);
+    check(&[10, 1, 2, 3, 4], Some((1, 10)));
+    check(&[11, 1, 2, 3, 4], None);
+    check(&[i64::MIN, i64::MAX], None);
+}
+
+/// Between them lie events that are not confirmed, and one whose id was another's before a restore.
+#[tokio::test]
+async fn of_a_range_only_what_is_confirmed_goes() {
+    let Some((database, mut conn)) = migrated("settled_range").await else { return };
+    let (sessions, sql) = (sessions(&database, 2), SettleSql::new(&SchemaName::default()));
+    let nil = Uuid::nil();
+    for history in [History::Off, History::Kept] {
+        let insert = "INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload)
+                      SELECT CASE n WHEN 3 THEN $1 ELSE gen_random_uuid() END, 'a', 'b', 'c', '1'
+                        FROM generate_series(1, 6) AS n RETURNING id, event_id";
+        let events: Vec<(i64, Uuid)> = sqlx::query_as(insert).bind(nil).fetch_all(&mut conn).await.unwrap();
+        let confirmed = |place: usize, event_id| Confirmed {
+            id: events[place].0,
+            event_id: EventId::from_uuid(event_id),
+            retried: false,
+            locked: false,
+        };
+        let own = |place: usize| confirmed(place, events[place].1);
+        let gone = [own(5), own(0), confirmed(3, Uuid::now_v7()), own(1)];
+        assert!(settle(&sessions, &sql, &gone, history).await.unwrap().is_empty());
+        let left = "DELETE FROM outbox.events RETURNING id";
+        let mut left: Vec<i64> = sqlx::query_scalar(left).fetch_all(&mut conn).await.unwrap();
+        left.sort_unstable();
+        assert_eq!(left, [events[2].0, events[3].0, events[4].0], "{history:?}");
+    }
+    let copies: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.history").fetch_one(&mut conn).await.unwrap();
+    assert_eq!(copies, 3);
+}
+
+/// Who has locked the whole table holds up everything: no single event is blamed, and no copy is given up for it.
+#[tokio::test]
+async fn a_table_that_is_locked_is_no_locked_event() {
+    let Some((database, mut conn)) = migrated("locked_table").await else { return };
+    let sessions = sessions(&database, 2);
+    let sql = SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default()) };
+    let insert =
+        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')";
+    conn.execute(insert).await.unwrap();
+    let event_id: Uuid = sqlx::query_scalar("SELECT event_id FROM outbox.events").fetch_one(&mut conn).await.unwrap();
+    let event = [Confirmed { id: 1, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
+    conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
+    for history in [History::Kept, History::Kept, History::Off] {
+        let refused = settle(&sessions, &sql, &event, history).await.unwrap_err();
+        assert_eq!(refused.kind(), StoreErrorKind::Unavailable, "{refused}");
+    }
+    let sql = SettleSql::new(&SchemaName::default());
+    let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept), async {
+        let mut watch = PgConnection::connect(&database.url).await.unwrap();
+        let end = tokio::time::Instant::now() + Duration::from_secs(10);
+        // It has given up the usual statement, and waits for the table.
+        let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \
+                     AND query LIKE '%SKIP LOCKED%'";
+        while sqlx::query_scalar::<_, i64>(waits).fetch_one(&mut watch).await.unwrap() == 0 {
+            assert!(tokio::time::Instant::now() < end, "it does not wait for the table");
+            tokio::task::yield_now().await;
+        }
+        conn.execute("COMMIT").await.unwrap();
+    });
+    assert_eq!(settled.unwrap(), [0; 0]);
+    let kept: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.history").fetch_one(&mut conn).await.unwrap();
+    assert_eq!(kept, 1);
+}

@@ -1,0 +1,311 @@
+//! What becomes of events that were not confirmed: retries and dead letters, each behind the fence of its bucket.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use outbox_core::{Buckets, Change, EventId, Ownership, RetryState, StoreError, WriteBack, WriteBackStatus};
+use sqlx::postgres::PgConnection;
+use sqlx::{AssertSqlSafe, Executor as _, Row as _};
+use uuid::Uuid;
+
+use crate::db::row;
+use crate::db::schema::SchemaName;
+use crate::db::session::{Begin, CallError, Sessions};
+use crate::store::locked::{PATIENCE, is_locked, lock_others};
+use crate::store::settle::{DEADLINE, pairs, sqlstate};
+
+/// The most bytes that the columns `last_error` and `reason` take.
+const MAX_ERROR_BYTES: usize = 4096;
+
+#[derive(Debug)]
+pub(crate) struct WriteBackSql {
+    pub(crate) deadline: Duration,
+    begin: Begin,
+    locked: Arc<str>,
+    fence: Arc<str>,
+    retry: Arc<str>,
+    acquit: Arc<str>,
+    retry_gone: Arc<str>,
+    bury: Arc<str>,
+    retry_states: Arc<str>,
+}
+
+impl WriteBackSql {
+    pub(crate) fn new(schema: &SchemaName) -> Self {
+        Self {
+            deadline: DEADLINE,
+            begin: Begin::new(schema),
+            locked: schema.sql(include_str!("sql/locked.sql")),
+            fence: schema.sql(include_str!("sql/fence.sql")),
+            retry: schema.sql(include_str!("sql/retry.sql")),
+            acquit: schema.sql(include_str!("sql/acquit.sql")),
+            retry_gone: schema.sql(include_str!("sql/retry_gone.sql")),
+            bury: schema.sql(include_str!("sql/bury.sql")),
+            retry_states: schema.sql(include_str!("sql/retry_states.sql")),
+        }
+    }
+}
+
+pub(crate) async fn write_back(
+    sessions: &Sessions,
+    sql: &WriteBackSql,
+    ownership: &Ownership,
+    changes: &[WriteBack],
+) -> Result<Vec<WriteBackStatus>, StoreError> {
+    if changes.is_empty() {
+        return Ok(Vec::new());
+    }
+    let Written { ours, there, locked } = match write(sessions, sql, ownership, changes).await {
+        Err(error) if is_about_a_value(&error) => {
+            // The errors' texts are the only values that come from elsewhere: a database that is not in UTF-8 may lack
+            // their characters, or need more bytes for them. They must not keep an event from being written back.
+            let in_ascii: Vec<WriteBack> = changes.iter().map(in_ascii).collect();
+            write(sessions, sql, ownership, &in_ascii).await?
+        }
+        written => written?,
+    };
+    let status = |change: &WriteBack| match (ours.contains(&change.bucket), there.contains(&change.id)) {
+        (false, _) => WriteBackStatus::Fenced,
+        (true, _) if locked.contains(&change.id) => WriteBackStatus::Locked,
+        (true, true) => WriteBackStatus::Done,
+        (true, false) => WriteBackStatus::Gone,
+    };
+    Ok(changes.iter().map(status).collect())
+}
+
+/// What a transaction has found.
+struct Written {
+    /// The buckets that are still ours.
+    ours: HashSet<u16>,
+    /// The ids whose event was there.
+    there: HashSet<i64>,
+    /// The ids of which somebody else has locked a row.
+    locked: HashSet<i64>,
+}
+
+async fn write(
+    sessions: &Sessions,
+    sql: &WriteBackSql,
+    ownership: &Ownership,
+    changes: &[WriteBack],
+) -> Result<Written, StoreError> {
+    let begun = Instant::now();
+    let work = async {
+        let mut session = sessions.open().await?;
+        let connection = session.connection();
+        let begin = format!("{};\n{PATIENCE}", sql.begin.sql(sql.deadline));
+        connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
+        let written = match write_all(connection, sql, ownership, changes, Locked::WaitedFor).await {
+            Err(CallError::Sql(error)) if is_locked(&error) => {
+                let begin = format!("ROLLBACK;\n{}", sql.begin.sql(sql.deadline.saturating_sub(begun.elapsed())));
+                connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
+                write_all(connection, sql, ownership, changes, Locked::LeftOut).await?
+            }
+            written => written?,
+        };
+        session.commit().await?;
+        Ok(written)
+    };
+    sessions.within("writing back failed events", sql.deadline, work).await
+}
+
+/// What becomes of changes about rows that somebody else has locked.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Locked {
+    WaitedFor,
+    LeftOut,
+}
+
+async fn write_all(
+    connection: &mut PgConnection,
+    sql: &WriteBackSql,
+    ownership: &Ownership,
+    changes: &[WriteBack],
+    handling: Locked,
+) -> Result<Written, CallError> {
+    let ours = fence(connection, sql, ownership, changes).await?;
+    let behind: Vec<&WriteBack> = changes.iter().filter(|change| ours.contains(&change.bucket)).collect();
+    let locked = match handling {
+        Locked::WaitedFor => HashSet::new(),
+        Locked::LeftOut => {
+            let all = pairs(behind.iter().map(|change| (change.id, change.event_id)));
+            let dead = behind.iter().filter(|change| change.change == Change::Dead);
+            let dead = pairs(dead.map(|change| (change.id, change.event_id)));
+            lock_others(connection, &sql.locked, all, dead).await?
+        }
+    };
+    let free = behind.into_iter().filter(|change| !locked.contains(&change.id));
+    // Retries before events, as everywhere: what is buried comes last.
+    let (dead, there_still): (Vec<&WriteBack>, Vec<&WriteBack>) =
+        free.partition(|change| change.change == Change::Dead);
+    let (acquitted, retries): (Vec<&WriteBack>, Vec<&WriteBack>) =
+        there_still.into_iter().partition(|change| change.change == Change::Acquit);
+    let mut there = retry(connection, sql, &retries).await?;
+    there.extend(acquit(connection, sql, &acquitted).await?);
+    there.extend(bury(connection, sql, &dead).await?);
+    Ok(Written { ours, there, locked })
+}
+
+/// Whether PostgreSQL refused a value: untranslatable character, character not in repertoire, check violation.
+fn is_about_a_value(error: &StoreError) -> bool {
+    matches!(sqlstate(error).as_deref(), Some("22P05" | "22021" | "23514"))
+}
+
+/// The change with its error in ASCII, other characters as `\u{2026}`.
+fn in_ascii(change: &WriteBack) -> WriteBack {
+    let mut error = String::with_capacity(change.error.len());
+    for character in change.error.chars() {
+        if character.is_ascii() {
+            error.push(character);
+        } else {
+            error.extend(character.escape_unicode());
+        }
+    }
+    error.truncate(MAX_ERROR_BYTES);
+    WriteBack { error, ..change.clone() }
+}
+
+/// The buckets of these changes that are still ours; they stay so until the transaction ends.
+async fn fence(
+    connection: &mut PgConnection,
+    sql: &WriteBackSql,
+    ownership: &Ownership,
+    changes: &[WriteBack],
+) -> Result<HashSet<u16>, CallError> {
+    let concerned: Buckets = changes.iter().map(|change| change.bucket).collect();
+    // What is not owned has no token, and none of what it guards is written.
+    let tokens = ownership.tokens.iter().filter(|(bucket, _)| concerned.contains(**bucket));
+    let (buckets, tokens): (Vec<i16>, Vec<i64>) =
+        tokens.filter_map(|(bucket, token)| Some((i16::try_from(*bucket).ok()?, *token))).unzip();
+    let ours: Vec<i16> = sqlx::query_scalar(AssertSqlSafe(&*sql.fence))
+        .persistent(false)
+        .bind(ownership.route())
+        .bind(buckets)
+        .bind(tokens)
+        .fetch_all(connection)
+        .await?;
+    Ok(ours.into_iter().filter_map(|bucket| u16::try_from(bucket).ok()).collect())
+}
+
+async fn retry(
+    connection: &mut PgConnection,
+    sql: &WriteBackSql,
+    changes: &[&WriteBack],
+) -> Result<HashSet<i64>, CallError> {
+    if changes.is_empty() {
+        return Ok(HashSet::new());
+    }
+    let (ids, event_ids) = pairs(changes.iter().map(|change| (change.id, change.event_id)));
+    let delays: Vec<f64> = changes
+        .iter()
+        .map(|change| match change.change {
+            Change::Retry { delay } => delay.as_secs_f64(),
+            Change::Acquit | Change::Block | Change::Dead => 0.0,
+        })
+        .collect();
+    let there: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.retry))
+        .persistent(false)
+        .bind(&ids)
+        .bind(&event_ids)
+        .bind(numbers(changes, |change| change.attempts))
+        .bind(numbers(changes, |change| change.crashes))
+        .bind(delays)
+        .bind(changes.iter().map(|change| change.kind).collect::<Vec<_>>())
+        .bind(changes.iter().map(|change| change.error.as_str()).collect::<Vec<_>>())
+        .bind(changes.iter().map(|change| change.change == Change::Block).collect::<Vec<_>>())
+        .fetch_all(&mut *connection)
+        .await?;
+    forget_gone(connection, sql, &ids, &event_ids, there).await
+}
+
+async fn acquit(
+    connection: &mut PgConnection,
+    sql: &WriteBackSql,
+    changes: &[&WriteBack],
+) -> Result<HashSet<i64>, CallError> {
+    if changes.is_empty() {
+        return Ok(HashSet::new());
+    }
+    let (ids, event_ids) = pairs(changes.iter().map(|change| (change.id, change.event_id)));
+    let there: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.acquit))
+        .persistent(false)
+        .bind(&ids)
+        .bind(&event_ids)
+        .fetch_all(&mut *connection)
+        .await?;
+    forget_gone(connection, sql, &ids, &event_ids, there).await
+}
+
+/// Removes the retry rows of events that are no longer there. The others' ids.
+async fn forget_gone(
+    connection: &mut PgConnection,
+    sql: &WriteBackSql,
+    ids: &[i64],
+    event_ids: &[Uuid],
+    there: Vec<i64>,
+) -> Result<HashSet<i64>, CallError> {
+    let there: HashSet<i64> = there.into_iter().collect();
+    if there.len() < ids.len() {
+        let gone = ids.iter().zip(event_ids).filter(|(id, _)| !there.contains(id));
+        let (ids, event_ids): (Vec<i64>, Vec<Uuid>) = gone.map(|(id, event_id)| (*id, *event_id)).unzip();
+        let delete = sqlx::query(AssertSqlSafe(&*sql.retry_gone)).persistent(false).bind(ids).bind(event_ids);
+        connection.execute(delete).await?;
+    }
+    Ok(there)
+}
+
+async fn bury(
+    connection: &mut PgConnection,
+    sql: &WriteBackSql,
+    changes: &[&WriteBack],
+) -> Result<HashSet<i64>, CallError> {
+    if changes.is_empty() {
+        return Ok(HashSet::new());
+    }
+    let (ids, event_ids) = pairs(changes.iter().map(|change| (change.id, change.event_id)));
+    let moved: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.bury))
+        .persistent(false)
+        .bind(ids)
+        .bind(event_ids)
+        .bind(numbers(changes, |change| change.attempts))
+        .bind(changes.iter().map(|change| change.kind).collect::<Vec<_>>())
+        .bind(changes.iter().map(|change| change.error.as_str()).collect::<Vec<_>>())
+        .fetch_all(connection)
+        .await?;
+    Ok(moved.into_iter().collect())
+}
+
+pub(crate) async fn retry_states(
+    sessions: &Sessions,
+    sql: &WriteBackSql,
+    waiting: &[(i64, EventId)],
+) -> Result<Vec<RetryState>, StoreError> {
+    if waiting.is_empty() {
+        return Ok(Vec::new());
+    }
+    let (ids, event_ids) = pairs(waiting.iter().copied());
+    let work = async {
+        let mut session = sessions.open().await?;
+        session.begin(&sql.begin, sql.deadline).await?;
+        let rows = sqlx::query(AssertSqlSafe(&*sql.retry_states)).persistent(false).bind(ids).bind(event_ids);
+        let rows = session.connection().fetch_all(rows).await?;
+        session.commit().await?;
+        let state = |row| {
+            Ok(match (sqlx::postgres::PgRow::try_get(row, 0)?, row::retrying(row, 1)?) {
+                (false, _) => RetryState::Gone,
+                (true, None) => RetryState::Clear,
+                (true, Some(retrying)) => RetryState::Waiting(retrying),
+            })
+        };
+        Ok(rows.iter().map(state).collect::<Result<Vec<_>, sqlx::Error>>()?)
+    };
+    sessions.within("looking at waiting events", sql.deadline, work).await
+}
+
+fn numbers(changes: &[&WriteBack], of: impl Fn(&WriteBack) -> u32) -> Vec<i32> {
+    changes.iter().map(|change| i32::try_from(of(change)).unwrap_or(i32::MAX)).collect()
+}
+
+#[cfg(test)]
+mod tests;
