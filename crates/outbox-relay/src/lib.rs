@@ -22,7 +22,17 @@ pub mod traces;
 mod wakeup;
 
 #[cfg(feature = "cli")]
+mod brokers;
+#[cfg(feature = "cli")]
 pub mod cli;
+#[cfg(feature = "cli")]
+mod daemon;
+#[cfg(feature = "cli")]
+mod failure;
+#[cfg(feature = "cli")]
+mod http;
+#[cfg(feature = "cli")]
+mod settings;
 
 pub use config::{OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};

@@ -9,8 +9,11 @@ use crate::Outcome;
 use crate::cargo::{output, root};
 
 /// Where the environment and files may be touched: the command line, and what never ships.
-const MAY_TOUCH_SYSTEM: [&str; 7] = [
+const MAY_TOUCH_SYSTEM: [&str; 10] = [
+    "crates/outbox-relay/src/brokers/",
     "crates/outbox-relay/src/cli/",
+    "crates/outbox-relay/src/daemon/",
+    "crates/outbox-relay/src/settings/",
     "crates/outbox-relay/src/main.rs",
     "crates/outbox-testkit/",
     "crates/outbox-services/",

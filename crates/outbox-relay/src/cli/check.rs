@@ -8,10 +8,10 @@ use serde::Serialize;
 use sqlx::PgConnection;
 
 use super::args::Output;
-use super::brokers::State;
-use super::failure::{Failure, with_causes};
 use super::output::print;
-use super::settings::{RouteSettings, Settings, Shown, Wakeup, joined};
+use crate::brokers::State;
+use crate::failure::{Failure, with_causes};
+use crate::settings::{RouteSettings, Settings, Shown, Wakeup, joined};
 
 /// Routes that one warning names.
 const MOST_NAMES: usize = 5;
@@ -39,10 +39,10 @@ impl Item {
 pub(crate) async fn check(settings: &Settings, connect: bool, show: bool, output: Output) -> Result<(), Failure> {
     let mut report = Report { config: show.then(|| settings.shown.clone()), findings: Vec::new() };
     // Made also without --connect: they check their own part of the configuration.
-    let publishers = super::brokers::connect(&settings.routes)?;
+    let publishers = crate::brokers::connect(&settings.routes)?;
     report.findings.push(Item::new("config", "ok", "the configuration is valid".to_owned()));
     report.splits(settings);
-    let warnings = super::warnings::of_routes(&settings.routes);
+    let warnings = crate::settings::warnings::of_routes(&settings.routes);
     report.findings.extend(warnings.into_iter().map(|text| Item::new("config", "warning", text)));
     report.findings.extend(
         settings

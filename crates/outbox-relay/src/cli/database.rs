@@ -5,8 +5,8 @@ use std::time::Duration;
 use outbox_pg::PgConfig;
 use sqlx::PgConnection;
 
-use super::failure::Failure;
-use super::settings::{Problem, Settings};
+use crate::failure::Failure;
+use crate::settings::{Problem, Settings};
 
 /// How long an answer to a question may take; its queries are cheap, so only a lock or a dead server takes longer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -14,10 +14,10 @@ use sqlx::error::DatabaseError;
 use uuid::Uuid;
 
 use super::args::Output;
-use super::failure::Failure;
 use super::output::{Items, Lines, harmless, print};
 use super::selection::{Affected, Intent, Listed, Page, Which, counted, each_page, list, refused};
-use super::settings::Settings;
+use crate::failure::Failure;
+use crate::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

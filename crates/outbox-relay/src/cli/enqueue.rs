@@ -16,9 +16,9 @@ use sqlx::{Connection as _, PgConnection};
 use uuid::Uuid;
 
 use super::args::Output;
-use super::failure::{Failure, with_causes};
 use super::output::{Items, Lines, harmless, print};
-use super::settings::{Settings, parse_duration};
+use crate::failure::{Failure, with_causes};
+use crate::settings::{Settings, parse_duration};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -3,8 +3,9 @@
 use std::ffi::OsString;
 
 use super::args::Output;
-use super::settings::{self, Inputs, Needs};
-use super::{api, enqueue};
+use super::enqueue;
+use crate::http::api;
+use crate::settings::{self, Inputs, Needs};
 
 /// All that an operator could see of a configuration: what is wrong, or every value in force.
 ///

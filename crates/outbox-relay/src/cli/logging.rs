@@ -7,7 +7,7 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use super::settings::{Log, LogFormat};
+use crate::settings::{Log, LogFormat};
 
 /// The crates whose lines obey `log.level`. Those of drivers are shown from `warn` on only: their finer lines may
 /// hold addresses and statements.

@@ -5,9 +5,9 @@ use outbox_pg::{Role, SchemaName};
 use serde::Serialize;
 
 use super::args::Output;
-use super::failure::Failure;
 use super::output::{Items, print};
-use super::settings::Settings;
+use crate::failure::Failure;
+use crate::settings::Settings;
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Migration {

@@ -4,35 +4,25 @@
 //! The only place that reads the environment, files and standard input. `outbox-relay --help` and
 //! `docs/configuration.md` tell how it is used.
 
-mod admin;
-mod api;
-mod args;
-mod blocked;
-mod brokers;
+pub(crate) mod args;
+pub(crate) mod blocked;
 mod check;
-mod database;
-mod dead_letters;
+pub(crate) mod database;
+pub(crate) mod dead_letters;
 mod enqueue;
-mod failure;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod logging;
 mod migrate;
-mod output;
+pub(crate) mod output;
 mod purge;
-mod replay;
-mod retries;
-mod run;
-mod scheduled;
-mod selection;
-mod settings;
+pub(crate) mod replay;
+pub(crate) mod retries;
+pub(crate) mod scheduled;
+pub(crate) mod selection;
 mod shipped;
-mod signals;
-mod status;
-mod traces;
-mod visitors;
-mod warnings;
+pub(crate) mod status;
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -42,8 +32,8 @@ use std::process::ExitCode;
 use clap::Parser as _;
 
 use self::args::{Args, Asked, Command, Migrate, Output};
-use self::failure::Failure;
-use self::settings::{Inputs, Needs};
+use crate::failure::Failure;
+use crate::settings::{self, Inputs, Needs};
 
 /// Runs the command line of this process: the whole of `main`.
 ///
@@ -108,7 +98,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     let output = args.output;
     let result = runtime.block_on(async {
         match command {
-            Command::Run => run::run(settings).await,
+            Command::Run => crate::daemon::run(settings).await,
             Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
                 let wanted = (doorbell || no_doorbell).then_some(doorbell);
                 migrate::up(&settings, wanted, output).await

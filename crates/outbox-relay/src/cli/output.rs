@@ -5,7 +5,7 @@ use std::io::Write as _;
 use serde::Serialize;
 
 use super::args::Output;
-use super::failure::Failure;
+use crate::failure::Failure;
 
 /// A result with many parts, in JSON.
 #[derive(Debug, Serialize)]

@@ -6,9 +6,9 @@ use outbox_pg::retention;
 
 use super::args::Output;
 use super::dead_letters::{DiscardArgs, discard};
-use super::failure::Failure;
 use super::selection::{Affected, Which, each_page, operator, refused, time};
-use super::settings::{Settings, format_duration};
+use crate::failure::Failure;
+use crate::settings::{Settings, format_duration};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -10,9 +10,9 @@ use sqlx::PgConnection;
 use super::args::Output;
 use super::database::answer_within;
 use super::dead_letters::{RedriveArgs, is_about_the_row, tell};
-use super::failure::Failure;
 use super::selection::{Affected, Intent, counted, each_page, refused};
-use super::settings::Settings;
+use crate::failure::Failure;
+use crate::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

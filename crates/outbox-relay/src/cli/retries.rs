@@ -8,10 +8,10 @@ use outbox_pg::retries::{self, Waiting};
 use serde::Serialize;
 
 use super::args::Output;
-use super::failure::Failure;
 use super::output::{Lines, harmless};
 use super::selection::{Listed, Page, Which, list};
-use super::settings::Settings;
+use crate::failure::Failure;
+use crate::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

@@ -9,10 +9,10 @@ use sqlx::PgConnection;
 use uuid::Uuid;
 
 use super::args::Output;
-use super::failure::Failure;
 use super::output::{Lines, harmless};
 use super::selection::{Affected, Intent, Listed, Page, Which, counted, each_page, list};
-use super::settings::Settings;
+use crate::failure::Failure;
+use crate::settings::Settings;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:

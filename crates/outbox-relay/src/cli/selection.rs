@@ -11,9 +11,9 @@ use sqlx::PgConnection;
 use uuid::Uuid;
 
 use super::args::Output;
-use super::failure::Failure;
 use super::output::{Items, Lines, harmless, print};
-use super::settings::{Settings, parse_duration};
+use crate::failure::Failure;
+use crate::settings::{Settings, parse_duration};
 
 /// How often long work says how far it is.
 const PROGRESS: Duration = Duration::from_secs(2);

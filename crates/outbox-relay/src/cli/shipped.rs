@@ -8,8 +8,9 @@ use clap::{CommandFactory as _, Subcommand};
 use clap_complete::Shell;
 
 use super::args::Args;
-use super::failure::Failure;
-use super::{brokers, output};
+use super::output;
+use crate::brokers;
+use crate::failure::Failure;
 
 /// The commit that this is built from, told by who builds: `cargo xtask dist` does. A build script that asked git would
 /// compile this crate anew after each commit.

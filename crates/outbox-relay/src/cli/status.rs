@@ -10,9 +10,9 @@ use serde::Serialize;
 use sqlx::PgConnection;
 
 use super::args::Output;
-use super::failure::Failure;
 use super::output::{Lines, harmless, print};
-use super::settings::Settings;
+use crate::failure::Failure;
+use crate::settings::Settings;
 
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {

@@ -14,7 +14,7 @@ use crate::running::{PATIENCE, Running, lines};
 fn released_flags_keys_routes_and_metrics_still_exist() {
     let directory = tempfile::tempdir().unwrap();
     // Other tests hold these two files to the routes and metrics that the relay serves.
-    let api: Value = serde_json::from_str(include_str!("../../src/cli/api/openapi.json")).unwrap();
+    let api: Value = serde_json::from_str(include_str!("../../src/http/api/openapi.json")).unwrap();
     let metrics = include_str!("../../../../docs/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {

@@ -1,0 +1,217 @@
+//! Kafka.
+
+use super::{Broker, State};
+use crate::settings::keys::{Default, Key, Kind, Place, key};
+
+const KAFKA: Place = Place::Table("route.kafka");
+
+pub(super) const BROKER: Broker =
+    Broker { name: "kafka", about: "Apache Kafka (feature `kafka`).", keys: KEYS, state: STATE };
+
+#[cfg(feature = "kafka")]
+const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+#[cfg(not(feature = "kafka"))]
+const STATE: State = State::Absent;
+
+const CONVERTERS: &[&str] = &["string", "json", "json-with-schema"];
+
+const KEYS: &[Key] = &[
+    key(
+        KAFKA,
+        "brokers",
+        Kind::Text,
+        Default::Required("localhost:9092"),
+        "Comma-separated bootstrap servers: 1 to 100 `host:port` pairs.",
+    ),
+    key(
+        KAFKA,
+        "topic",
+        Kind::Text,
+        Default::Is("{aggregate_type}"),
+        "Topic template with the placeholders `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`; at most 249 bytes when rendered. Topics must exist. Order is preserved only within a topic.",
+    ),
+    key(
+        KAFKA,
+        "key_converter",
+        Kind::Choice(CONVERTERS),
+        Default::Is("string"),
+        "Kafka Connect converter to reproduce for record keys. Changing it moves aggregates to other partitions.",
+    ),
+    key(
+        KAFKA,
+        "value_converter",
+        Kind::Choice(CONVERTERS),
+        Default::Is("string"),
+        "Kafka Connect converter to reproduce for record values. The JSON converters require the `debezium` format.",
+    ),
+    key(
+        KAFKA,
+        "tombstone_header",
+        Kind::Text,
+        Default::Absent("no tombstones"),
+        "Name of the header that marks tombstones. If its value is `true`, the record has a null value, which deletes its key from a compacted topic.",
+    ),
+    key(
+        KAFKA,
+        "tls",
+        Kind::Switch,
+        Default::Is("false"),
+        "Connect with TLS. The certificate and hostname are always verified.",
+    ),
+    key(
+        KAFKA,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `tls`.",
+    ),
+    key(
+        KAFKA,
+        "cert_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file with the client certificate chain. Requires `tls` and `key_file`.",
+    ),
+    key(
+        KAFKA,
+        "key_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file with the unencrypted client private key. Requires `cert_file`.",
+    ),
+    key(
+        KAFKA,
+        "sasl",
+        Kind::Choice(&["none", "plain", "scram-sha-256", "scram-sha-512", "oauthbearer", "aws-msk-iam"]),
+        Default::Is("none"),
+        "SASL mechanism. Can be combined with a client certificate.",
+    ),
+    key(KAFKA, "username", Kind::Text, Default::Absent("none"), "Username for SASL PLAIN and SCRAM."),
+    key(KAFKA, "password", Kind::Secret, Default::Absent("none"), "Password for SASL PLAIN and SCRAM."),
+    key(
+        KAFKA,
+        "token",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Bearer token for `oauthbearer`. Mutually exclusive with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_token_url",
+        Kind::Text,
+        Default::Absent("none"),
+        "HTTPS endpoint that issues `oauthbearer` tokens with the client credentials grant.",
+    ),
+    key(
+        KAFKA,
+        "oauth_client_id",
+        Kind::Text,
+        Default::Absent("none"),
+        "OAuth client ID. Required with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_client_secret",
+        Kind::Secret,
+        Default::Absent("none"),
+        "OAuth client secret. Required with `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_scope",
+        Kind::Text,
+        Default::Absent("none"),
+        "Space-separated scopes to request from `oauth_token_url`.",
+    ),
+    key(
+        KAFKA,
+        "oauth_extensions",
+        Kind::List,
+        Default::Absent("none"),
+        "SASL extensions for `oauthbearer`, each `name=value`.",
+    ),
+    key(
+        KAFKA,
+        "aws_region",
+        Kind::Text,
+        Default::Absent("none"),
+        "AWS region of the cluster. Required for `aws-msk-iam`.",
+    ),
+    key(
+        KAFKA,
+        "compression",
+        Kind::Choice(&["none", "gzip", "snappy", "lz4"]),
+        Default::Is("none"),
+        "Compression codec for record batches.",
+    ),
+    key(
+        KAFKA,
+        "confirm_timeout",
+        Kind::Duration,
+        Default::Is("12s"),
+        "Time to wait for acknowledgement by all in-sync replicas: 100ms to 1h, and at least `connect_timeout`. This plus three times `connect_timeout` must be less than `publish_timeout`.",
+    ),
+    key(
+        KAFKA,
+        "connect_timeout",
+        Kind::Duration,
+        Default::Is("5s"),
+        "Timeout for connecting and for metadata requests: 100ms to 1h.",
+    ),
+    key(
+        KAFKA,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("1MiB"),
+        "Maximum uncompressed record size, including key and headers: 2KiB to 256MiB. Larger events are dead-lettered. Keep it within the topic's `max.message.bytes`.",
+    ),
+];
+
+#[cfg(feature = "kafka")]
+mod publisher {
+    use std::sync::Arc;
+
+    use aws_credential_types::provider::ProvideCredentials as _;
+    use krafka::KrafkaError;
+    use krafka::auth::AwsMskIamCredentials;
+    use outbox_core::Publisher;
+    use outbox_kafka::{ConfigError, KafkaConfig, KafkaPublisher};
+
+    use crate::brokers::aws_credentials::AwsCredentials;
+    use crate::failure::{Failure, with_causes};
+    use crate::settings::{Problem, RouteSettings, Table, format_duration};
+
+    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+        let patience =
+            table.duration("confirm_timeout").saturating_add(table.duration("connect_timeout").saturating_mul(3));
+        if patience < route.config.publish_timeout {
+            return Vec::new();
+        }
+        let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
+        vec![(
+            "confirm_timeout",
+            format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),
+        )]
+    }
+
+    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        let mut config: KafkaConfig = table.config()?;
+        config.format = route.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let chain = Arc::new(AwsCredentials::new());
+        let publisher = KafkaPublisher::connect_with(config, move |region| msk_credentials(Arc::clone(&chain), region));
+        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        Ok(Arc::new(publisher))
+    }
+
+    async fn msk_credentials(chain: Arc<AwsCredentials>, region: String) -> krafka::Result<AwsMskIamCredentials> {
+        let found = chain.provide_credentials().await;
+        let found = found.map_err(|error| KrafkaError::auth(format!("no AWS credentials: {}", with_causes(&error))))?;
+        let credentials = AwsMskIamCredentials::new(found.access_key_id(), found.secret_access_key(), region);
+        Ok(match found.session_token() {
+            Some(token) => credentials.with_session_token(token),
+            None => credentials,
+        })
+    }
+}

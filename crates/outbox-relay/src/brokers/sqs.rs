@@ -1,0 +1,138 @@
+//! Amazon SQS.
+
+use super::{Broker, State};
+use crate::settings::keys::{Default, Key, Kind, Place, key};
+
+const SQS: Place = Place::Table("route.sqs");
+
+pub(super) const BROKER: Broker =
+    Broker { name: "sqs", about: "Amazon SQS (feature `sqs`).", keys: KEYS, state: STATE };
+
+#[cfg(feature = "sqs")]
+const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+#[cfg(not(feature = "sqs"))]
+const STATE: State = State::Absent;
+
+const KEYS: &[Key] = &[
+    key(
+        SQS,
+        "queue_url",
+        Kind::Text,
+        Default::Required("https://sqs.eu-west-1.amazonaws.com/123456789012/orders.fifo"),
+        "URL of an existing queue, at most 2,048 bytes. A `.fifo` suffix selects per-aggregate ordering and five-minute deduplication.",
+    ),
+    key(
+        SQS,
+        "region",
+        Kind::Text,
+        Default::Absent("the region in `queue_url`"),
+        "AWS region for request signing. Required if `queue_url` contains no region.",
+    ),
+    key(
+        SQS,
+        "endpoint_url",
+        Kind::Text,
+        Default::Absent("derived from `queue_url`"),
+        "Endpoint override, `https://` or `http://`, for a VPC endpoint or an SQS-compatible server.",
+    ),
+    key(
+        SQS,
+        "access_key_id",
+        Kind::Text,
+        Default::Absent("the AWS default credential chain"),
+        "AWS access key ID. Requires `secret_access_key`.",
+    ),
+    key(
+        SQS,
+        "secret_access_key",
+        Kind::Secret,
+        Default::Absent("none"),
+        "AWS secret access key. Requires `access_key_id`.",
+    ),
+    key(
+        SQS,
+        "session_token",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Session token for temporary credentials. Requires `access_key_id`.",
+    ),
+    key(
+        SQS,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires an HTTPS endpoint.",
+    ),
+    key(
+        SQS,
+        "request_timeout",
+        Kind::Duration,
+        Default::Is("10s"),
+        "Total timeout for a request: 100ms to 1h, and less than half of `publish_timeout`. A low value causes duplicates when SQS is slow.",
+    ),
+    key(
+        SQS,
+        "connect_timeout",
+        Kind::Duration,
+        Default::Is("3s"),
+        "Timeout for connecting, including the TLS handshake: 100ms to `request_timeout`.",
+    ),
+    key(
+        SQS,
+        "max_in_flight",
+        Kind::Number,
+        Default::Is("16"),
+        "Maximum concurrent requests: 1 to 256. Each contains up to 10 events.",
+    ),
+    key(
+        SQS,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("1MiB"),
+        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are dead-lettered. Keep it within the queue's `MaximumMessageSize`.",
+    ),
+    key(
+        SQS,
+        "tenant_header",
+        Kind::Text,
+        Default::Absent("no fair queuing"),
+        "Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants. Standard queues only.",
+    ),
+];
+
+#[cfg(feature = "sqs")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_sqs::{ConfigError, SqsConfig, SqsPublisher};
+
+    use crate::brokers::aws_credentials::AwsCredentials;
+    use crate::failure::Failure;
+    use crate::settings::{Problem, RouteSettings, Table, format_duration};
+
+    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+        let patience = table.duration("request_timeout").saturating_mul(2);
+        if patience < route.config.publish_timeout {
+            return Vec::new();
+        }
+        let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
+        vec![(
+            "request_timeout",
+            format!("2 × request_timeout ({ours}) must be less than publish_timeout ({theirs}), to allow for queueing"),
+        )]
+    }
+
+    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        let mut config: SqsConfig = table.config()?;
+        config.format = route.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = match config.access_key_id {
+            Some(_) => SqsPublisher::connect(config),
+            None => SqsPublisher::connect_with(config, AwsCredentials::new()),
+        };
+        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
+        Ok(Arc::new(publisher))
+    }
+}

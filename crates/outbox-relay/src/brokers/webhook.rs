@@ -1,0 +1,166 @@
+//! Webhooks.
+
+use super::{Broker, State};
+use crate::settings::keys::{Default, Key, Kind, Place, key};
+
+const WEBHOOK: Place = Place::Table("route.webhook");
+
+pub(super) const BROKER: Broker =
+    Broker { name: "webhook", about: "Signed HTTP POST (feature `webhook`).", keys: KEYS, state: STATE };
+
+#[cfg(feature = "webhook")]
+const STATE: State =
+    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+#[cfg(not(feature = "webhook"))]
+const STATE: State = State::Absent;
+
+const KEYS: &[Key] = &[
+    key(
+        WEBHOOK,
+        "url",
+        Kind::Secret,
+        Default::Required("https://example.com/hooks"),
+        "Endpoint URL. The path may contain `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`. Always redacted, because the path may contain a secret.",
+    ),
+    key(
+        WEBHOOK,
+        "secret",
+        Kind::Secret,
+        Default::Absent("none; required unless `signing = \"none\"`"),
+        "Space-separated Standard Webhooks signing secrets (`whsec_…`). Requests carry one signature per secret.",
+    ),
+    key(
+        WEBHOOK,
+        "signing",
+        Kind::Choice(&["standard", "none"]),
+        Default::Is("standard"),
+        "Request signing scheme. `standard` follows the Standard Webhooks specification.",
+    ),
+    key(
+        WEBHOOK,
+        "authorization",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Value of the `Authorization` header sent with every request.",
+    ),
+    key(
+        WEBHOOK,
+        "headers",
+        Kind::SecretTable,
+        Default::Absent("none"),
+        "Headers added to every request, such as `{ x-api-key = \"…\" }`. In a variable or file, a JSON object.",
+    ),
+    key(
+        WEBHOOK,
+        "request_timeout",
+        Kind::Duration,
+        Default::Is("15s"),
+        "Request timeout: 100ms to 1h. This plus `connect_timeout` and the queue wait must be less than `publish_timeout`. A low value causes duplicates when the endpoint is slow.",
+    ),
+    key(
+        WEBHOOK,
+        "connect_timeout",
+        Kind::Duration,
+        Default::Is("5s"),
+        "Total timeout for DNS resolution, connecting and the TLS handshake: 100ms to 1h.",
+    ),
+    key(
+        WEBHOOK,
+        "max_in_flight",
+        Kind::Number,
+        Default::Is("32"),
+        "Maximum number of concurrent requests, each on its own connection: 1 to 1024.",
+    ),
+    key(
+        WEBHOOK,
+        "max_message_bytes",
+        Kind::Size,
+        Default::Is("1MiB"),
+        "Maximum body size: 1B to 512MiB. Larger events are dead-lettered.",
+    ),
+    key(
+        WEBHOOK,
+        "private_addresses",
+        Kind::Choice(&["allow", "refuse"]),
+        Default::Is("allow"),
+        "Whether to allow connections to non-public IP addresses.",
+    ),
+    key(
+        WEBHOOK,
+        "plain_http",
+        Kind::Choice(&["loopback", "anywhere"]),
+        Default::Is("loopback"),
+        "Hosts for which unencrypted `http://` is allowed.",
+    ),
+    key(
+        WEBHOOK,
+        "ca_file",
+        Kind::Path,
+        Default::Absent("system CA certificates"),
+        "PEM file of CA certificates to trust in addition to the system's. Requires `https://`.",
+    ),
+    key(
+        WEBHOOK,
+        "cert_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client certificate chain. Requires `key_file`.",
+    ),
+    key(
+        WEBHOOK,
+        "key_file",
+        Kind::Path,
+        Default::Absent("no client certificate"),
+        "PEM file of the client private key. Requires `cert_file`.",
+    ),
+];
+
+#[cfg(feature = "webhook")]
+mod publisher {
+    use std::sync::Arc;
+
+    use outbox_core::Publisher;
+    use outbox_webhook::{ConfigError, TURN_PATIENCE, WebhookConfig, WebhookPublisher};
+
+    use crate::brokers::Examined;
+    use crate::failure::Failure;
+    use crate::settings::{Problem, RouteSettings, Table, format_duration};
+
+    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
+        let connects = table.duration("connect_timeout");
+        let patience = table.duration("request_timeout").saturating_add(connects).saturating_add(TURN_PATIENCE);
+        if patience < route.config.publish_timeout {
+            return Vec::new();
+        }
+        let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
+        vec![(
+            "request_timeout",
+            format!(
+                "request_timeout + connect_timeout + {TURN_PATIENCE:?} queue wait ({ours}) must be less than publish_timeout ({theirs})"
+            ),
+        )]
+    }
+
+    pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        Ok(Arc::new(make(table, route)?))
+    }
+
+    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Examined {
+        let made = make(table, route);
+        Box::pin(async move {
+            match made {
+                Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
+                Err(_) => Ok(Vec::new()), // the configuration was checked before
+            }
+        })
+    }
+
+    fn make(table: &Table, route: &RouteSettings) -> Result<WebhookPublisher, Failure> {
+        let mut config: WebhookConfig = table.config()?;
+        config.format = route.format.clone();
+        let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
+        let publisher = WebhookPublisher::connect(config);
+        publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
+    }
+}

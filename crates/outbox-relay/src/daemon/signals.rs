@@ -1,0 +1,115 @@
+//! SIGTERM, SIGINT and a terminal that is closed (SIGHUP): the first asks to stop, the second ends the process at once.
+
+use std::io;
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+
+use crate::failure::EXIT_FAILED;
+
+/// Signals this close to the first are the same request: `timeout` signals both the process and its group.
+const DEBOUNCE: Duration = Duration::from_millis(500);
+
+/// Cancels `shutdown` at the first signal. Signals count from the return of this call on.
+pub(crate) fn watch(shutdown: CancellationToken) -> io::Result<()> {
+    let mut signals = Signals::new()?;
+    tokio::spawn(async move {
+        let name = signals.next().await;
+        tracing::info!(
+            signal = name,
+            "shutting down; waiting for broker acknowledgements (signal again to exit immediately)"
+        );
+        shutdown.cancel();
+        let name = after_debounce(&mut signals).await;
+        tracing::warn!(signal = name, "exiting immediately; unconfirmed events may be published again on the next run");
+        std::process::exit(i32::from(EXIT_FAILED));
+    });
+    Ok(())
+}
+
+async fn after_debounce(signals: &mut Signals) -> &'static str {
+    let debounced = tokio::time::Instant::now() + DEBOUNCE;
+    while tokio::time::timeout_at(debounced, signals.next()).await.is_ok() {}
+    signals.next().await
+}
+
+#[cfg(unix)]
+struct Signals {
+    terminate: tokio::signal::unix::Signal,
+    interrupt: tokio::signal::unix::Signal,
+    /// Until the first signal. A closed terminal may tell twice, by itself and by its shell, and that is no second wish.
+    hangup: Option<tokio::signal::unix::Signal>,
+}
+
+#[cfg(unix)]
+impl Signals {
+    fn new() -> io::Result<Self> {
+        use tokio::signal::unix::{SignalKind, signal};
+        let hangup = ends_with_its_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
+        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())?, hangup })
+    }
+
+    async fn next(&mut self) -> &'static str {
+        let hangup = self.hangup.take();
+        let closed = async {
+            match hangup {
+                Some(mut hangup) => hangup.recv().await,
+                None => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            _ = closed => "SIGHUP",
+            _ = self.terminate.recv() => "SIGTERM",
+            _ = self.interrupt.recv() => "SIGINT",
+        }
+    }
+}
+
+/// Whether a closed terminal would end the process. `nohup` has the signal ignored, which a handler would undo. Where the
+/// system does not tell (it is Linux that does), the signal does what it did.
+#[cfg(unix)]
+fn ends_with_its_terminal() -> bool {
+    let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    // The lowest bit is that of the first signal.
+    ignored.is_some_and(|ignored| ignored & 1 == 0)
+}
+
+#[cfg(not(unix))]
+struct Signals;
+
+#[cfg(not(unix))]
+impl Signals {
+    fn new() -> io::Result<Self> {
+        Ok(Self)
+    }
+
+    async fn next(&mut self) -> &'static str {
+        if tokio::signal::ctrl_c().await.is_err() {
+            std::future::pending::<()>().await;
+        }
+        "Ctrl-C"
+    }
+}
+
+#[cfg(unix)]
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::{DEBOUNCE, Signals, after_debounce};
+
+    #[tokio::test(start_paused = true)]
+    async fn immediately_repeated_signal_does_not_force_an_exit() {
+        let (mut signals, mut witness) = (Signals::new().unwrap(), Signals::new().unwrap());
+        let mut raise = async || {
+            std::process::Command::new("sh").args(["-c", "kill -TERM $PPID"]).status().unwrap();
+            witness.next().await
+        };
+        raise().await;
+        let mut forced = Box::pin(after_debounce(&mut signals));
+        assert!(tokio::time::timeout(2 * DEBOUNCE, &mut forced).await.is_err());
+        raise().await;
+        assert_eq!(forced.now_or_never(), Some("SIGTERM"));
+    }
+}

@@ -1,0 +1,130 @@
+//! Who may use the API. Pure.
+//!
+//! On a loopback address whoever is on this machine, unless a token is set; elsewhere only who has the token. Without one,
+//! a web page that somebody on this machine looks at must get nothing: browsers name the page that asks (`Origin`), or say
+//! at least that it is another's (`Sec-Fetch-Site`), as with images; and a page whose name was made to lead here (DNS
+//! rebinding) is known by the name that it asks for (`Host`).
+
+use std::net::IpAddr;
+
+use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, StatusCode, Uri};
+
+use super::refusal::Refusal;
+use crate::settings::Token;
+
+/// How the page that a browser asks for stands to ours: <https://www.w3.org/TR/fetch-metadata/#sec-fetch-site-header>.
+const SEC_FETCH_SITE: &str = "sec-fetch-site";
+
+/// What is asked of a request before anything else is looked at.
+#[derive(Debug)]
+pub(super) struct Access<'a> {
+    pub(super) token: Option<&'a Token>,
+    /// Only this machine reaches the listener.
+    pub(super) is_loopback: bool,
+}
+
+impl Access<'_> {
+    pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
+        if let Some(token) = self.token {
+            let refused = || Refusal::new(StatusCode::UNAUTHORIZED, NO_TOKEN);
+            return bearer(headers).filter(|offered| token.is(offered)).map(|_| ()).ok_or_else(refused);
+        }
+        let refused = |text: &str| Err(Refusal::new(StatusCode::FORBIDDEN, text));
+        if !self.is_loopback {
+            return refused(NEEDS_TOKEN);
+        }
+        if headers.contains_key(ORIGIN) {
+            return refused(FROM_A_PAGE);
+        }
+        // `none`: somebody has typed the address.
+        if headers.get_all(SEC_FETCH_SITE).iter().any(|site| site != "none" && site != "same-origin") {
+            return refused(FROM_ANOTHER_SITE);
+        }
+        let mut hosts = headers.get_all(HOST).iter();
+        let named = match (hosts.next(), hosts.next()) {
+            (Some(host), None) => host.to_str().ok().and_then(|host| host.parse().ok()),
+            _ => None,
+        };
+        let is_ours = named.as_ref().is_some_and(is_address) && uri.authority().is_none_or(is_address);
+        if is_ours { Ok(()) } else { refused(FOREIGN_HOST) }
+    }
+}
+
+const NO_TOKEN: &str = "Authorization: missing or invalid; send `Authorization: Bearer <token>` with the token from \
+                        admin.token_file";
+const NEEDS_TOKEN: &str = "admin.token: required when admin.listen is not a loopback address; set \
+                           admin.token_file and send `Authorization: Bearer <token>`";
+const FROM_A_PAGE: &str = "Origin: browser requests require a token; set admin.token_file or omit the header";
+const FROM_ANOTHER_SITE: &str = "Sec-Fetch-Site: browser requests require a token; set admin.token_file";
+const FOREIGN_HOST: &str = "Host: must be `localhost` or an IP address; set admin.token_file to allow other names";
+
+fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
+    let (scheme, token) = headers.get(AUTHORIZATION)?.as_bytes().split_at_checked("Bearer ".len())?;
+    scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
+}
+
+/// Names that no foreign server can have been given.
+fn is_address(named: &Authority) -> bool {
+    let host = named.host();
+    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    host.eq_ignore_ascii_case("localhost") || bare.parse::<IpAddr>().is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn check(access: &Access<'_>, headers: &[(&'static str, &'static str)]) -> Result<(), String> {
+        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        access.check(&Uri::from_static("/status"), &headers).map_err(|refusal| {
+            format!("{} {}", refusal.status.as_u16(), refusal.text.split(':').next().unwrap_or_default())
+        })
+    }
+
+    #[test]
+    fn a_token_is_needed_where_it_is_set_and_where_others_reach_us() {
+        let token = Token::new("0123456789abcdef".to_owned()).unwrap();
+        for is_loopback in [true, false] {
+            let access = Access { token: Some(&token), is_loopback };
+            let page = ("origin", "https://x.example");
+            assert_eq!(check(&access, &[("authorization", "Bearer 0123456789abcdef"), page]), Ok(()));
+            assert_eq!(check(&access, &[("authorization", "bearer 0123456789abcdef")]), Ok(()));
+            for wrong in ["Bearer 0123456789abcdeF", "Basic 0123456789abcdef", "Bearer", "", "0123456789abcdef"] {
+                let refused = check(&access, &[("authorization", wrong), ("host", "localhost")]);
+                assert_eq!(refused, Err("401 Authorization".to_owned()), "{wrong}");
+            }
+        }
+        let open = Access { token: None, is_loopback: false };
+        let tried = [("host", "localhost"), ("authorization", "Bearer ")];
+        assert_eq!(check(&open, &tried), Err("403 admin.token".to_owned()));
+    }
+
+    #[test]
+    fn without_a_token_a_web_page_gets_nothing() {
+        let access = Access { token: None, is_loopback: true };
+        for host in ["localhost", "LOCALHOST:9464", "127.0.0.1:9464", "[::1]:9464", "10.1.2.3"] {
+            assert_eq!(check(&access, &[("host", host)]), Ok(()), "{host}");
+            let from_a_page = check(&access, &[("host", host), ("origin", "null")]);
+            assert_eq!(from_a_page, Err("403 Origin".to_owned()), "{host}");
+        }
+        // An image or a link names no page.
+        for (site, expected) in
+            [("none", Ok(())), ("same-origin", Ok(())), ("same-site", Err(())), ("cross-site", Err(()))]
+        {
+            let seen = check(&access, &[("host", "localhost"), ("sec-fetch-site", site)]);
+            assert_eq!(seen, expected.map_err(|()| "403 Sec-Fetch-Site".to_owned()), "{site}");
+        }
+        for host in
+            ["evil.example", "localhost.evil.example:9464", "127.0.0.1.evil.example", "", "localhost@evil.example"]
+        {
+            assert_eq!(check(&access, &[("host", host)]), Err("403 Host".to_owned()), "{host}");
+        }
+        assert_eq!(check(&access, &[]), Err("403 Host".to_owned()));
+        assert_eq!(check(&access, &[("host", "localhost"), ("host", "evil.example")]), Err("403 Host".to_owned()));
+        let (absolute, mut headers) = (Uri::from_static("http://evil.example/status"), HeaderMap::new());
+        headers.insert(HOST, "localhost".parse().unwrap());
+        assert!(access.check(&absolute, &headers).is_err());
+    }
+}

@@ -1,0 +1,110 @@
+//! The reference page of the configuration, written from the table of keys; a test compares it with the file.
+
+use std::fmt::Write as _;
+
+use super::key_table;
+use super::keys::{Default, Key, Kind, Place};
+use super::path::Path;
+use crate::brokers;
+
+const HEAD: &str = include_str!("reference_head.md");
+
+const TABLES: &[(&str, &str)] = &[
+    ("database", "PostgreSQL connection settings."),
+    ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
+    ("history", "Retention of published events in the `history` table. See [history](operations/redrive.md#history)."),
+    ("dead_letters", "Retention of permanently failed events. See [redrive](operations/redrive.md#dead-letters)."),
+    ("admin", "HTTP listener for health probes, metrics and the [API](api.md)."),
+    ("log", "Logs are written to stderr. Payloads and credentials are never logged."),
+    (
+        "traces",
+        "Span export to an [OpenTelemetry collector](operations/monitoring.md#traces) (feature `traces`) over OTLP/HTTP. Disabled unless `endpoint` is set.",
+    ),
+    (
+        "route",
+        "Define 1 to 32 routes, each with exactly one of the broker tables below. An event is published only to the first route that matches it.",
+    ),
+    (
+        "route.match",
+        "Event filter with 1 to 100 patterns per list and up to 255 literal bytes per pattern, for example `match = { aggregate_type = [\"order\"], event_type = [\"order.*\"] }`. A route without a filter matches all remaining events. Unmatched events stay in the outbox and are reported by `/readyz` and in the log.",
+    ),
+];
+
+/// All tables with what they are about, those of the brokers last.
+fn tables() -> Vec<(String, &'static str)> {
+    let own = TABLES.iter().map(|(table, about)| ((*table).to_owned(), *about));
+    own.chain(brokers::ALL.iter().map(|broker| (format!("route.{}", broker.name), broker.about))).collect()
+}
+
+/// The page.
+fn page() -> String {
+    let mut page = HEAD.to_owned();
+    for (table, about) in tables() {
+        let title = if table == "route" { "[[route]]".to_owned() } else { format!("[{table}]") };
+        let _ = write!(page, "\n## `{title}`\n\n{about}\n"); // writing to a String can't fail
+        let own = |key: &Key| match key.place {
+            Place::Table(place) => place == table,
+            Place::RelayOrRoute => table == "relay",
+        };
+        // A secret's row already lists its `_file` form, even if an adapter declares that as a separate key.
+        let is_secret = |name: &str| key_table::all().any(|key| own(key) && key.is_secret() && key.name == name);
+        let is_file_form = |key: &Key| key.name.strip_suffix("_file").is_some_and(is_secret);
+        let mut keys = key_table::all().filter(|key| own(key) && !is_file_form(key)).peekable();
+        if keys.peek().is_some() {
+            page.push_str("\n| Key | Type | Default | Description |\n|---|---|---|---|\n");
+        }
+        for key in keys {
+            let star = if key.place == Place::RelayOrRoute { " *" } else { "" };
+            let file = if key.is_secret() { format!(", `{}_file`", key.name) } else { String::new() };
+            let _ = writeln!(page, "| `{}`{file}{star} | {} | {} | {} |", key.name, kind(key), default(key), key.doc);
+        }
+    }
+    page
+}
+
+fn kind(key: &Key) -> String {
+    match key.kind {
+        Kind::Text => "text".to_owned(),
+        Kind::SecretUrl => "URL, secret".to_owned(),
+        Kind::Secret => "text, secret".to_owned(),
+        Kind::Switch => "`true` or `false`".to_owned(),
+        Kind::Path => "path".to_owned(),
+        Kind::Number => "number".to_owned(),
+        Kind::Choice(words) => words.iter().map(|word| format!("`{word}`")).collect::<Vec<_>>().join(", "),
+        Kind::Address => "address or `off`".to_owned(),
+        Kind::Duration => "duration".to_owned(),
+        Kind::OptionalDuration => "duration or `off`".to_owned(),
+        Kind::Size => "size".to_owned(),
+        Kind::SecretTable => "table of strings, hidden".to_owned(),
+        Kind::List => "list of strings".to_owned(),
+        Kind::Patterns => "list of patterns".to_owned(),
+    }
+}
+
+fn default(key: &Key) -> String {
+    match key.default {
+        Default::Required(_) => "required".to_owned(),
+        Default::Absent(meaning) | Default::Depends(_, meaning) => meaning.to_owned(),
+        Default::Is(_) | Default::Of(_) => key.default_text().map(|text| format!("`{text}`")).unwrap_or_default(),
+    }
+}
+
+#[test]
+fn the_page_in_docs_is_what_the_table_of_keys_says() {
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
+    let page = page();
+    if std::env::var_os("UPDATE_DOCS").is_some() {
+        std::fs::write(path, &page).unwrap();
+    }
+    let written = std::fs::read_to_string(path).unwrap_or_default();
+    assert!(written == page, "docs/configuration.md is out of date: run this test once with UPDATE_DOCS=1");
+}
+
+#[test]
+fn every_table_of_a_key_has_a_section() {
+    for path in key_table::all().flat_map(Key::paths) {
+        let table = path.rsplit_once('.').unwrap().0;
+        assert!(tables().iter().any(|(known, _)| *known == table), "{path}");
+        assert!(Path::parse(&path).variable().starts_with("OUTBOX__"));
+    }
+}

@@ -1,0 +1,174 @@
+//! From what was set to values: everything unknown, unreadable or not available here is a problem of its own.
+
+use std::collections::BTreeMap;
+
+use crate::brokers;
+
+use super::keys::{Key, Kind, Place, Value, find, later_key};
+use super::layers::{Layers, Raw, known_keys, unknown_variable};
+use super::path::Path;
+use super::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
+use super::refusal::refusal;
+use super::{key_table, secret_file};
+
+/// The values of all keys that were set, by path.
+pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;
+
+/// Reads every value and lists everything that is wrong on the way.
+pub(crate) fn resolve(layers: &Layers, compiled_in: &[&str]) -> (Values, Vec<Problem>) {
+    let mut problems = Vec::new();
+    let mut refused = Vec::new();
+    for ((route, name), origin) in &layers.brokers {
+        if problems.len() > MAX_PROBLEMS {
+            break;
+        }
+        if let Some(problem) = refusal(&Path::of_route(*route, name), name, compiled_in) {
+            problems.push(problem.at(origin));
+            refused.push((*route, format!("route.{name}.")));
+        }
+    }
+    let mut values = Values::new();
+    for (path, found) in &layers.values {
+        if problems.len() > MAX_PROBLEMS {
+            break;
+        }
+        let below = |(route, broker): &(usize, String)| path.route == Some(*route) && path.key.starts_with(broker);
+        if refused.iter().any(below) {
+            continue; // said once for the whole table
+        }
+        if let Some(why) = later_key(&path.key) {
+            problems.push(Problem::new(path.to_string(), why).at(&found.origin));
+            continue;
+        }
+        let Some((key, is_file)) = find(&path.key) else {
+            problems.push(unknown(path, &found.origin));
+            continue;
+        };
+        let text = text(key, is_file, &found.raw);
+        let file = text.clone().ok().filter(|_| is_file);
+        let read = |path: &str| secret_file::read(path).map_err(|problem| (format!("{} {problem}", shown(path)), None));
+        let text = file.as_deref().map_or(text, read);
+        let text = text.and_then(|text| match key.kind {
+            Kind::Path => can_be_read(&text).map(|()| text),
+            _ => Ok(text),
+        });
+        let value = text.and_then(|text| {
+            key.parse(&text).map_err(|problem| {
+                let near = match key.kind {
+                    Kind::Choice(words) => nearest(&text, words.iter().copied()),
+                    _ => None,
+                };
+                (problem, near.map(|near| format!("did you mean `{near}`?")))
+            })
+        });
+        match value {
+            Ok(value) => {
+                let value = match (value, file) {
+                    (Value::Text(initial), Some(file)) => Value::SecretFile(secret_file::source(file, initial)),
+                    (value, _) => value,
+                };
+                let own = path.key.strip_suffix("_file").filter(|_| is_file).unwrap_or(&path.key);
+                values.insert(path.beside(own), (value, found.origin.clone()));
+            }
+            Err((problem, remedy)) => {
+                let problem = Problem::new(path.to_string(), problem).at(&found.origin);
+                problems.push(match remedy {
+                    Some(remedy) => problem.remedy(remedy),
+                    None => problem,
+                });
+            }
+        }
+    }
+    (values, problems)
+}
+
+type Wrong = (String, Option<String>);
+
+/// The text of a value, if its type fits the key.
+fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, Wrong> {
+    let bare_number = matches!(key.kind, Kind::Number) && !is_file;
+    let unit = matches!(key.kind, Kind::Duration | Kind::OptionalDuration | Kind::Size);
+    if matches!(key.kind, Kind::Patterns | Kind::List) {
+        return match raw {
+            Raw::Bare(text) => Ok(text.clone()),
+            Raw::List(texts) => serde_json::to_string(texts).map_err(|error| (error.to_string(), None)),
+            _ if matches!(key.kind, Kind::List) => Err(("must be a list of strings".to_owned(), None)),
+            _ => Err(("must be a list of texts".to_owned(), Some("for example [\"order.*\", \"paid\"]".to_owned()))),
+        };
+    }
+    match raw {
+        Raw::Bare(text) => Ok(text.clone()),
+        Raw::Switch(switch) if matches!(key.kind, Kind::Switch) && !is_file => Ok(switch.to_string()),
+        Raw::Switch(_) => Err(("must be text in quotes, not a value of type boolean".to_owned(), None)),
+        Raw::Quoted(_) if matches!(key.kind, Kind::Switch) => {
+            Err(("must be `true` or `false`, not text".to_owned(), Some("write it without quotes".to_owned())))
+        }
+        Raw::Quoted(text) if !bare_number => Ok(text.clone()),
+        Raw::Integer(number) if bare_number || unit => Ok(number.clone()),
+        Raw::Quoted(_) => Err(("must be a number, not text".to_owned(), Some("write it without quotes".to_owned()))),
+        Raw::Integer(_) => Err(("must be text, not a number".to_owned(), Some("write it in quotes".to_owned()))),
+        Raw::List(_) => Err(("must be one value, not a list".to_owned(), None)),
+        Raw::Table => Err(("must be a value, not a table".to_owned(), None)),
+        Raw::Other(kind) if bare_number => Err((format!("must be a whole number, not a value of type {kind}"), None)),
+        Raw::Other(kind) => Err((format!("must be text in quotes, not a value of type {kind}"), None)),
+    }
+}
+
+/// A file's name for an error. Where a path is expected, people put the secret itself: what may be one is not repeated.
+fn shown(path: &str) -> String {
+    let is_path = path.starts_with(['/', '.']) && !path.contains("://");
+    if is_path {
+        format!("`{path}`")
+    } else {
+        "a file with the name that is set, which may be the secret itself,".to_owned()
+    }
+}
+
+/// Whether a file is there and may be read. What is in it is read by whoever needs it, each time anew.
+fn can_be_read(path: &str) -> Result<(), Wrong> {
+    let wrong = |problem: String| (format!("{} can't be read: {problem}", shown(path)), None);
+    let file = std::fs::File::open(path).map_err(|error| wrong(error.to_string()))?;
+    match file.metadata() {
+        Ok(found) if found.is_dir() => Err(wrong("it is a directory".to_owned())),
+        Ok(_) => Ok(()),
+        Err(error) => Err(wrong(error.to_string())),
+    }
+}
+
+fn unknown(path: &Path, origin: &Origin) -> Problem {
+    let (table, name) = path.key.rsplit_once('.').unwrap_or(("", &path.key));
+    let problem = |text: &str| Problem::new(path.to_string(), text).at(origin);
+    if table == "route" && (name == "match" || brokers::find(name).is_some()) {
+        return problem("is a table, not a value").remedy(match origin {
+            Origin::Env(variable) => format!("set its keys as `{variable}__KEY`, or `{variable}={{}}` for none"),
+            Origin::Flag => format!("set its keys as `{path}.KEY`, or `{path}={{}}` for none"),
+            _ if name == "match" => "write `match = { event_type = [\"order.*\"] }`".to_owned(),
+            _ => format!("write `[route.{name}]`"),
+        });
+    }
+    if let Origin::Env(name) = origin {
+        return unknown_variable(name);
+    }
+    let problem = problem("unknown key");
+    if let (Some(route), Some(broker)) = (path.route, table.strip_prefix("route.").filter(|below| *below != "match")) {
+        let in_route = Path::of_route(route, name);
+        if find(&in_route.key).is_some() {
+            return problem.remedy(format!("it belongs into `[[route]]`, above `[route.{broker}]`: set `{in_route}`"));
+        }
+    }
+    if let Some(key) = key_table::all().find(|key| key.name == name) {
+        let own = path.beside(key.paths().swap_remove(0));
+        let where_else = match key.place {
+            Place::Table("relay") if table == "route" => format!("it can't be set per route; set `{own}`"),
+            _ => format!("did you mean `{own}`?"),
+        };
+        return problem.remedy(where_else);
+    }
+    let keys = known_keys();
+    let in_table = |key: &&String| key.rsplit_once('.').is_some_and(|(known, _)| known == table);
+    let near = nearest(name, keys.iter().filter(in_table).filter_map(|key| key.rsplit('.').next()));
+    match near {
+        Some(near) => problem.remedy(format!("did you mean `{}`?", path.beside(format!("{table}.{near}")))),
+        None => problem.nearest(&path.key, keys.iter().map(String::as_str)),
+    }
+}

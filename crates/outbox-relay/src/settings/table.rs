@@ -1,0 +1,153 @@
+//! A broker's table with every value that its keys have.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::time::Duration;
+
+use outbox_core::Redactor;
+use serde::de::DeserializeOwned;
+
+use super::keys::{Kind, parse_table};
+use super::path::Path;
+use super::quantity::{format_duration, format_size};
+use super::{Problem, Value, secret_file};
+use crate::brokers::{Broker, State};
+use crate::failure::{Failure, with_causes};
+
+/// One of the tables `[route.<broker>]`: each key with its value or default; required ones are there.
+#[derive(Clone)]
+pub(crate) struct Table {
+    broker: &'static Broker,
+    path: Path,
+    values: BTreeMap<&'static str, Value>,
+}
+
+impl Table {
+    pub(super) fn new(broker: &'static Broker, path: Path, values: BTreeMap<&'static str, Value>) -> Self {
+        Self { broker, path, values }
+    }
+
+    /// Its place, for messages: `route[0].rabbitmq`.
+    pub(crate) fn path(&self) -> String {
+        self.path.to_string()
+    }
+
+    /// The broker's name.
+    pub(crate) fn name(&self) -> &'static str {
+        self.broker.name
+    }
+
+    pub(crate) const fn state(&self) -> State {
+        self.broker.state
+    }
+
+    /// The current value of a text key.
+    pub(crate) fn text(&self, name: &str) -> Option<String> {
+        match self.values.get(name)? {
+            Value::Text(text) => Some(text.clone()),
+            Value::SecretFile(source) => Some(source.current()),
+            _ => None,
+        }
+    }
+
+    /// A value that changes when the content of a secret or certificate file does.
+    pub(crate) fn files_digest(&self) -> u64 {
+        let mut digest = DefaultHasher::new();
+        for key in self.broker.keys {
+            match (key.kind, self.text(key.name)) {
+                (Kind::Path, Some(path)) if is_file(&path) => std::fs::read(path).ok().hash(&mut digest),
+                (_, text) => text.hash(&mut digest),
+            }
+        }
+        digest.finish()
+    }
+
+    /// Describes where events go. It omits credentials, so rotating them does not change it.
+    pub(crate) fn destination(&self) -> String {
+        let values = ["url", "brokers", "queue_url", "exchange", "topic"].map(|key| self.text(key).unwrap_or_default());
+        let values = values.iter().filter_map(|value| value.split('?').next()?.rsplit('@').next());
+        values.fold(self.name().to_owned(), |all, value| all + " " + value)
+    }
+
+    /// A redactor for the current secrets.
+    pub(crate) fn redactor(&self) -> Redactor {
+        let mut redactor = Redactor::default();
+        for key in self.broker.keys {
+            let Some(text) = self.text(key.name) else { continue };
+            match key.name {
+                "url" => redactor.add_urls(&text),
+                "password_file" | "token_file" if is_file(&text) => {
+                    redactor.add(&secret_file::read(&text).unwrap_or_default())
+                }
+                _ if key.is_secret() => redactor.add(&text),
+                _ => {}
+            }
+        }
+        redactor
+    }
+
+    /// The publisher's config, whose fields have the names of the keys.
+    ///
+    /// # Errors
+    /// Names the table: the keys were read before, so only a slip in the broker's list of keys comes here.
+    #[cfg_attr(
+        not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
+        expect(dead_code, reason = "stdout has no config")
+    )]
+    pub(crate) fn config<T: DeserializeOwned>(&self) -> Result<T, Failure> {
+        let present = self.broker.keys.iter().filter_map(|key| Some((key, self.values.get(key.name)?)));
+        let written = present.map(|(key, value)| match (key.kind, written(value)?) {
+            (Kind::SecretTable, serde_json::Value::String(json)) => {
+                Ok((key.name.to_owned(), parse_table(&json)?.into_iter().collect()))
+            }
+            (_, value) => Ok((key.name.to_owned(), value)),
+        });
+        let map = written.collect::<Result<serde_json::Map<_, _>, &str>>();
+        let config = map.map_err(str::to_owned).and_then(|map| {
+            serde_json::from_value(serde_json::Value::Object(map)).map_err(|error| with_causes(&error))
+        });
+        config.map_err(|problem| Failure::Config(vec![Problem::new(self.path(), problem)]))
+    }
+
+    /// A duration; nothing when it is absent.
+    #[cfg_attr(
+        not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
+        expect(dead_code, reason = "stdout waits for nobody")
+    )]
+    pub(crate) fn duration(&self, name: &str) -> Duration {
+        debug_assert!(self.broker.keys.iter().any(|key| key.name == name), "{} has no key {name}", self.path);
+        match self.values.get(name) {
+            Some(Value::Duration(duration)) => *duration,
+            _ => Duration::ZERO,
+        }
+    }
+}
+
+/// Reading a pipe here would block, or take its content from the publisher.
+fn is_file(path: &str) -> bool {
+    std::path::Path::new(path).is_file()
+}
+
+/// A value as a config file would have it.
+fn written(value: &Value) -> Result<serde_json::Value, &'static str> {
+    Ok(match value {
+        Value::Text(text) => text.as_str().into(),
+        Value::SecretFile(source) => source.current().into(),
+        Value::List(items) => items.clone().into(),
+        Value::Number(number) => (*number).into(),
+        Value::Switch(switch) => (*switch).into(),
+        Value::Duration(duration) => format_duration(*duration).into(),
+        Value::Size(bytes) => format_size(*bytes).into(),
+        Value::Address(_) | Value::OptionalDuration(_) | Value::Patterns(_) => {
+            return Err("has a key of a kind that no broker knows");
+        }
+    })
+}
+
+/// Without its values: they may hold secrets.
+impl fmt::Debug for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Table").field("path", &self.path()).finish_non_exhaustive()
+    }
+}
