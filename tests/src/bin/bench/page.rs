@@ -46,7 +46,9 @@ pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> St
     let Report { title, about, .. } = report;
     let measures = report.measures();
     let mut page = format!("# {title}\n\n{about}\n\n|");
-    for heading in [""].into_iter().chain(measures.iter().map(|measure| measure.heading)).chain(["ratio to baseline"]) {
+    for heading in
+        ["variant"].into_iter().chain(measures.iter().map(|measure| measure.heading)).chain(["ratio to baseline"])
+    {
         let _ = write!(page, " {heading} |"); // writing to a String can't fail
     }
     let _ = write!(page, "\n|{}\n", "---|".repeat(measures.len() + 2));
@@ -70,7 +72,10 @@ pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> St
     for (contestant, _) in &report.results {
         let _ = writeln!(page, "- `{}`: {}.", contestant.name, contestant.about);
     }
-    let plain = |value: &serde_json::Value| value.as_str().map_or_else(|| value.to_string(), str::to_owned);
+    let plain = |value: &serde_json::Value| match value.as_f64() {
+        Some(large) if large >= 1_000.0 => number(large),
+        _ => value.as_str().map_or_else(|| value.to_string(), str::to_owned),
+    };
     let settings: Vec<_> = report.settings.iter().map(|(name, value)| format!("{name} {}", plain(value))).collect();
     let Machine { cores, model, load, day, commit } = machine;
     let _ = write!(
@@ -99,7 +104,7 @@ mod tests {
         ];
         let (model, day, commit) = ("a model".to_owned(), "2026-01-02".to_owned(), "abc".to_owned());
         let page = markdown("name", &report, &Machine { cores: 2, model, load: 0.1, day, commit });
-        for part in ["| `ours` | 5 000 | 0.50 × `bare` |\n", "- `bare`: a loop.\n", "window 2000", "bench name"] {
+        for part in ["| `ours` | 5,000 | 0.50 × `bare` |\n", "- `bare`: a loop.\n", "window 2,000", "bench name"] {
             assert!(page.contains(part), "`{part}` is not in:\n{page}");
         }
     }

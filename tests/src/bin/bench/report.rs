@@ -162,7 +162,7 @@ impl Spread {
     }
 }
 
-/// A figure with three digits that count, thousands set apart.
+/// Formats a value with three significant digits and thousands separators.
 pub(crate) fn number(value: f64) -> String {
     let decimals = match value.abs() {
         ..10.0 => 2,
@@ -174,7 +174,7 @@ pub(crate) fn number(value: f64) -> String {
     let mut grouped = String::new();
     for (place, digit) in whole.chars().enumerate() {
         if place > 0 && (whole.len() - place).is_multiple_of(3) {
-            grouped.push(' ');
+            grouped.push(',');
         }
         grouped.push(digit);
     }
@@ -186,8 +186,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_have_three_digits_that_count() {
-        for (value, text) in [(0.5, "0.50"), (12.34, "12.3"), (999.6, "1 000"), (181_799.4, "181 799"), (100.0, "100")]
+    fn numbers_have_three_significant_digits() {
+        for (value, text) in [(0.5, "0.50"), (12.34, "12.3"), (999.6, "1,000"), (181_799.4, "181,799"), (100.0, "100")]
         {
             assert_eq!(number(value), text);
         }
