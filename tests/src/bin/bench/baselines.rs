@@ -1,12 +1,14 @@
 //! Loops to compare the relay with: plain SQL over one connection, with no order across workers and nothing about late
 //! commits.
 
+use outbox_core::{Envelope, EventId, NewEvent, Payload};
 use sqlx::postgres::PgRow;
-use sqlx::{Connection as _, Executor as _, Row as _};
+use sqlx::{Connection as _, Executor as _, PgConnection, Row as _};
 
 use crate::Outcome;
 use crate::backlog::{Backlog, clean, must_be_empty};
-use crate::machine::Meter;
+use crate::brokers::{PIPELINED, Place};
+use crate::machine::{CPU_BROKER, Meter};
 use crate::report::Figures;
 use crate::servers::Servers;
 
@@ -69,9 +71,7 @@ pub(crate) async fn bare_loop(servers: &Servers, backlog: &Backlog) -> Outcome<F
 
 /// Drains the table of a usual relay: claim, publish to nobody and mark, in one transaction a batch.
 pub(crate) async fn usual_relay(mark: Mark, servers: &Servers, backlog: &Backlog) -> Outcome<Figures> {
-    let mut connection = clean(&servers.postgres()?).await?;
-    connection.execute(sqlx::raw_sql(ARTICLE_TABLE)).await?;
-    backlog.fill(&mut connection, "article_outbox").await?;
+    let mut connection = article_table(servers, backlog).await?;
     let meter = Meter::start([servers.postgres_process()]);
     loop {
         let mut transaction = connection.begin().await?;
@@ -90,6 +90,39 @@ pub(crate) async fn usual_relay(mark: Mark, servers: &Servers, backlog: &Backlog
         }
         transaction.commit().await?;
     }
+}
+
+/// Like [`usual_relay`] with [`Mark::All`], but publishes each batch to a broker and waits for its acknowledgements.
+pub(crate) async fn set_based(servers: &Servers, backlog: &Backlog, place: impl Place) -> Outcome<Figures> {
+    let mut connection = article_table(servers, backlog).await?;
+    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, place.broker())]);
+    loop {
+        let mut transaction = connection.begin().await?;
+        let events = sqlx::query(CLAIM).bind(BATCH).try_map(|row| envelope(&row)).fetch_all(&mut *transaction).await?;
+        if events.is_empty() {
+            break;
+        }
+        let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
+        place.send(events, PIPELINED).await?;
+        sqlx::query(MARK_ALL).bind(ids).execute(&mut *transaction).await?;
+        transaction.commit().await?;
+    }
+    let figures = meter.stop(backlog.events);
+    place.end(backlog.events).await?;
+    Ok(figures)
+}
+
+async fn article_table(servers: &Servers, backlog: &Backlog) -> Outcome<PgConnection> {
+    let mut connection = clean(&servers.postgres()?).await?;
+    connection.execute(sqlx::raw_sql(ARTICLE_TABLE)).await?;
+    backlog.fill(&mut connection, "article_outbox").await?;
+    Ok(connection)
+}
+
+fn envelope(row: &PgRow) -> sqlx::Result<Envelope> {
+    let text = |column: usize| row.try_get::<String, _>(column);
+    let event = NewEvent::new(text(2)?, text(3)?, text(4)?, Payload::raw_json(text(5)?));
+    Ok(Envelope::new(row.try_get(0)?, EventId::from_uuid(row.try_get(1)?), event))
 }
 
 /// Reads what a publisher needs at the least, the texts of each event, and returns the ids.

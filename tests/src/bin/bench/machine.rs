@@ -77,12 +77,21 @@ impl Meter {
     }
 
     /// What so many events took.
+    pub(crate) fn stop(self, events: i64) -> Figures {
+        self.figures(events, micros_here().saturating_sub(self.here))
+    }
+
+    /// Like [`Self::stop`], for a client that is a separate process started after the meter.
+    pub(crate) fn stop_with_client(self, events: i64, client: &Identity) -> Figures {
+        self.figures(events, read(&client.pid.to_string()).map_or(0, |process| process.micros))
+    }
+
     // Numbers of events and microseconds are far below 2^53, so exact.
     #[allow(clippy::cast_precision_loss)]
-    pub(crate) fn stop(self, events: i64) -> Figures {
+    fn figures(&self, events: i64, client_micros: u64) -> Figures {
         let took = self.begun.elapsed().as_secs_f64();
         let each = |since: u64, now: u64| now.saturating_sub(since) as f64 / events as f64;
-        let mut figures = vec![(EVENTS_PER_SECOND, events as f64 / took), (CPU_HERE, each(self.here, micros_here()))];
+        let mut figures = vec![(EVENTS_PER_SECOND, events as f64 / took), (CPU_HERE, each(0, client_micros))];
         figures.extend(self.servers.iter().map(|(measure, pid, since)| (*measure, each(*since, micros_of_tree(*pid)))));
         figures
     }

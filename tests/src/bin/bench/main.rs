@@ -8,6 +8,7 @@ mod backlog;
 mod baselines;
 mod brokers;
 mod chart;
+mod defaults;
 mod held_snapshot;
 mod hot_aggregate;
 mod isolation;
@@ -88,6 +89,36 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(brokers::rabbitmq::run(settings, servers)),
     },
     Scenario {
+        name: "defaults-recovery",
+        about: "time to resume after kill -9",
+        run: |settings, servers| Box::pin(defaults::recovery::run(settings, servers)),
+    },
+    Scenario {
+        name: "defaults-nats",
+        about: "50 aggregates to NATS, against a set-based relay",
+        run: |settings, servers| Box::pin(defaults::throughput::nats(settings, servers)),
+    },
+    Scenario {
+        name: "defaults-database",
+        about: "PostgreSQL CPU and rows read; --only lists the slowest statements",
+        run: |settings, _| Box::pin(defaults::database::run(settings)),
+    },
+    Scenario {
+        name: "defaults-round-trip",
+        about: "throughput with 10 ms of broker round-trip time",
+        run: |settings, servers| Box::pin(defaults::throughput::round_trip(settings, servers)),
+    },
+    Scenario {
+        name: "defaults-memory",
+        about: "peak memory at one and ten times the backlog",
+        run: |settings, servers| Box::pin(defaults::memory::run(settings, servers)),
+    },
+    Scenario {
+        name: "defaults-rabbitmq",
+        about: "50 aggregates to RabbitMQ, against the bare client",
+        run: |settings, servers| Box::pin(defaults::throughput::rabbitmq(settings, servers)),
+    },
+    Scenario {
         name: "isolation",
         about: "healthy events beside a full queue, a refused aggregate or a 200 MB row",
         run: |settings, servers| Box::pin(isolation::run(settings, servers)),
@@ -124,6 +155,11 @@ const SCENARIOS: &[Scenario] = &[
     },
 ];
 
+/// An argument names a scenario, or the group of all `defaults-*` scenarios.
+fn selects(argument: &str, scenario: &str) -> bool {
+    argument == scenario || argument == "defaults" && scenario.starts_with("defaults-")
+}
+
 #[tokio::main]
 async fn main() -> Outcome {
     if std::env::args().nth(1).is_some_and(|first| first == brokers::webhook::RECEIVER) {
@@ -133,13 +169,13 @@ async fn main() -> Outcome {
         println!("{}", settings::help(SCENARIOS));
         return Ok(());
     };
-    let known = |name: &String| SCENARIOS.iter().any(|scenario| scenario.name == name);
+    let known = |name: &String| SCENARIOS.iter().any(|scenario| selects(name, scenario.name));
     if let Some(unknown) = settings.scenarios.iter().find(|name| !known(name)) {
         return Err(format!("no scenario `{unknown}`\n\n{}", settings::help(SCENARIOS)).into());
     }
     let servers = Servers::default();
     for Scenario { name, run, .. } in SCENARIOS {
-        if !settings.scenarios.is_empty() && !settings.scenarios.iter().any(|wanted| wanted == name) {
+        if !settings.scenarios.is_empty() && !settings.scenarios.iter().any(|wanted| selects(wanted, name)) {
             continue;
         }
         eprintln!("== {name}");

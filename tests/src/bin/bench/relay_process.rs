@@ -77,6 +77,13 @@ impl RelayProcess {
         Ok(kilobytes * 1024.0 / 1e6)
     }
 
+    /// Sends SIGKILL and waits for the exit.
+    pub(crate) fn kill(mut self) -> Outcome {
+        self.child.kill()?;
+        self.child.wait()?;
+        Ok(())
+    }
+
     /// Asks it to stop in order, and waits for that.
     pub(crate) fn stop(mut self) -> Outcome {
         self.identity.signal("TERM")?;

@@ -21,6 +21,7 @@ const POSTGRES_URL: &str = "OUTBOX_BENCH_PG_URL";
 /// Starts nothing by itself.
 #[derive(Debug, Default)]
 pub(crate) struct Servers {
+    statement_statistics: bool,
     postgres: OnceCell<Postgres>,
     rabbitmq: OnceCell<RabbitMq>,
     nats: OnceCell<Nats>,
@@ -29,13 +30,18 @@ pub(crate) struct Servers {
 }
 
 impl Servers {
+    /// Separate servers whose PostgreSQL loads `pg_stat_statements`, so that other scenarios do not pay its overhead.
+    pub(crate) fn with_statement_statistics() -> Self {
+        Self { statement_statistics: true, ..Self::default() }
+    }
+
     /// The address of a PostgreSQL that loses nothing when the power fails.
     pub(crate) fn postgres(&self) -> Outcome<String> {
         if let Ok(url) = std::env::var(POSTGRES_URL) {
             return Ok(url);
         }
         let start = || {
-            let options = match Binaries::find(None) {
+            let mut options = match Binaries::find(None) {
                 Ok(binaries) => Options::default().with_major(binaries.major),
                 Err(_) => {
                     let newest = *install::POSTGRES_MAJORS.end();
@@ -43,6 +49,9 @@ impl Servers {
                     Options::default().with_major(newest)
                 }
             };
+            if self.statement_statistics {
+                options = options.with_setting("shared_preload_libraries", "pg_stat_statements");
+            }
             Postgres::start(options.durable().with_setting("shared_buffers", "256MB"))
         };
         Ok(started(&self.postgres, start)?.url())

@@ -7,6 +7,7 @@ use crate::{Outcome, Scenario};
 const HELP: &str = "usage: cargo xtask bench [SCENARIO...] [options]
 
 Each scenario alternates between the relay and its baselines and compares medians. All scenarios run by default.
+`defaults` selects all `defaults-*` scenarios, which run the binary with its default settings.
 
 options:
   --quick            run one short round as a smoke test
@@ -79,6 +80,11 @@ impl Settings {
         self.rounds.unwrap_or(if self.quick { 1 } else { ROUNDS })
     }
 
+    /// These settings, with another number of rounds unless `--rounds` was given.
+    pub(crate) fn with_default_rounds(&self, rounds: usize) -> Self {
+        Self { rounds: self.rounds.or(Some(rounds)), ..self.clone() }
+    }
+
     /// How many events a turn has, where the scenario usually takes so many.
     pub(crate) fn events(&self, usual: i64) -> i64 {
         self.events.unwrap_or(if self.quick { (usual / QUICK).max(1) } else { usual })
@@ -117,6 +123,6 @@ impl Settings {
 
 /// The text of `--help`.
 pub(crate) fn help(scenarios: &[Scenario]) -> String {
-    let lines = scenarios.iter().map(|scenario| format!("\n  {:<18} {}", scenario.name, scenario.about));
+    let lines = scenarios.iter().map(|scenario| format!("\n  {:<20} {}", scenario.name, scenario.about));
     format!("{HELP}\n\nscenarios:{}", lines.collect::<String>())
 }

@@ -56,15 +56,23 @@ pub(crate) async fn take_turn(place: impl Place, sender: Sender, drain: &Drain<'
     let events = drain.backlog.events;
     let figures = match sender {
         Sender::Relay => drain.run(place.publisher()?, place.broker()).await?,
-        Sender::Client(outstanding) => {
-            let envelopes = drain.backlog.envelopes();
-            let meter = Meter::start([drain.servers.postgres_process(), (CPU_BROKER, place.broker())]);
-            place.send(envelopes, outstanding).await?;
-            meter.stop(events)
-        }
+        Sender::Client(outstanding) => bare_client(&place, outstanding, drain.servers, &drain.backlog).await?,
     };
     place.end(events).await?;
     Ok(figures)
+}
+
+/// Publishes a backlog from memory with the client library alone.
+pub(crate) async fn bare_client(
+    place: &impl Place,
+    outstanding: usize,
+    servers: &Servers,
+    backlog: &Backlog,
+) -> Outcome<Figures> {
+    let envelopes = backlog.envelopes();
+    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, place.broker())]);
+    place.send(envelopes, outstanding).await?;
+    Ok(meter.stop(backlog.events))
 }
 
 /// The words on what is the same for all brokers.

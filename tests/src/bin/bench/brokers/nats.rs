@@ -53,7 +53,12 @@ impl Stream {
 
     /// The settings of a relay process that publishes to it.
     pub(crate) fn route(&self) -> Vec<(&'static str, String)> {
-        vec![("NATS__URL", self.url.clone()), ("NATS__TOPIC", topic())]
+        Self::route_through(self.url.clone())
+    }
+
+    /// The same settings with another URL, such as a proxy's.
+    pub(crate) fn route_through(url: String) -> Vec<(&'static str, String)> {
+        vec![("NATS__URL", url), ("NATS__TOPIC", topic())]
     }
 
     /// Notes when the first message comes.

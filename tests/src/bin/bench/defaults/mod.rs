@@ -1,0 +1,8 @@
+//! The `defaults` group: scenarios that run the shipped binary with its default settings.
+
+pub(crate) mod database;
+mod delay;
+mod drain;
+pub(crate) mod memory;
+pub(crate) mod recovery;
+pub(crate) mod throughput;
