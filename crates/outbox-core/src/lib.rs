@@ -10,7 +10,9 @@
 //! | an adapter for a broker | [`Publisher`], [`PublishReport`], [`ErrorKind`] |
 //! | a store over another database | [`Store`], [`Lane`] |
 
+mod backoff;
 mod beat;
+mod bisect;
 mod buckets;
 mod condition;
 mod config_error;
@@ -31,7 +33,9 @@ pub mod units;
 mod wakeup;
 pub mod wire;
 
+pub use backoff::Backoff;
 pub use beat::Beat;
+pub use bisect::Bisect;
 pub use buckets::{Buckets, fair_share};
 pub use condition::{BreakerState, Condition};
 pub use config_error::{ConfigError, Errors};
