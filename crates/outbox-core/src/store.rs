@@ -209,6 +209,12 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
         self.settle(route, confirmed).await
     }
+
+    /// Returns whether an operator had paused the route as of the last [`acquire`](Self::acquire) or
+    /// [`renew`](Self::renew). Does no I/O. A relay keeps the leases of a paused route but publishes nothing.
+    fn is_paused(&self, _route: &str) -> bool {
+        false
+    }
 }
 
 /// What stood in the way of a store's call.
