@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::PathBuf;
 use std::process::{Child, Command};
 use std::time::{Duration, Instant};
@@ -21,6 +21,10 @@ const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 /// The shared secret of a cluster, which Erlang generates when the first node starts.
 const COOKIE_FILE: &str = "home/.erlang.cookie";
+
+/// The management plugin and the `rabbitmq_*` applications that it and the server depend on.
+const PLUGINS: [&str; 4] =
+    ["rabbitmq_management-", "rabbitmq_management_agent-", "rabbitmq_prelaunch-", "rabbitmq_web_dispatch-"];
 
 /// The loopback ports of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -288,7 +292,22 @@ impl RabbitMq {
             .and_then(|()| write("env.conf", ""))
             .and_then(|()| write("enabled_plugins", "[rabbitmq_management].\n"))
             .and_then(|()| fs::create_dir(self.dir.join("home")))
+            .and_then(|()| self.link_plugins())
             .map_err(|error| ServiceError::while_doing("can't write the broker's configuration", error))
+    }
+
+    /// Hides the unused plugins. RabbitMQ loads even disabled ones at startup, which doubles its CPU time.
+    fn link_plugins(&self) -> std::io::Result<()> {
+        let links = self.dir.join("plugins");
+        fs::create_dir(&links)?;
+        for entry in fs::read_dir(self.binaries.sbin.with_file_name("plugins"))? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if !name.starts_with("rabbitmq_") || PLUGINS.iter().any(|plugin| name.starts_with(plugin)) {
+                symlink(entry.path(), links.join(name))?;
+            }
+        }
+        Ok(())
     }
 
     /// The port mapper is started by us, so that we know its pid: one that Erlang starts outlives the node.
@@ -352,6 +371,7 @@ impl RabbitMq {
             ("RABBITMQ_CONFIG_FILE", "rabbitmq.conf"),
             ("RABBITMQ_ADVANCED_CONFIG_FILE", "advanced.config"),
             ("RABBITMQ_ENABLED_PLUGINS_FILE", "enabled_plugins"),
+            ("RABBITMQ_PLUGINS_DIR", "plugins"),
             ("RABBITMQ_MNESIA_BASE", "mnesia"),
             ("RABBITMQ_LOG_BASE", "logs"),
             ("RABBITMQ_PID_FILE", "pid"),
@@ -367,6 +387,8 @@ impl RabbitMq {
             .env("ERL_EPMD_PORT", self.ports.mapper.to_string())
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("LANG", "C.UTF-8")
+            // By default, the only scheduler of every node would be bound to the first CPU.
+            .env("RABBITMQ_SCHEDULER_BIND_TYPE", "u")
             .env("RABBITMQ_CTL_ERL_ARGS", ERLANG_FLAGS)
             // The script then becomes the node instead of a parent that would stay behind after a kill.
             .env("RABBITMQ_ALLOW_INPUT", "true")
