@@ -1,8 +1,11 @@
 //! A migrated database, on the shared server or on one of its own.
 
+use std::sync::Mutex;
+
 use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres, TestDb, test_database_or_skip};
 use outbox_testkit::services::{ServiceError, require_or_skip};
+use sqlx::postgres::PgConnectOptions;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::task::block_in_place;
 
@@ -16,6 +19,8 @@ enum Place {
 /// A database with the outbox's tables, gone with the value.
 #[derive(Debug)]
 pub(crate) struct Database {
+    /// Reused by [`Self::number`], because tests poll with it and a new backend costs far more than a query.
+    idle: Mutex<Option<PgConnection>>,
     place: Place,
 }
 
@@ -23,7 +28,7 @@ impl Database {
     /// A fresh database on the server that all tests share; `None` without one.
     pub(crate) async fn shared(name: &str) -> Option<Self> {
         let place = Place::Shared(block_in_place(|| test_database_or_skip(name))?);
-        Some(Self { place }.migrated().await)
+        Some(Self::migrated(place).await)
     }
 
     /// A server on which nobody else works: silent, and free to be stopped. `None` without binaries.
@@ -33,12 +38,13 @@ impl Database {
 
     pub(crate) async fn own_with(options: Options) -> Option<Self> {
         let server = block_in_place(|| require_or_skip("pg", Postgres::start(options)))?;
-        Some(Self { place: Place::Own(server) }.migrated().await)
+        Some(Self::migrated(Place::Own(server)).await)
     }
 
-    async fn migrated(self) -> Self {
-        migrate::up(&mut self.connect().await, &SchemaName::default()).await.unwrap();
-        self
+    async fn migrated(place: Place) -> Self {
+        let db = Self { idle: Mutex::default(), place };
+        migrate::up(&mut db.connect().await, &SchemaName::default()).await.unwrap();
+        db
     }
 
     pub(crate) fn url(&self) -> String {
@@ -50,6 +56,8 @@ impl Database {
 
     /// The server of one's own.
     pub(crate) fn server(&mut self) -> &mut Postgres {
+        // The caller may stop or replace the server.
+        self.idle = Mutex::default();
         match &mut self.place {
             Place::Own(server) => server,
             Place::Shared(_) => panic!("the shared server belongs to all tests"),
@@ -66,8 +74,11 @@ impl Database {
         std::mem::replace(self.server(), server)
     }
 
+    /// A connection for the test itself, exempt from timeouts that the test sets on the database.
     pub(crate) async fn connect(&self) -> PgConnection {
-        PgConnection::connect(&self.url()).await.unwrap()
+        let timeouts = ["statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"];
+        let options = self.url().parse::<PgConnectOptions>().unwrap().options(timeouts.map(|name| (name, "0")));
+        PgConnection::connect_with(&options).await.unwrap()
     }
 
     /// Runs SQL with `psql`, as a producer without a driver would.
@@ -85,7 +96,19 @@ impl Database {
 
     /// The one number that a query returns.
     pub(crate) async fn number(&self, sql: &str) -> i64 {
-        number(&mut self.connect().await, sql).await
+        let mut idle = self.idle.lock().unwrap().take();
+        if let Some(conn) = &mut idle
+            && conn.ping().await.is_err()
+        {
+            idle = None;
+        }
+        let mut conn = match idle {
+            Some(conn) => conn,
+            None => self.connect().await,
+        };
+        let value = number(&mut conn, sql).await;
+        *self.idle.lock().unwrap() = Some(conn);
+        value
     }
 
     /// Rows of a table of the outbox.

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// How often a condition is looked at that can't be waited for.
-const LOOK_AGAIN: Duration = Duration::from_millis(10);
+const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -23,7 +23,7 @@ pub(crate) fn until(limit: Duration, what: &str, mut so: impl AsyncFnMut() -> bo
                 if so().await {
                     break;
                 }
-                // Many conditions open a database connection. Polling those back to back would starve the servers under test.
+                // Polling an expensive condition back to back would starve the servers under test.
                 pass((started.elapsed() * 8).clamp(LOOK_AGAIN, MAX_POLL_INTERVAL)).await;
             }
         };

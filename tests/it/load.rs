@@ -16,9 +16,7 @@ use uuid::Uuid;
 
 use crate::database::{Database, run};
 
-/// Tables are made with patience, whatever the database's defaults are: a vacuum may hold a catalog for a moment.
 const TABLES: &str = "
-    SET LOCAL lock_timeout = 0;
     CREATE TABLE aggregates (name text PRIMARY KEY, version bigint NOT NULL);
     CREATE TABLE ledger (event_id uuid PRIMARY KEY, aggregate text NOT NULL, version bigint NOT NULL);";
 
