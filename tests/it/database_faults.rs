@@ -36,7 +36,12 @@ impl Scene {
         let consumer = queue.consume().await;
         load::prepare(&db).await;
         load::fill(&db, 2_000, 100).await;
-        let relay = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string()).start().await;
+        let relay = config
+            .with_rabbitmq(&url, &queue.name)
+            .with_short_lease()
+            .with("relay.window", &WINDOW.to_string())
+            .start()
+            .await;
         relay.wait_owner(seconds(20)).await;
         let writers = load::spawn(&db.url(), &Load { writers: 6, pause_ms: 0..11, ..Load::ordinary(events) });
         Some(Self { db, proxy, relay, _queue: queue, consumer, writers })

@@ -65,7 +65,7 @@ async fn a_dump_is_restored_into_a_new_cluster() {
         db.psql(OLD);
         load::prepare(&db).await;
         load::fill(&db, 1_000, 50).await;
-        let config = config.with_rabbitmq(&url, &queue.name).with("history.keep", "7d");
+        let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("history.keep", "7d");
         let relay = config.start().await;
         until(seconds(30), "a thousand are published", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));

@@ -32,7 +32,7 @@ impl Scene {
         let address = FaultProxy::start(db.authority()).await.unwrap();
         let queue = Queue::declared(&url).await;
         let config = RelayConfig::new(&address.url_for(&db.url()))?.with_rabbitmq(&url, &queue.name);
-        let config = config.with("relay.window", &WINDOW.to_string());
+        let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
         let consumer = queue.consume().await;
         load::prepare(&db).await;
         Some(Self { db, address, config, consumer, _queue: queue })

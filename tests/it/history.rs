@@ -234,7 +234,11 @@ async fn a_relay_that_is_killed_leaves_one_copy_of_each_event() {
              SELECT 'order', n % 500, 'changed', '1' FROM generate_series(1, {EVENTS}) AS n"
         );
         db.psql(&fill);
-        let config = config.with("history.keep", "7d").with("route.0.stdout", "{}").with("relay.window", "300");
+        let config = config
+            .with("history.keep", "7d")
+            .with("route.0.stdout", "{}")
+            .with_short_lease()
+            .with("relay.window", "300");
         let relay = config.start().await;
         until(seconds(20), "it is in the middle", || async { db.count("history").await > 0 }).await;
         relay.kill9().await;

@@ -24,7 +24,8 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
     within(seconds(280), async {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
-        let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
+        let config =
+            config.with_rabbitmq(&url, &queue.name).with_short_lease().with("relay.window", &WINDOW.to_string());
         load::prepare(&db).await;
         load::fill(&db, i64::try_from(events - 6_000).unwrap(), 300).await;
         let writers = load::spawn(&db.url(), &Load { pause_ms: 0..6, ..Load::ordinary(6_000) });

@@ -12,9 +12,6 @@ use crate::relay::{Relay, RelayConfig};
 
 const WINDOW: usize = 200;
 
-/// The lease of [`RelayConfig`].
-const LEASE: Duration = Duration::from_secs(3);
-
 /// Waits until each of these has its share and none is left over. How long that took.
 async fn shared(relays: &[&Relay], limit: Duration) -> Duration {
     let (began, count) = (Instant::now(), relays.len() as u64);
@@ -54,6 +51,7 @@ async fn relays_that_join_leave_and_die_share_a_route() {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
+        let config = config.with("relay.lease", "6s");
         load::prepare(&db).await;
         let mut writers = Vec::new();
         let mut write = || writers.push(load::spawn(&db.url(), &Load { writers: 3, ..Load::ordinary(1_500) }));
@@ -76,7 +74,7 @@ async fn relays_that_join_leave_and_die_share_a_route() {
         write();
         consumer.wait_for(consumer.count() + 100, seconds(20)).await;
         first.kill9().await;
-        println!("one died: {:?}", shared(&[&third, &fourth], LEASE + seconds(30)).await);
+        println!("one died: {:?}", shared(&[&third, &fourth], seconds(60)).await);
         for writers in writers {
             load::finish(writers).await;
         }
@@ -176,8 +174,8 @@ async fn a_backlog_that_is_taken_over_is_begun_before_it_is_read() {
         proxy.set_mode(Mode::Refuse);
         load::prepare(&db).await;
         // The backlog keeps the database busy, and neither relay may lose its lease before the kill.
-let config = config.with("relay.lease", "10s");
-// One that can't reach the broker, and one that can.
+        let config = config.with("relay.lease", "10s");
+        // One that can't reach the broker, and one that can.
         let lame = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
         until(seconds(20), "it owns all", || async { lame.buckets().await == 64 }).await;
         let well = config.with_rabbitmq(&url, &queue.name).with("log.level", "debug").start().await;
@@ -193,10 +191,10 @@ let config = config.with("relay.lease", "10s");
         let waiting = db.count("events").await;
         assert!(waiting > events / 5 * 2, "{waiting}");
         let before = well.log().len();
-lame.kill9().await;
-until(LEASE + seconds(60), "the backlog is taken over", async || db.count("events").await < waiting).await;
-let lines = well.log();
-let since = lines[before..].iter().skip_while(|line| line["message"] != "this relay owns the route");
+        lame.kill9().await;
+        until(seconds(60), "the backlog is taken over", async || db.count("events").await < waiting).await;
+        let lines = well.log();
+        let since = lines[before..].iter().skip_while(|line| line["message"] != "this relay owns the route");
         let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
         let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
         println!("{waiting} events taken over, {read} of them read before the first was confirmed");

@@ -85,7 +85,7 @@ async fn delivered(relays: &[&str], relay: &Relay, events: &[EventId]) {
 async fn everything_works_through_a_pooler_in_transaction_mode() {
     let Some(pooled) = Pooled::start("pooler").await else { return };
     let Some(config) = RelayConfig::new(&pooled.url) else { return };
-    let config = config.with("route.0.stdout", "{}");
+    let config = config.with_short_lease().with("route.0.stdout", "{}");
     within(seconds(150), async {
         migrate::down(&mut pooled.connect().await, &SchemaName::default(), 0).await.unwrap();
         text(&config.call(&["migrate", "up"]));

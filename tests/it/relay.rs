@@ -48,9 +48,17 @@ impl RelayConfig {
     pub(crate) fn new(database_url: &str) -> Option<Self> {
         let config = Self { binary: binary()?, env: Vec::new() };
         let config = config.with("database.url", database_url).with("admin.listen", "127.0.0.1:0");
-        // A full sweep would hide an event that was missed. Leases are as short as they can be: a renewal has one second then,
-        // so tests in which none may fail on a busy machine set a longer one.
-        Some(config.with("log.format", "json").with("relay.full_sweep_interval", "1h").with("relay.lease", "3s"))
+        // A full sweep would hide an event that was missed.
+        let config = config.with("log.format", "json").with("relay.full_sweep_interval", "1h");
+        // A companion gets its share only after a third of the lease.
+        Some(if relays() > 1 { config.with_short_lease() } else { config })
+    }
+
+    /// Sets the minimum lease, for tests that wait for a renewal or an expiry.
+    ///
+    /// On a busy machine the relay may lose such a lease, which causes duplicates and warnings.
+    pub(crate) fn with_short_lease(self) -> Self {
+        self.with("relay.lease", "3s")
     }
 
     /// Sets a key; the last value counts.

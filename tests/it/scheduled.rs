@@ -83,7 +83,7 @@ async fn relays_that_stand_still_and_die_promote_each_event_once_and_in_order() 
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     // No route takes what is promoted: it stays where it can be counted.
     let config = config.with("route.0.stdout", "{}").with("route.0.match.aggregate_type", "none");
-    let config = config.with("relay.poll_interval", "20ms");
+    let config = config.with_short_lease().with("relay.poll_interval", "20ms");
     within(seconds(100), async {
         let mut conn = db.connect().await;
         let (dies, stands) = (config.start().await, config.start().await);

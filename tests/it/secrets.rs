@@ -148,7 +148,8 @@ async fn no_output_holds_a_secret() {
     let address = FaultProxy::start(db.authority()).await.unwrap();
     let url = |of: &str| address.url_for(&db.url()).replacen("postgres@", &format!("postgres:planted-secret-{of}@"), 1);
     let Some(config) = RelayConfig::new(&url("relay")) else { return };
-    let config = config.with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
+    let config =
+        config.with_short_lease().with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
     let files = tempfile::tempdir().unwrap();
     let mut heard = Heard::default();
     within(seconds(120), async {

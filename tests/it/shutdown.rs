@@ -150,6 +150,7 @@ async fn a_database_that_is_away_is_waited_for_until_the_grace_ends() {
     within(seconds(150), async {
         for mode in [Mode::Closed, Mode::Blackhole] {
             let Some(scene) = Scene::set("stop_database").await else { return };
+            let scene = Scene { config: scene.config.with_short_lease(), ..scene };
             let relay = scene.relay().await;
             // So that answers are on their way when the database goes.
             scene.to_broker.set_mode(Mode::Latency(Duration::from_millis(500)));
@@ -198,7 +199,7 @@ async fn a_stop_during_connect_ends_soon() {
 async fn a_second_signal_does_not_wait_for_a_silent_database() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_twice").await else { return };
-        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
+        let scene = Scene { config: scene.config.with_short_lease().with("relay.shutdown_grace", "1h"), ..scene };
         let mut relay = scene.relay().await;
         scene.to_broker.set_mode(Mode::Latency(Duration::from_millis(500)));
         load::fill(&scene.db, EVENTS, EVENTS).await;

@@ -26,7 +26,7 @@ async fn each_hung_call_ends_by_a_deadline() {
         let Some(config) = RelayConfig::new(&to_database.url_for(&db.url())) else { return };
         let config = config.with_rabbitmq(&to_broker.url_for(&url), &queue.name);
         load::prepare(&db).await;
-        let relay = config.with("relay.window", &WINDOW.to_string()).start().await;
+        let relay = config.with_short_lease().with("relay.window", &WINDOW.to_string()).start().await;
         relay.wait_owner(seconds(20)).await;
         let writers = load::spawn(&db.url(), &Load { writers: 2, aggregates: 100, ..Load::ordinary(1_000_000) });
 

@@ -35,7 +35,8 @@ async fn it_tells_why_events_wait() {
         let later = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                      SELECT 'order', n, 'reminded', '1', now() + interval '1 day' FROM generate_series(1, 3) AS n";
         run(&mut db.connect().await, later).await;
-        let orders = config.with("route.0.name", "orders").with("route.0.match.aggregate_type", "order");
+        let orders =
+            config.with_short_lease().with("route.0.name", "orders").with("route.0.match.aggregate_type", "order");
         let orders = orders.with("route.0.webhook.url", AWAY).with("route.0.webhook.secret", SECRET);
         // To an exchange from which nothing leads on.
         let both = orders.clone().with("route.1.name", "carts").with("route.1.rabbitmq.url", &url);

@@ -94,7 +94,7 @@ impl Member {
         let config = destination.lead(RelayConfig::new(&to_database.url_for(database))?);
         let key = format!("route.0.{}.url", destination.kind());
         let config = config.with(&key, &to_broker.url_for(&destination.url()));
-        let config = config.with("relay.window", &WINDOW.to_string());
+        let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
         let relay = Some(config.start().await);
         Some(Self { config, to_database, to_broker, relay })
     }
