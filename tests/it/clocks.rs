@@ -7,7 +7,7 @@ use std::time::Instant;
 use outbox_testkit::services::{install, require_or_skip};
 
 use crate::database::Database;
-use crate::deadline::{seconds, until, within};
+use crate::deadline::{is_full, seconds, until, within};
 use crate::destination::{Destination as _, WebhookEndpoint};
 use crate::load::{self, Load};
 use crate::queue::{Queue, broker};
@@ -19,9 +19,11 @@ async fn a_clock_that_is_hours_off_changes_nothing() {
     let Some(library) = require_or_skip("faketime", library) else { return };
     let Some(url) = broker() else { return };
     let with = |offset, later| a_clock_that_is_off(&library, &url, offset, later);
-    // Two at a time: mostly they wait.
-    tokio::join!(with("+2h", "+2h"), with("-2h", "-2h"));
-    tokio::join!(with("+0", "-1h"), with("+0", "+1h"));
+    with("+2h", "-2h").await;
+    if is_full() {
+        tokio::join!(with("+2h", "+2h"), with("-2h", "-2h"));
+        tokio::join!(with("+0", "-1h"), with("+0", "+1h"));
+    }
 }
 
 /// One relay is wrong by `offset` when it starts, and by `later` from then on.

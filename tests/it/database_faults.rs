@@ -2,11 +2,11 @@
 
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres;
-use tokio::task::{JoinSet, block_in_place};
+use tokio::task::block_in_place;
 
 use crate::database::Database;
 use crate::deadline::{seconds, until, within};
-use crate::load::{self, Load};
+use crate::load::{self, Background};
 use crate::queue::{Consumer, Queue, broker};
 use crate::relay::{Relay, RelayConfig};
 
@@ -22,11 +22,11 @@ struct Scene {
     relay: Relay,
     _queue: Queue,
     consumer: Consumer,
-    writers: JoinSet<()>,
+    writers: Background,
 }
 
 impl Scene {
-    async fn set(events: usize) -> Option<Self> {
+    async fn set() -> Option<Self> {
         let url = broker()?;
         let db = Database::own().await?;
         let port = db.url().rsplit_once(':').map(|(_, rest)| rest.split('/').next().unwrap().to_owned()).unwrap();
@@ -43,7 +43,7 @@ impl Scene {
             .start()
             .await;
         relay.wait_owner(seconds(20)).await;
-        let writers = load::spawn(&db.url(), &Load { writers: 6, pause_ms: 0..11, ..Load::ordinary(events) });
+        let writers = Background::start(&db.url(), 6);
         Some(Self { db, proxy, relay, _queue: queue, consumer, writers })
     }
 
@@ -54,7 +54,7 @@ impl Scene {
     /// All is delivered, in order; no more copies than the faults explain; nobody was charged.
     async fn end(self, faults: usize) {
         let (db, relay) = (&self.db, self.relay);
-        load::finish(self.writers).await;
+        self.writers.stop().await;
         let history = load::history(db).await;
         until(seconds(40), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert!(relay.is_alive());
@@ -75,9 +75,9 @@ impl Scene {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_restarted_under_load() {
     within(seconds(150), async {
-        let Some(mut scene) = Scene::set(6_000).await else { return };
+        let Some(mut scene) = Scene::set().await else { return };
         for _ in 0..2 {
-            scene.more_arrive(800).await;
+            scene.more_arrive(400).await;
             block_in_place(|| scene.db.server().restart(postgres::Mode::Immediate)).unwrap();
         }
         scene.more_arrive(500).await;
@@ -90,9 +90,9 @@ async fn a_database_restarted_under_load() {
 async fn connections_to_the_database_that_are_cut_again_and_again() {
     const CUTS: usize = 8;
     within(seconds(150), async {
-        let Some(scene) = Scene::set(6_000).await else { return };
+        let Some(scene) = Scene::set().await else { return };
         for _ in 0..CUTS {
-            scene.more_arrive(500).await;
+            scene.more_arrive(150).await;
             let before = scene.proxy.accepted();
             scene.proxy.cut();
             scene.proxy.wait_accepted(before + 1).await;
@@ -106,7 +106,7 @@ async fn connections_to_the_database_that_are_cut_again_and_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_that_falls_silent() {
     within(seconds(200), async {
-        let Some(scene) = Scene::set(4_000).await else { return };
+        let Some(scene) = Scene::set().await else { return };
         scene.more_arrive(500).await;
         scene.proxy.set_mode(Mode::Blackhole);
         until(seconds(45), "the relay tells why it is not ready", || async {

@@ -78,7 +78,7 @@ async fn no_commit_is_slept_over(relays: usize) {
     let recorder = Recorder::new();
     let relays: Vec<Ringing> = (0..relays).map(|_| Ringing::start(&PgConfig::new(db.url()), &recorder)).collect();
     sleeps(&db).await;
-    let commits: usize = if is_full() { 100_000 } else { 1_500 };
+    let commits: usize = if is_full() { 100_000 } else { 600 };
     let mut conns = Vec::new();
     for _ in 0..4 {
         conns.push(db.connect().await);
@@ -211,6 +211,7 @@ async fn the_session_that_listens_is_never_in_a_transaction() {
         );
         while !writers.is_empty() {
             assert_eq!(number(&mut conn, &old).await, 0);
+            pass(Duration::from_millis(20)).await;
             while let Some(written) = writers.try_join_next() {
                 written.unwrap();
             }

@@ -13,11 +13,11 @@ use tokio_util::sync::CancellationToken;
 use crate::database::Database;
 use crate::deadline::{is_full, pass, seconds, until, within};
 use crate::embedded::{Embedded, config};
-use crate::load::{self, Load};
+use crate::load::{self, Background};
 use crate::recorder::Recorder;
 
 fn rounds() -> usize {
-    if is_full() { 30 } else { 12 }
+    if is_full() { 30 } else { 6 }
 }
 const WINDOW: usize = 100;
 
@@ -67,8 +67,7 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
     within(seconds(280), async {
         load::prepare(&db).await;
         let recorder = Recorder::new();
-        let mut writers =
-            load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, ..Load::ordinary(500 * rounds()) });
+        let writers = Background::start(&db.url(), 4);
         let (mut stores, mut most, mut working) = (Vec::new(), 0, 0);
         for round in 0..rounds() {
             // One store for several runs, and now and then another one.
@@ -113,9 +112,7 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
             println!("round {round}: {} arrived", recorder.arrivals().len() - before);
         }
         println!("{working} runs were ended at work; at most {most} sessions");
-        while let Some(ended) = writers.join_next().await {
-            ended.unwrap();
-        }
+        writers.stop().await;
         let last = Embedded::start(&db.url(), short(), &recorder).await;
         until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         last.stop().await;

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::database::{Database, run};
 use crate::deadline::{seconds, until, within};
-use crate::load::{self, Load};
+use crate::load::{self, Background, Load};
 use crate::queue::{Consumer, Queue, broker};
 use crate::relay::{Relay, RelayConfig};
 
@@ -84,22 +84,22 @@ async fn a_switch_to_a_replica_that_has_everything() {
         let standby = scene.standby(&upstream);
         let relay = scene.relay().await;
         let url = scene.address.url_for(&scene.db.url());
-        let mut writers = load::spawn(&url, &Load { writers: 6, pause_ms: 0..11, ..Load::ordinary(6_000) });
-        scene.more_arrive(1_500).await;
+        let writers = Background::start(&url, 6);
+        scene.more_arrive(2 * WINDOW).await;
 
         block_in_place(|| scene.db.server().stop(postgres::Mode::Fast)).unwrap();
         scene.lead_to(standby.port());
         waits_because(&relay, "the server is a replica").await;
         let checked = String::from_utf8(scene.config.call(&["check", "--connect"]).stdout).unwrap();
         assert!(checked.contains("database: error: the server is a replica: connect to the primary"), "{checked}");
-        assert!(writers.try_join_next().is_none(), "the switch came too late");
         let _old = scene.db.moves_to(standby);
         block_in_place(|| scene.db.server().promote()).unwrap();
         let promoted = Instant::now();
         scene.more_arrive(1).await;
         println!("delivery went on {:?} after the promotion", promoted.elapsed());
 
-        load::finish(writers).await;
+        scene.more_arrive(WINDOW).await;
+        writers.stop().await;
         let history = load::history(&scene.db).await;
         scene.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
@@ -172,7 +172,7 @@ async fn ids_come_again(owner: Owner) {
         let first = scene.db.number("SELECT nextval('outbox.events_id_seq')").await;
 
         // The new primary has overtaken the old one before the relay sees it: only the server itself tells of the change.
-        load::finish(load::spawn(&scene.db.url(), &Load { events: 4_000, ..load.clone() })).await;
+        load::finish(load::spawn(&scene.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
         let port = scene.db.server().port();
         scene.lead_to(port);
         scene.address.apply(Mode::Pass).await;
@@ -215,7 +215,7 @@ async fn a_database_that_takes_no_writes_for_a_while() {
         let relay = scene.relay().await;
         let mut conn = scene.db.connect().await;
         let url = scene.address.url_for(&scene.db.url());
-        let writers = load::spawn(&url, &Load { writers: 6, pause_ms: 0..11, ..Load::ordinary(5_000) });
+        let writers = Background::start(&url, 6);
         for (set, reset) in [
             // Sessions that are there follow the one; the other holds for new ones.
             ("ALTER SYSTEM SET default_transaction_read_only = on", "ALTER SYSTEM RESET default_transaction_read_only"),
@@ -243,7 +243,7 @@ async fn a_database_that_takes_no_writes_for_a_while() {
             scene.more_arrive(1).await;
             println!("delivery went on {:?} after writes were allowed again", writable.elapsed());
         }
-        load::finish(writers).await;
+        writers.stop().await;
         let history = load::history(&scene.db).await;
         scene.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));

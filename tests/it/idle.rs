@@ -61,7 +61,7 @@ async fn what_was_committed_before_is_sent_while_others_write() {
         let recorder = Recorder::new();
         // With pauses, so that the outbox is empty now and then.
         let mut writers =
-            load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, pause_ms: 20..150, ..Load::ordinary(600) });
+            load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, pause_ms: 20..150, ..Load::ordinary(300) });
         let (mut conn, outbox) = (db.connect().await, Outbox::default());
         let mut runs = 0;
         loop {

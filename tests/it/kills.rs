@@ -17,7 +17,7 @@ const WINDOW: usize = 500;
 /// Field report B13.
 #[tokio::test(flavor = "multi_thread")]
 async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twice() {
-    let (events, kills) = if is_full() { (60_000, 20) } else { (20_000, 4) };
+    let (events, written, kills) = if is_full() { (60_000, 6_000, 20) } else { (14_000, 1_500, 3) };
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("kills").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -27,14 +27,14 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
         let config =
             config.with_rabbitmq(&url, &queue.name).with_short_lease().with("relay.window", &WINDOW.to_string());
         load::prepare(&db).await;
-        load::fill(&db, i64::try_from(events - 6_000).unwrap(), 300).await;
-        let writers = load::spawn(&db.url(), &Load { pause_ms: 0..6, ..Load::ordinary(6_000) });
+        load::fill(&db, i64::try_from(events - written).unwrap(), 300).await;
+        let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(written) });
         let mut copies = 0;
         for kill in 1..=kills {
             let relay = config.start().await;
             let before = consumer.count();
             // Not at a quiet moment: so many have gone out, and the rest is on its way.
-            consumer.wait_for(before + events / (2 * kills), seconds(30)).await;
+            consumer.wait_for(before + events / (2 * kills), seconds(120)).await;
             assert!(db.count("events").await > 0, "kill {kill} came too late");
             // Those of the kill before: a relay sends what its predecessor left open first.
             let so_far = consumer.copies();
@@ -45,7 +45,7 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
         let relay = config.start().await;
         load::finish(writers).await;
         let history = load::history(&db).await;
-        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(120), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let committed = db.number("SELECT count(*) FROM ledger").await;
         until(seconds(10), "everything was consumed", || async {

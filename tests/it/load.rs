@@ -15,6 +15,7 @@ use tokio::time::{Instant, interval, sleep_until};
 use uuid::Uuid;
 
 use crate::database::{Database, run};
+use crate::deadline::is_full;
 
 const TABLES: &str = "
     CREATE TABLE aggregates (name text PRIMARY KEY, version bigint NOT NULL);
@@ -95,10 +96,33 @@ pub(crate) async fn history(db: &Database) -> History {
 
 /// Starts the writers and returns a handle that waits for them. They go on through outages of the database.
 pub(crate) fn spawn(url: &str, load: &Load) -> JoinSet<()> {
-    let left = Arc::new(AtomicUsize::new(load.events));
+    spawn_writers(url, load, &Arc::new(AtomicUsize::new(load.events)))
+}
+
+/// Writers that run until stopped, so that every fault happens under load, however slow the machine is.
+pub(crate) struct Background {
+    left: Arc<AtomicUsize>,
+    writers: JoinSet<()>,
+}
+
+impl Background {
+    pub(crate) fn start(url: &str, writers: usize) -> Self {
+        let load = Load { writers, pause_ms: if is_full() { 0..11 } else { 0..61 }, ..Load::ordinary(usize::MAX) };
+        let left = Arc::new(AtomicUsize::new(load.events));
+        Self { writers: spawn_writers(url, &load, &left), left }
+    }
+
+    /// Waits for open transactions to end, after which the ledger is final.
+    pub(crate) async fn stop(self) {
+        self.left.store(0, Relaxed);
+        finish(self.writers).await;
+    }
+}
+
+fn spawn_writers(url: &str, load: &Load, left: &Arc<AtomicUsize>) -> JoinSet<()> {
     let mut writers = JoinSet::new();
     for number in 0..load.writers {
-        let writer = Writer { url: url.to_owned(), load: load.clone(), left: Arc::clone(&left), step: number };
+        let writer = Writer { url: url.to_owned(), load: load.clone(), left: Arc::clone(left), step: number };
         writers.spawn(writer.run());
     }
     writers

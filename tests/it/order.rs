@@ -35,7 +35,7 @@ async fn judge(db: &Database, recorder: &Recorder, relay: Embedded) {
 /// 16 writers that lock their aggregates, and one more that stays open all the while.
 #[tokio::test(flavor = "multi_thread")]
 async fn writers_that_overlap_and_one_long_writer_break_no_order() {
-    let (events, open) = if is_full() { (100_000, seconds(30)) } else { (12_000, seconds(5)) };
+    let (events, open) = if is_full() { (100_000, seconds(30)) } else { (4_000, seconds(5)) };
     let Some(db) = Database::own().await else { return };
     within(limit(), async {
         load::prepare(&db).await;

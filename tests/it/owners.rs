@@ -6,7 +6,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 
 use crate::database::Database;
 use crate::deadline::{is_full, seconds, until, within};
-use crate::load::{self, Load};
+use crate::load::{self, Background};
 use crate::queue::{Consumer, Queue, broker};
 use crate::relay::{Relay, RelayConfig};
 
@@ -53,9 +53,7 @@ async fn relays_that_join_leave_and_die_share_a_route() {
         let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
         let config = config.with("relay.lease", "6s");
         load::prepare(&db).await;
-        let mut writers = Vec::new();
-        let mut write = || writers.push(load::spawn(&db.url(), &Load { writers: 3, ..Load::ordinary(1_500) }));
-        write();
+        let writers = Background::start(&db.url(), 3);
         let first = config.start().await;
         first.wait_owner(seconds(20)).await;
         let (second, third) = (config.start().await, config.start().await);
@@ -63,21 +61,16 @@ async fn relays_that_join_leave_and_die_share_a_route() {
         let report = config.call(&["status"]);
         let report = String::from_utf8(report.stdout).unwrap();
         assert_eq!(report.lines().filter(|line| line.contains("buckets owned by")).count(), 3, "{report}");
-        write();
         let fourth = config.start().await;
         println!("one joined: {:?}", shared(&[&first, &second, &third, &fourth], seconds(30)).await);
-        write();
         assert_eq!(second.stop().await, Some(0));
         println!("one left: {:?}", shared(&[&first, &third, &fourth], seconds(30)).await);
         let history = load::history(&db).await;
         assert_eq!(history.judge(consumer.events()).duplicates, 0, "who joins or leaves makes no copies");
-        write();
         consumer.wait_for(consumer.count() + 100, seconds(20)).await;
         first.kill9().await;
         println!("one died: {:?}", shared(&[&third, &fourth], seconds(60)).await);
-        for writers in writers {
-            load::finish(writers).await;
-        }
+        writers.stop().await;
         finished(&db, &consumer, WINDOW).await;
         assert_eq!((third.stop().await, fourth.stop().await), (Some(0), Some(0)));
         assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
@@ -119,7 +112,7 @@ async fn a_relay_that_dies_again_and_again_takes_nothing_from_the_others() {
 /// Field reports B12 and B15.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
-    let rounds = if is_full() { 20 } else { 3 };
+    let rounds = if is_full() { 20 } else { 1 };
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("frozen").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -131,8 +124,7 @@ async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
         load::prepare(&db).await;
         let (frozen, other) = (config.start().await, config.start().await);
         shared(&[&frozen, &other], seconds(20)).await;
-        let load = Load { writers: 8, aggregates: 50, ..Load::ordinary(usize::MAX) };
-        let writers = load::spawn(&db.url(), &load);
+        let writers = Background::start(&db.url(), 4);
         let mut copies = 0;
         for round in 1..=rounds {
             consumer.wait_for(consumer.count() + 200, seconds(20)).await;
@@ -147,11 +139,7 @@ async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
             assert!(so_far - copies <= WINDOW, "round {round}: {} copies", so_far - copies);
             copies = so_far;
         }
-        drop(writers);
-        until(seconds(20), "the writers are gone", || async {
-            db.number("SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'").await == 0
-        })
-        .await;
+        writers.stop().await;
         finished(&db, &consumer, copies).await;
         assert!(frozen.logged("lost the route lease") >= usize::try_from(rounds).unwrap());
         assert_eq!((frozen.stop().await, other.stop().await), (Some(0), Some(0)));

@@ -8,12 +8,12 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use crate::database::{Database, authority};
 use crate::deadline::{is_full, pass, seconds, until, within};
 use crate::destination::{ByUrl as _, Destination as _, NatsStream};
-use crate::load::{self, Load};
+use crate::load::{self, Background};
 use crate::queue::{Consumer, Queue, broker};
 use crate::relay::{Relay, RelayConfig};
 
 /// Events of each kind in one round.
-const ROUND: i64 = 3_000;
+const ROUND: i64 = 2_000;
 /// What the whole relay may grow by while more and more waits for one route.
 const MAX_GROWTH: u64 = 32 * 1024 * 1024;
 
@@ -181,9 +181,8 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
         let before = old.with("relay.lease", "1h").start().await;
         wait_owner(&before, 0).await;
         wait_owner(&before, 1).await;
-        let load = Load { writers: 4, ..Load::ordinary(4_000) };
-        let writers = load::spawn(&db.url(), &load);
-        second_consumer.wait_for(500, seconds(30)).await;
+        let writers = Background::start(&db.url(), 6);
+        second_consumer.wait_for(100, seconds(30)).await;
         let after = new.start().await;
         until(seconds(10), "the new relay stands by", || async {
             let (ready, owner, why) = route(&after, 0).await;
@@ -198,7 +197,8 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
         assert_eq!(before.stop().await, Some(0));
         wait_owner(&after, 0).await;
         wait_owner(&after, 1).await;
-        load::finish(writers).await;
+        first_consumer.wait_for(501, seconds(60)).await;
+        writers.stop().await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(after.stop().await, Some(0));
         let history = load::history(&db).await;

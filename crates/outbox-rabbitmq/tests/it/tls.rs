@@ -88,6 +88,7 @@ async fn is_refused(case: &str, config: RabbitMqConfig, cause: &str) {
 async fn the_brokers_certificate_must_be_good() {
     let Some(secured) = Secured::start(ClientCertificates::Ignored).await else { return };
     secured.is_let_in(secured.config()).await;
+    assert_invalid_files_are_named(&secured).await;
 
     let unknown = secured.config_to("localhost");
     is_refused("no authority but the system's", unknown.clone(), "UnknownIssuer").await;
@@ -117,9 +118,7 @@ async fn the_clients_certificate_must_be_good_where_the_broker_asks_for_it() {
     secured.is_let_in(client(&secured.authority, Validity::Valid)).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_that_are_absent_or_no_certificates_are_named() {
-    let Some(secured) = Secured::start(ClientCertificates::Ignored).await else { return };
+async fn assert_invalid_files_are_named(secured: &Secured) {
     let absent = secured.files.path().join("absent.pem");
     is_refused("absent", secured.config_to("localhost").with_ca_file(&absent), "absent.pem").await;
     let garbage = secured.file("garbage.pem", "no certificate");
