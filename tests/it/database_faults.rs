@@ -104,6 +104,7 @@ async fn connections_to_the_database_that_are_cut_again_and_again() {
 
 /// No reset, no answer: only the deadlines of the calls end this.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_database_that_falls_silent() {
     within(seconds(200), async {
         let Some(scene) = Scene::set().await else { return };

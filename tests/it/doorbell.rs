@@ -118,6 +118,7 @@ async fn no_commit_is_slept_over(relays: usize) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn no_commit_is_slept_over_by_one_relay() {
     within(seconds(if is_full() { 3_000 } else { 250 }), no_commit_is_slept_over(1)).await;
 }
@@ -312,6 +313,7 @@ async fn without_an_echo_or_a_trigger_the_relay_polls() {
 
 /// A sleeping relay looks now and then whether anybody would ring.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_trigger_that_is_gone_or_anothers_is_found_out_while_the_relay_sleeps() {
     let Some(db) = Database::shared("doorbell_gone").await else { return };
     let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());

@@ -120,6 +120,7 @@ enum Owner {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn an_asynchronous_replica_that_is_behind() {
     ids_come_again(Owner::Replicated).await;
 }
@@ -209,6 +210,7 @@ async fn ids_come_again(owner: Owner) {
 
 /// As an administrator or a provider does when a disk is nearly full.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_database_that_takes_no_writes_for_a_while() {
     within(seconds(150), async {
         let Some(scene) = Scene::set().await else { return };

@@ -63,6 +63,7 @@ fn together(slots: impl Iterator<Item = u64>) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn idle_relays_do_not_stay_in_step() {
     let count = if is_full() { 50 } else { 16 };
     let options = postgres::Options::default().with_setting("max_connections", "600");

@@ -28,6 +28,7 @@ async fn rate(db: &Database, watched: Duration) -> f64 {
 
 /// With everything as it is by default.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn idle_relays_ask_little() {
     let (count, watched) = if is_full() { (50, seconds(60)) } else { (10, seconds(15)) };
     let Some(db) = Database::own_with(postgres::Options::default().with_setting("max_connections", "600")).await else {

@@ -101,6 +101,7 @@ async fn a_killing_event_is_a_dead_letter_after_a_few_deaths_and_all_others_arri
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn ten_ordinary_kills_in_a_row_charge_nobody_in_the_end() {
     let (events, kills) = (8_000, 10);
     let Some(db) = Database::shared("ordinary_kills").await else { return };

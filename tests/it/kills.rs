@@ -63,6 +63,7 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn own_broker_that_comes_after_the_relay_is_waited_for() {
     let Some(mut node) = block_in_place(|| require_or_skip("amqp", RabbitMq::start())) else { return };
     let Some(db) = Database::shared("broker_late").await else { return };

@@ -170,6 +170,7 @@ async fn a_transaction_overtaken_by_an_older_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_transaction_overtaken_by_an_older_one_for_ten_seconds() {
     within(seconds(60), overtaken_by_an_older_transaction(seconds(10))).await;
 }

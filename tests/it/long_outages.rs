@@ -30,6 +30,7 @@ async fn own_broker_rabbitmq_away_for_long() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn nats_away_for_long() {
     if let Some(stream) = NatsStream::own(Version::New).await {
         stays_away(stream).await;

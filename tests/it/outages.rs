@@ -15,6 +15,7 @@ const AGGREGATES: usize = 300;
 const WINDOW: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn own_broker_rabbitmq() {
     if let Some(queue) = RabbitMqQueue::own().await {
         is_killed_again_and_again(queue).await;
@@ -29,6 +30,7 @@ async fn nats_new_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn nats_old_server() {
     if let Some(stream) = NatsStream::own(Version::Old).await {
         is_killed_again_and_again(stream).await;
@@ -36,6 +38,7 @@ async fn nats_old_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn kafka() {
     if let Some(topic) = KafkaTopic::own() {
         is_killed_again_and_again(topic).await;
@@ -44,6 +47,7 @@ async fn kafka() {
 
 /// Stopped politely, not killed: no emulator of SQS keeps its data through a kill.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn sqs_fifo_queue() {
     if let Some(queue) = SqsQueue::own(SqsKind::Fifo) {
         is_killed_again_and_again(queue).await;
@@ -60,6 +64,7 @@ async fn sqs_standard_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn webhook() {
     is_killed_again_and_again(WebhookEndpoint::own().await).await;
 }

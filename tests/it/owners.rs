@@ -82,6 +82,7 @@ async fn relays_that_join_leave_and_die_share_a_route() {
 /// What a dead relay owned nobody works on until its lease ends: so one that is started and dies again and again must get
 /// nothing. One that lives gets its share.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_relay_that_dies_again_and_again_takes_nothing_from_the_others() {
     let Some(db) = Database::shared("dying").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -150,6 +151,7 @@ async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
 /// The buckets of a relay that died hold very many events (a hundred thousand with `--full`): the next owner begins with
 /// the first of them before it has read more than it holds in memory.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_backlog_that_is_taken_over_is_begun_before_it_is_read() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("taken_backlog").await else { return };

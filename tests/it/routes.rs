@@ -123,6 +123,7 @@ async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_silent_broker_of_one_route_leaves_the_other_at_full_speed() {
     let Some(url) = broker() else { return };
     let Some(mut stream) = NatsStream::shared().await else { return };

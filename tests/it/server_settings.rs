@@ -144,6 +144,7 @@ async fn a_collation_of_icu_changes_nothing() {
 
 /// A server ends sessions that rest: the relay takes new ones, and it is no outage.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn sessions_that_are_ended_at_rest_are_no_outage() {
     let Some(db) = Database::shared("settings_rest").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };

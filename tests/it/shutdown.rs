@@ -169,6 +169,7 @@ async fn a_database_that_is_away_is_waited_for_until_the_grace_ends() {
 
 /// Neither has ever answered.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_stop_during_connect_ends_soon() {
     within(seconds(150), async {
         for (database, to_broker) in

@@ -31,6 +31,7 @@ async fn wait_alone(relay: &Relay, limit: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_second_relay_takes_over_after_a_stop_and_after_a_kill() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("standby").await else { return };

@@ -16,6 +16,7 @@ const MAX_RESIDENT: u64 = 256 * 1024 * 1024;
 const LOWEST: &str = "SELECT coalesce(min(id), 0) FROM outbox.events";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn the_first_event_goes_soon_and_nothing_grows() {
     let events: u64 = if is_full() { 10_000_000 } else { 500_000 };
     let Some(mut db) = Database::own().await else { return };

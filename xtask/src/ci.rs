@@ -20,7 +20,7 @@ pub(crate) const RELAY_BROKERS: [&str; 5] = ["rabbitmq", "nats", "sqs", "kafka",
 const DEMOS: [&str; 6] = ["stdout", "rabbitmq", "nats", "sqs", "kafka", "webhook"];
 
 /// What must hold as well when three relays share the work.
-const SHARED_BY_THREE: &str = "--relays 3 -E \
+const SHARED_BY_THREE: &str = "--relays 3 --run-ignored=all -E \
     package(outbox-tests)&test(/^(order|atomicity|retries|kills|refusals|names_and_ids|bad_events|outages)::/)";
 
 /// Tools that deepen `--full` where they are installed, and what each adds.

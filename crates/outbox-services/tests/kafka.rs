@@ -20,6 +20,7 @@ fn answers(address: &str, within: Duration) -> bool {
 }
 
 #[test]
+#[ignore = "slow; runs with --full"]
 fn a_broker_is_paused_killed_and_leaves_nothing() {
     let Some(mut broker) = require_or_skip("kafka", Kafka::start(Options::default())) else { return };
     let (address, long) = (broker.address(), Duration::from_secs(20));

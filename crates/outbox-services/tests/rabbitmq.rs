@@ -41,6 +41,7 @@ fn api(broker: &RabbitMq, request: &str) -> String {
 }
 
 #[test]
+#[ignore = "slow; runs with --full"]
 fn a_node_is_paused_blocked_killed_and_leaves_nothing() {
     let Some(mut broker) = require_or_skip("amqp", RabbitMq::start()) else { return };
     let (port, long) = (broker.port(), Duration::from_secs(20));

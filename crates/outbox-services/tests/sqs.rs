@@ -81,6 +81,7 @@ fn fauxqs_is_paused_stopped_killed_and_leaves_nothing() {
 }
 
 #[test]
+#[ignore = "slow; runs with --full"]
 fn ministack_is_paused_stopped_killed_keeps_its_queues_over_a_stop_and_leaves_nothing() {
     run(Emulator::Ministack, true);
 }

@@ -202,6 +202,7 @@ async fn death_before_the_answer(hasty: bool) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_publisher_that_answers_before_its_broker() {
     within(seconds(120), async {
         let Some(sound) = death_before_the_answer(false).await else { return };
@@ -243,6 +244,7 @@ async fn death_of_a_neighbour(bug: Bug) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_take_over_without_catching_up() {
     within(seconds(180), async {
         let Some(sound) = death_of_a_neighbour(Bug::None).await else { return };
@@ -298,6 +300,7 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
 async fn a_write_back_without_a_fence() {
     within(seconds(180), async {
         let Some(sound) = late_write_back(Bug::None).await else { return };

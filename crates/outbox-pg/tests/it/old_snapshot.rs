@@ -105,6 +105,7 @@ async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Du
 
 /// The figures of `docs/performance.md`.
 #[tokio::test]
+#[ignore = "slow; runs with --full"]
 async fn reads_stay_as_fast_under_an_old_snapshot() {
     let full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
     let length = if full { Duration::from_secs(60) } else { Duration::from_millis(300) };

@@ -136,6 +136,7 @@ async fn an_event_that_the_table_refuses_holds_up_no_other() {
 
 /// A trigger of somebody's own may raise any code, and take its time: fewer are moved at once then, and not none.
 #[tokio::test]
+#[ignore = "slow; runs with --full"]
 async fn a_trigger_that_refuses_some_and_is_slow_holds_up_no_others() {
     let Some(database) = Database::migrated("scheduled_trigger").await else { return };
     let mut conn = database.connect().await;
@@ -163,6 +164,7 @@ async fn a_trigger_that_refuses_some_and_is_slow_holds_up_no_others() {
 
 /// A lock ends a move like a slow trigger does. What waits for it is not passed by: its aggregate's next one would overtake it.
 #[tokio::test]
+#[ignore = "slow; runs with --full"]
 async fn a_lock_on_the_outbox_changes_no_order() {
     let Some(database) = Database::migrated("scheduled_locked_outbox").await else { return };
     let mut conn = database.connect().await;

@@ -57,6 +57,7 @@ async fn a_full_queue_throttles_and_all_arrive_once_it_is_drained() {
 
 /// As one without a majority of its members is: the node is well, and the queue says nothing.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; runs with --full"]
 async fn own_broker_a_queue_that_is_silent_is_told_by_its_topic() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
@@ -132,6 +133,7 @@ async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked
 /// What the broker had no room for is still with the client library when the group is given up. It must not cost the
 /// connection, on which others wait for their confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; runs with --full"]
 async fn own_broker_a_connection_outlives_what_was_not_sent_when_it_was_blocked() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
