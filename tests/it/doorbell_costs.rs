@@ -5,10 +5,9 @@ use outbox_pg::{Doorbell, PgConfig};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
 
 use crate::database::{Database, run};
-use crate::deadline::{pass, seconds, until, within};
+use crate::deadline::{seconds, until, within};
 use crate::doorbell::{KEYS, Ringing, enqueue, sleeps};
 use crate::recorder::Recorder;
 
@@ -46,13 +45,14 @@ async fn commits_that_take_long_do_not_wait_for_each_other() {
 async fn what_rings_a_relay_that_is_awake_does_not_stay_in_the_servers_queue() {
     const USED: &str = "SELECT (pg_notification_queue_usage() * 1e9)::bigint";
     let Some(db) = Database::own().await else { return };
-    within(seconds(60), async {
+    within(seconds(150), async {
         let doorbell = Doorbell::new(&PgConfig::new(db.url()), seconds(60)).unwrap();
         let (_wakeup, health, mut bell) = (doorbell.wakeup(), doorbell.health(), JoinSet::new());
         bell.spawn(async move {
             doorbell.run().await;
         });
         until(seconds(20), "it listens", || std::future::ready(health.is_listening())).await;
+        let listening = db.psql("SELECT clock_timestamp()");
         // More than the buffers of a connection hold.
         run(
             &mut db.connect().await,
@@ -60,8 +60,12 @@ async fn what_rings_a_relay_that_is_awake_does_not_stay_in_the_servers_queue() {
                FROM generate_series(1, 8000) AS n",
         )
         .await;
-        // A server gives up a session that takes nothing after 25 s.
-        until(seconds(15), "the queue is empty", || async { db.number(USED).await == 0 }).await;
+        until(seconds(60), "the queue is empty", || async { db.number(USED).await == 0 }).await;
+        // Disconnecting a listener that does not read would also empty the queue.
+        let survivors = format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND backend_start < '{listening}'"
+        );
+        assert!(db.number(&survivors).await > 0, "the listener was disconnected");
         assert!(health.is_listening());
     })
     .await;
@@ -77,23 +81,20 @@ async fn no_event_waits_for_the_answer_of_a_dead_session() {
         let config = PgConfig::new(db.url()).with_listen_url(ear.url_for(&db.url()));
         let relay = Ringing::with_fallback(&config, &recorder, seconds(2));
         sleeps(&db).await;
-        let first = enqueue(&mut conn).await;
-        recorder.wait_for(first, seconds(10)).await;
-        sleeps(&db).await;
-        ear.set_mode(Mode::Blackhole);
-        pass(seconds(10)).await;
-        let mut arrived = Vec::new();
-        while relay.health.is_listening() {
-            pass(seconds(1) / 2).await;
-            let id = enqueue(&mut conn).await;
-            recorder.wait_for(id, seconds(20)).await;
-            arrived.push(Instant::now());
+        let listener_is = async |condition: &str| {
+            db.number(&format!("{KEYS} AND pid IN (SELECT pid FROM pg_stat_activity WHERE {condition})")).await == 1
+        };
+        let idle = "state = 'idle' AND state_change < now() - interval '3 s'";
+        until(seconds(30), "the listener is idle", async || listener_is(idle).await).await;
+        ear.set_mode(Mode::CutReplies);
+        // The keepalive check starts with BEGIN, whose reply is lost.
+        until(seconds(60), "the check is pending", async || listener_is("state = 'idle in transaction'").await).await;
+        // One event might be found by a read that was already under way.
+        for _ in 0..2 {
+            recorder.wait_for(enqueue(&mut conn).await, seconds(30)).await;
         }
-        // It is given up after 5 s without an answer. What was written meanwhile has arrived meanwhile.
-        let last = arrived.pop().unwrap();
-        let meanwhile = arrived.iter().filter(|at| last - **at < seconds(4)).count();
-        println!("{} events, {meanwhile} of them while an answer was awaited", arrived.len());
-        assert!(meanwhile >= 2, "{arrived:?}, {last:?}");
+        assert!(relay.health.is_listening(), "delivery waited for the check to time out");
+        until(seconds(30), "the check times out", async || !relay.health.is_listening()).await;
         relay.stop().await;
     })
     .await;

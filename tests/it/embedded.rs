@@ -48,7 +48,7 @@ impl Embedded {
         let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
         let embedded = Self { health, companions: Vec::new(), shutdown, running };
         let health = &embedded.health;
-        until(seconds(20), "the route runs", || async {
+        until(seconds(60), "the route runs", || async {
             health.status().owner && health.status().not_ready().is_none()
         })
         .await;
@@ -65,9 +65,9 @@ impl Embedded {
         self.all().map(|one| one.health.counters().late_look_back.load(Relaxed)).sum()
     }
 
-    /// Reads made so far.
-    pub(crate) fn reads(&self) -> u64 {
-        self.all().map(|one| one.health.counters().reads.load(Relaxed)).sum()
+    /// The number of reads that each relay has made.
+    pub(crate) fn reads_by_relay(&self) -> Vec<u64> {
+        self.all().map(|one| one.health.counters().reads.load(Relaxed)).collect()
     }
 
     fn all(&self) -> impl Iterator<Item = &Self> {

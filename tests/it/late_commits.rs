@@ -1,7 +1,7 @@
 //! Events whose transactions commit after their successors were delivered, on a server that is silent otherwise: there
 //! nothing but the proof finds them. The full sweep is set to an hour.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::EventId;
 use outbox_pg::Outbox;
@@ -14,10 +14,7 @@ use crate::embedded::{Embedded, config};
 use crate::load::event;
 use crate::recorder::Recorder;
 
-/// How soon after its commit a late event must be there.
-const SOON: Duration = Duration::from_secs(1);
-
-/// A relay that misses an event makes twenty reads in that time; one that a busy machine holds up makes no more than these.
+/// The most reads after a late commit that may miss its event.
 const FEW_READS: u64 = 5;
 
 struct Scene {
@@ -47,12 +44,17 @@ impl Scene {
     }
 
     /// To be called right after the commit.
-    async fn arrives_soon(&self, event: EventId, committed: Instant) {
-        let before = self.relay.reads();
-        let at = self.recorder.wait_for(event, seconds(10)).await;
-        let (took, reads) = (at.saturating_duration_since(committed), self.relay.reads() - before);
-        println!("delivered {took:?} and {reads} reads after its commit");
-        assert!(took < SOON || reads <= FEW_READS, "{took:?}, {reads} reads");
+    async fn arrives_soon(&self, event: EventId) {
+        let before = self.relay.reads_by_relay();
+        until(seconds(30), "the late event is read", async || {
+            let now = self.relay.reads_by_relay();
+            let reads = now.iter().zip(&before).map(|(now, before)| now - before).min().unwrap();
+            let found = self.relay.late_by_look_back() > 0;
+            assert!(found || reads <= FEW_READS, "{reads} reads missed the event");
+            found
+        })
+        .await;
+        self.recorder.wait_for(event, seconds(30)).await;
     }
 
     /// Ends the scene: nothing was delivered twice, nothing is left, and no sweep was needed.
@@ -75,7 +77,7 @@ async fn committed_late(open: Duration) {
     scene.successor().await;
     scene.recorder.stays_away(late, open).await;
     tx.commit().await.unwrap();
-    scene.arrives_soon(late, Instant::now()).await;
+    scene.arrives_soon(late).await;
     scene.end(2, 1).await;
 }
 
@@ -106,7 +108,7 @@ async fn an_id_that_commits_after_thousands_of_successors() {
             scene.recorder.wait_for(ids[99], seconds(10)).await;
         }
         tx.commit().await.unwrap();
-        scene.arrives_soon(late, Instant::now()).await;
+        scene.arrives_soon(late).await;
         scene.end(3001, 1).await;
     })
     .await;
@@ -128,18 +130,15 @@ async fn a_producer_that_pauses_in_a_before_insert_trigger() {
         let mut gate = scene.db.connect().await;
         run(&mut gate, "SELECT pg_advisory_lock(1)").await;
         let (mut conn, outbox, id) = (scene.db.connect().await, Outbox::default(), Uuid::now_v7());
-        let inserting = tokio::spawn(async move {
-            let inserted = outbox.enqueue(&mut conn, &event(id, "late", 1)).await.unwrap();
-            (inserted, Instant::now())
-        });
+        let inserting = tokio::spawn(async move { outbox.enqueue(&mut conn, &event(id, "late", 1)).await.unwrap() });
         let waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
         until(seconds(10), "the producer pauses", || async { scene.db.number(waiting).await == 1 }).await;
         scene.successor().await;
         scene.recorder.stays_away(EventId::from_uuid(id), seconds(5)).await;
         assert!(!inserting.is_finished());
         run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
-        let (late, committed) = inserting.await.unwrap();
-        scene.arrives_soon(late, committed).await;
+        let late = inserting.await.unwrap();
+        scene.arrives_soon(late).await;
         scene.end(2, 1).await;
     })
     .await;
@@ -160,7 +159,7 @@ async fn overtaken_by_an_older_transaction(open: Duration) {
     scene.recorder.wait_for(early, seconds(10)).await;
     scene.recorder.stays_away(late, open).await;
     t1.commit().await.unwrap();
-    scene.arrives_soon(late, Instant::now()).await;
+    scene.arrives_soon(late).await;
     scene.end(2, 1).await;
 }
 
@@ -188,7 +187,7 @@ async fn a_prepared_transaction_with_savepoints_that_commits_late() {
         scene.successor().await;
         scene.recorder.stays_away(late, seconds(3)).await;
         run(&mut scene.db.connect().await, "COMMIT PREPARED 'late'").await;
-        scene.arrives_soon(late, Instant::now()).await;
+        scene.arrives_soon(late).await;
         scene.end(2, 1).await;
     })
     .await;

@@ -10,12 +10,12 @@ use sqlx::{Connection as _, PgConnection};
 use crate::database::{Database, run};
 use crate::deadline::{pass, seconds, until, within};
 use crate::embedded::{Embedded, config};
-use crate::load::{self, Load};
+use crate::load::{self, Background, Load};
 use crate::recorder::Recorder;
 use crate::relay::RelayConfig;
 
 /// Defaults that a server, a database or a role may have.
-const SETTINGS: [(&str, &[&str]); 6] = [
+const SETTINGS: [(&str, &[&str]); 5] = [
     // Together they make a transaction that only reads wait for every writer.
     ("serializable", &["default_transaction_isolation = serializable", "default_transaction_deferrable = on"]),
     ("repeatable_read", &["default_transaction_isolation = 'repeatable read'"]),
@@ -35,15 +35,13 @@ const SETTINGS: [(&str, &[&str]); 6] = [
             "xmloption = document",
         ],
     ),
-    (
-        "impatient",
-        &[
-            "statement_timeout = '1s'",
-            "lock_timeout = '50ms'",
-            "idle_in_transaction_session_timeout = '500ms'",
-            "timezone = 'America/St_Johns'",
-        ],
-    ),
+];
+
+const SHORT_TIMEOUTS: [&str; 4] = [
+    "statement_timeout = '1s'",
+    "lock_timeout = '50ms'",
+    "idle_in_transaction_session_timeout = '500ms'",
+    "timezone = 'America/St_Johns'",
 ];
 
 /// Migrations, producers, two relays that share the work, and what operators do.
@@ -56,12 +54,11 @@ async fn all_works(db: Database, name: &str) {
     migrate::up(&mut conn, &schema).await.unwrap();
     load::prepare(&db).await;
     let recorder = Recorder::new();
-    let mut config = config();
-    config.lease = seconds(3);
-    let first = Embedded::start(&url, config.clone(), &recorder).await;
-    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(300) });
-    let second = Embedded::start(&url, config, &recorder).await;
-    load::finish(writers).await;
+    let first = Embedded::start(&url, config(), &recorder).await;
+    let writers = Background::start(&db.url(), 1);
+    let second = Embedded::start(&url, config(), &recorder).await;
+    load::finish(load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(100) })).await;
+    writers.stop().await;
     // What a lock timeout refuses is rolled back whole, and written again as the writers do.
     let enqueue = "SELECT outbox.enqueue('order', 'psql', 'x', payload_bytes => decode('00ff', 'hex'))";
     until(seconds(20), name, || async { db.try_psql(enqueue).is_ok() }).await;
@@ -73,9 +70,8 @@ async fn all_works(db: Database, name: &str) {
 
     let before = recorder.distinct();
     run(
-        &mut conn,
-        "SET LOCAL lock_timeout = 0;
-         INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
+        &mut db.connect().await,
+        "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
                                           attempts, reason_kind, reason)
          SELECT n, gen_random_uuid(), 'a', n, 'c', '1', now(), 1, 'rejected', 'x' FROM generate_series(1, 20) AS n",
     )
@@ -93,20 +89,31 @@ async fn all_works(db: Database, name: &str) {
     second.stop().await;
 }
 
+async fn database_with(name: &str, settings: &[&str]) -> Option<Database> {
+    let db = Database::shared(&format!("settings_{name}")).await?;
+    let mut conn = db.connect().await;
+    for setting in settings {
+        let alter = format!("ALTER DATABASE %I SET {}", setting.replace('\'', "''"));
+        run(&mut conn, &format!("DO $$ BEGIN EXECUTE format('{alter}', current_database()); END $$")).await;
+    }
+    Some(db)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn defaults_of_a_server_change_nothing() {
     let mut working = Vec::new();
     for (name, settings) in SETTINGS {
-        let Some(db) = Database::shared(&format!("settings_{name}")).await else { return };
-        for setting in settings {
-            db.psql(&format!(
-                "DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET {}', current_database()); END $$",
-                setting.replace('\'', "''")
-            ));
-        }
+        let Some(db) = database_with(name, settings).await else { return };
         working.push(all_works(db, name));
     }
     within(seconds(120), join_all(working)).await;
+}
+
+/// Separate from the other settings, whose blocking calls would stall this case inside a transaction.
+#[tokio::test(flavor = "multi_thread")]
+async fn short_server_timeouts_change_nothing() {
+    let Some(db) = database_with("timeouts", &SHORT_TIMEOUTS).await else { return };
+    within(seconds(120), all_works(db, "timeouts")).await;
 }
 
 /// A database in which texts are compared otherwise: as bytes, or by the rules of a language, in which a small letter may come

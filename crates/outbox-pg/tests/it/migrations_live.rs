@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_pg::migrate::{self, MigrateError};
 use outbox_pg::{Outbox, SchemaName};
@@ -13,11 +13,26 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::database::{Database, event, number, run};
 
-/// What no writer may wait for longer.
-const LONGEST: Duration = Duration::from_secs(3);
+/// Records what could make a writer wait in each migration step: a long lock timeout, or a scan or rewrite of `events`.
+const RECORD_STEPS: &str = "
+    CREATE TABLE public.steps (version bigint, lock_timeout interval, rows_read bigint, file oid);
+    CREATE FUNCTION public.record_step() RETURNS trigger LANGUAGE plpgsql AS $$
+    DECLARE events regclass := 'outbox.events';
+    BEGIN
+      INSERT INTO public.steps
+      SELECT coalesce(NEW.version, OLD.version), current_setting('lock_timeout')::interval,
+             sum(pg_stat_get_xact_tuples_returned(oid)), pg_relation_filenode(events)
+        FROM pg_class WHERE oid = events OR oid IN (SELECT indexrelid FROM pg_index WHERE indrelid = events);
+      RETURN NULL;
+    END $$;
+    CREATE TRIGGER record_step AFTER INSERT OR DELETE ON outbox._sqlx_migrations
+      FOR EACH ROW EXECUTE FUNCTION public.record_step()";
 
-const AUDIT_IS_AWAITED: &str =
-    "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'outbox.audit'::regclass";
+/// Sessions that wait for `audit` while holding a lock that blocks writers.
+const AUDIT_IS_AWAITED: &str = "
+    SELECT count(DISTINCT pid) FROM pg_locks AS awaited JOIN pg_locks AS held USING (pid)
+     WHERE NOT awaited.granted AND awaited.relation = 'outbox.audit'::regclass
+       AND held.relation = 'outbox.events'::regclass AND held.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock')";
 
 /// Starts a run that gets as far as the table `audit`, which somebody uses: all steps before are done and not committed.
 async fn half_way(conn: &mut PgConnection, url: &str) -> (i64, JoinHandle<Result<Vec<i64>, MigrateError>>) {
@@ -61,9 +76,9 @@ async fn description(conn: &mut PgConnection) -> String {
     sqlx::query_scalar(AssertSqlSafe(DESCRIPTION)).persistent(false).fetch_one(conn).await.unwrap()
 }
 
-/// Services that write some 200 events a second until they are told to end, and then tell the longest wait.
+/// Services that write some 200 events a second until they are told to end.
 struct Services {
-    writers: JoinSet<Duration>,
+    writers: JoinSet<()>,
     end: Arc<AtomicBool>,
 }
 
@@ -73,23 +88,20 @@ impl Services {
         for _ in 0..4 {
             let (mut conn, end) = (database.connect().await, Arc::clone(&end));
             writers.spawn(async move {
-                let (mut ticks, mut longest) = (interval(Duration::from_millis(20)), Duration::ZERO);
+                let mut ticks = interval(Duration::from_millis(20));
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 while !end.load(Relaxed) {
                     ticks.tick().await;
-                    let begun = Instant::now();
                     Outbox::default().enqueue(&mut conn, &event("written")).await.unwrap();
-                    longest = longest.max(begun.elapsed());
                 }
-                longest
             });
         }
         Self { writers, end }
     }
 
-    async fn longest_wait(self) -> Duration {
+    async fn stop(self) {
         self.end.store(true, Relaxed);
-        self.writers.join_all().await.into_iter().max().unwrap()
+        self.writers.join_all().await;
     }
 }
 
@@ -102,17 +114,12 @@ async fn forgotten(database: &Database) -> (PgConnection, i64) {
     (conn, process)
 }
 
-async fn fill(conn: &mut PgConnection) {
-    let rows = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 5_000_000 } else { 100_000 };
-    let fill = format!(
-        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
-         SELECT 'order', i % 5000, 'filled', '{{}}' FROM generate_series(1, {rows}) AS i"
-    );
-    run(conn, &fill).await.unwrap();
-}
+const BACKLOG: &str = "
+    INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+    SELECT 'order', i, 'filled', '{}' FROM generate_series(1, 500) AS i";
 
-/// Down to a version and up again through the later ones while services write: the longest wait of a writer.
-async fn round(database: &Database, conn: &mut PgConnection, version: i64, later: &[i64]) -> Duration {
+/// Migrates down to `version` and up again while services write.
+async fn round(database: &Database, conn: &mut PgConnection, version: i64, later: &[i64]) {
     let schema = SchemaName::default();
     let services = Services::start(database).await;
     let undone = migrate::down(conn, &schema, version).await.unwrap();
@@ -131,26 +138,30 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
         }
         Err(error) => panic!("from {version}: {error:?}"),
     }
-    services.longest_wait().await
+    services.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_writer_waits_long_whichever_version_is_left() {
     let Some(database) = Database::migrated("migrations_live").await else { return };
     let mut conn = database.connect().await;
-    fill(&mut conn).await;
+    run(&mut conn, BACKLOG).await.unwrap();
+    run(&mut conn, RECORD_STEPS).await.unwrap();
+    let file = number(&mut conn, "SELECT pg_relation_filenode('outbox.events')::bigint").await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
     for (at, &version) in versions.iter().enumerate().rev().skip(1) {
-        // What a migration costs writers it costs them every time; a machine stands still only now and then.
-        let mut longest = Duration::MAX;
-        for _ in 0..5 {
-            longest = longest.min(round(&database, &mut conn, version, &versions[at + 1..]).await);
-            if longest < LONGEST {
-                break;
-            }
-        }
-        println!("from {version}: a writer waited for {longest:?} at most");
-        assert!(longest < LONGEST, "from {version}: {longest:?}");
+        round(&database, &mut conn, version, &versions[at + 1..]).await;
+    }
+    let steps: Vec<(i64, i64, i64, i64)> = sqlx::query_as(
+        "SELECT version, (extract(epoch FROM lock_timeout) * 1000)::bigint, rows_read, file::bigint FROM steps",
+    )
+    .fetch_all(&mut conn)
+    .await
+    .unwrap();
+    assert_eq!(steps.len(), versions.len() * (versions.len() - 1));
+    for (version, lock_timeout_ms, rows_read, new_file) in steps {
+        assert!((1..=2_000).contains(&lock_timeout_ms), "{version}: lock timeout of {lock_timeout_ms} ms");
+        assert_eq!((rows_read, new_file), (0, file), "{version} scanned or rewrote the backlog");
     }
 }
 
@@ -201,11 +212,8 @@ async fn a_runner_that_vanishes_holds_up_writers_for_seconds() {
     run(&mut open, "COMMIT").await.unwrap();
     // The proxy never closes the connection, so only the server's idle timeout can release the locks.
     run(&mut conn, "SET lock_timeout = '60s'").await.unwrap();
-    let begun = Instant::now();
     Outbox::default().enqueue(&mut conn, &event("written")).await.unwrap();
-    let waited = begun.elapsed();
-    println!("a writer waited for {waited:?}");
-    assert!(waited > Duration::from_secs(1), "{waited:?}");
+    assert!(!runs.is_finished(), "the runner was not cut off");
     runs.abort();
     assert_eq!(migrate::up(&mut conn, &SchemaName::default()).await.unwrap(), versions[1..]);
 }
