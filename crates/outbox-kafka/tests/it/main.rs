@@ -13,6 +13,7 @@ mod java_client;
 mod limits;
 mod managed;
 mod outage;
+mod relay_config;
 mod remedies;
 mod security;
 mod tls;

@@ -25,8 +25,8 @@ type Transcript = Arc<Mutex<String>>;
 /// A fake broker behind a TLS listener that accepts every SASL login and denies `DescribeCluster`.
 pub(crate) struct Managed {
     pub(crate) broker: FakeBroker,
-    address: String,
-    ca_file: NamedTempFile,
+    pub(crate) address: String,
+    pub(crate) ca_file: NamedTempFile,
     tls: TlsAcceptor,
     transcript: Transcript,
     gateway: Gateway,
