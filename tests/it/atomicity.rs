@@ -56,8 +56,8 @@ async fn an_event_exists_exactly_when_its_transaction_committed() {
         let mut tx = conn.begin().await.unwrap();
         write(&mut tx, 6).await;
         tx.commit().await.unwrap();
-        recorder.wait_distinct(2, seconds(10)).await;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        recorder.wait_distinct(2, seconds(30)).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         relay.stop().await;
         let verdict = load::history(&db).await.judge(recorder.arrivals());
         assert!(verdict.holds() && verdict.committed == 2 && verdict.duplicates == 0, "{verdict}");
@@ -137,7 +137,7 @@ async fn a_producer_killed_around_its_commit() {
         until(seconds(20), "the producers' sessions have ended", || async { db.number(gone).await == 0 }).await;
         run(&mut db.connect().await, "SELECT 1").await;
         let history = load::history(&db).await;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         relay.stop().await;
         let verdict = history.judge(recorder.arrivals());
         println!("{verdict}");

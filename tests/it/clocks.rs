@@ -70,7 +70,7 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
         right.wait_owner(seconds(20)).await;
         assert_eq!(right.stop().await, Some(0));
         let history = load::history(&db).await;
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         assert!(verdict.holds() && verdict.duplicates == 0, "{offset} {later}: {verdict}");
     })

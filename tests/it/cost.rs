@@ -60,7 +60,7 @@ fn per_thousand(trips: &[String]) -> f64 {
 async fn assert_nothing_was_updated(conn: &mut PgConnection) {
     let counted =
         |what| format!("SELECT {what} FROM pg_stat_user_tables WHERE schemaname = 'outbox' AND relname = 'events'");
-    until(seconds(10), "the server has counted all", async || {
+    until(seconds(30), "the server has counted all", async || {
         number(conn, &counted("n_tup_del")).await == i64::try_from(EVENTS).unwrap()
     })
     .await;

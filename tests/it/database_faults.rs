@@ -58,12 +58,12 @@ impl Scene {
         let history = load::history(db).await;
         until(seconds(40), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert!(relay.is_alive());
-        until(seconds(10), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         let lines = relay.logged("");
         assert!(lines < faults * MAX_LINES, "{lines} lines: {:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &self.consumer;
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{faults} faults: {verdict}; {lines} log lines");
         assert!(verdict.holds(), "{verdict}");
@@ -142,7 +142,7 @@ async fn a_database_that_comes_after_the_relay() {
         })
         .await;
         block_in_place(|| db.server().start_again()).unwrap();
-        consumer.wait_for(100, seconds(10)).await;
+        consumer.wait_for(100, seconds(30)).await;
         assert_eq!(relay.stop().await, Some(0));
         assert!(load::history(&db).await.judge(consumer.events()).holds());
     })

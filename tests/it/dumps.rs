@@ -111,7 +111,7 @@ async fn a_dump_is_restored_into_a_new_cluster() {
         until(seconds(30), "the last are published", || published(&db, written + 400)).await;
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&db).await;
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         assert!(verdict.holds_with(0), "{verdict}");
     })

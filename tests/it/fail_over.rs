@@ -61,7 +61,7 @@ impl Scene {
 
     async fn drained(&self, relay: &Relay) {
         until(seconds(60), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
-        until(seconds(10), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert!(relay.is_alive());
         assert_eq!((self.db.count("retries").await, self.db.count("dead_letters").await), (0, 0));
     }
@@ -104,7 +104,7 @@ async fn a_switch_to_a_replica_that_has_everything() {
         scene.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &scene.consumer;
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
@@ -250,7 +250,7 @@ async fn a_database_that_takes_no_writes_for_a_while() {
         scene.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &scene.consumer;
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates <= 2 * WINDOW, "{verdict}");

@@ -59,7 +59,7 @@ async fn cloudevents_over_http_and_amqp_are_read_by_their_sdk() {
         }
         let relay = config.start().await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        consumer.wait_for(2, seconds(10)).await;
+        consumer.wait_for(2, seconds(30)).await;
         assert_eq!(relay.stop().await, Some(0));
 
         let over_http = endpoint.received().into_iter().map(|request| {

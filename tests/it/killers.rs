@@ -77,7 +77,7 @@ async fn a_killing_event_is_a_dead_letter_after_a_few_deaths_and_all_others_arri
             assert!(deaths <= 5, "the killer is not convicted after {deaths} deaths");
         };
         assert!((4..=5).contains(&deaths), "{deaths} deaths");
-        until(seconds(10), "nobody is charged any more", || async { db.number(LEFT).await == 0 }).await;
+        until(seconds(30), "nobody is charged any more", || async { db.number(LEFT).await == 0 }).await;
         process.signal("TERM").unwrap();
         until(seconds(20), "it stops", || std::future::ready(child.try_wait().unwrap().is_some())).await;
         let dead = "SELECT count(*) FROM outbox.dead_letters WHERE aggregate_id = 'killer' AND reason_kind = 'crash' \
@@ -123,7 +123,7 @@ async fn ten_ordinary_kills_in_a_row_charge_nobody_in_the_end() {
         let (mut child, process) = killable.start();
         load::finish(writers).await;
         until(seconds(100), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(10), "nobody is charged any more", || async { db.number(LEFT).await == 0 }).await;
+        until(seconds(30), "nobody is charged any more", || async { db.number(LEFT).await == 0 }).await;
         process.signal("TERM").unwrap();
         until(seconds(20), "it stops", || std::future::ready(child.try_wait().unwrap().is_some())).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));

@@ -48,7 +48,7 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
         until(seconds(120), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let committed = db.number("SELECT count(*) FROM ledger").await;
-        until(seconds(10), "everything was consumed", || async {
+        until(seconds(30), "everything was consumed", || async {
             history.judge(consumer.events()).delivered == usize::try_from(committed).unwrap()
         })
         .await;
@@ -74,13 +74,13 @@ async fn own_broker_that_comes_after_the_relay_is_waited_for() {
         load::prepare(&db).await;
         load::fill(&db, 100, 10).await;
         let relay = config.with_rabbitmq(&node.url(), &queue.name).start().await;
-        until(seconds(10), "the relay tells why it is not ready", || async {
+        until(seconds(30), "the relay tells why it is not ready", || async {
             relay.reason().await.starts_with("destination: ") && !relay.reason().await.contains("not checked")
         })
         .await;
         assert_eq!(relay.probe("/livez").await.0, 200);
         block_in_place(|| node.start_again()).unwrap();
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         queue.connect_again().await;

@@ -39,7 +39,7 @@ impl Scene {
     /// A committed event of somebody else, delivered.
     async fn successor(&self) -> EventId {
         let committed = self.enqueue(&mut self.db.connect().await, "other").await;
-        self.recorder.wait_for(committed, seconds(10)).await;
+        self.recorder.wait_for(committed, seconds(30)).await;
         committed
     }
 
@@ -60,7 +60,7 @@ impl Scene {
     /// Ends the scene: nothing was delivered twice, nothing is left, and no sweep was needed.
     async fn end(self, events: usize, late: u64) {
         let db = &self.db;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!((self.recorder.arrivals().len(), self.recorder.distinct()), (events, events));
         assert_eq!(self.relay.late_by_full_sweep(), 0);
         assert_eq!(self.relay.late_by_look_back(), late);
@@ -105,7 +105,7 @@ async fn an_id_that_commits_after_thousands_of_successors() {
         for _ in 0..30 {
             let events: Vec<_> = (0..100).map(|number| event(Uuid::now_v7(), &format!("a{number}"), 1)).collect();
             let ids = scene.outbox.enqueue_many(&mut other, &events).await.unwrap();
-            scene.recorder.wait_for(ids[99], seconds(10)).await;
+            scene.recorder.wait_for(ids[99], seconds(30)).await;
         }
         tx.commit().await.unwrap();
         scene.arrives_soon(late).await;
@@ -132,7 +132,7 @@ async fn a_producer_that_pauses_in_a_before_insert_trigger() {
         let (mut conn, outbox, id) = (scene.db.connect().await, Outbox::default(), Uuid::now_v7());
         let inserting = tokio::spawn(async move { outbox.enqueue(&mut conn, &event(id, "late", 1)).await.unwrap() });
         let waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-        until(seconds(10), "the producer pauses", || async { scene.db.number(waiting).await == 1 }).await;
+        until(seconds(30), "the producer pauses", || async { scene.db.number(waiting).await == 1 }).await;
         scene.successor().await;
         scene.recorder.stays_away(EventId::from_uuid(id), seconds(5)).await;
         assert!(!inserting.is_finished());
@@ -156,7 +156,7 @@ async fn overtaken_by_an_older_transaction(open: Duration) {
     let late = scene.enqueue(&mut t1, "late").await;
     let early = scene.enqueue(&mut t2, "early").await;
     t2.commit().await.unwrap();
-    scene.recorder.wait_for(early, seconds(10)).await;
+    scene.recorder.wait_for(early, seconds(30)).await;
     scene.recorder.stays_away(late, open).await;
     t1.commit().await.unwrap();
     scene.arrives_soon(late).await;

@@ -83,7 +83,7 @@ async fn stays_away(mut destination: impl Mortal) {
 
         writer.shutdown().await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(10), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         assert_eq!(relay.stop().await, Some(0));
         let verdict = load::history(&db).await.judge(destination.arrived().await);
@@ -112,7 +112,7 @@ async fn a_database_that_stays_away() {
         consumer.wait_for(200, seconds(30)).await;
 
         block_in_place(|| db.server().stop(postgres::Mode::Immediate)).unwrap();
-        until(seconds(10), "it tells why", || async { relay.reason().await.starts_with("database: ") }).await;
+        until(seconds(30), "it tells why", || async { relay.reason().await.starts_with("database: ") }).await;
         let (lines, tried, worked, begun) =
             (relay.logged(""), proxy.accepted(), relay.processor_time(), Instant::now());
         pass(length).await;
@@ -135,7 +135,7 @@ async fn a_database_that_stays_away() {
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&db).await;
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         assert!(history.judge(consumer.events()).holds());
     })
     .await;

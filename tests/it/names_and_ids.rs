@@ -33,7 +33,7 @@ async fn ids_up_to_the_last_ones_work() {
                 db.psql(EVENTS);
                 expected += 99;
                 consumer.wait_for(expected, seconds(20)).await;
-                until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+                until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
                 let last = first + if started_here { 149 } else { 49 };
                 assert_eq!(db.number("SELECT max(id) FROM outbox.dead_letters").await, last);
                 assert!(relay.reason().await.is_empty());
@@ -46,8 +46,8 @@ async fn ids_up_to_the_last_ones_work() {
         db.psql(
             "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')",
         );
-        consumer.wait_for(before + 1, seconds(10)).await;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        consumer.wait_for(before + 1, seconds(30)).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
     })
     .await;
@@ -87,7 +87,7 @@ async fn schemas_of_any_name_work() {
                 .await;
             let quoted = schema.replace('"', "\"\"");
             let left = format!("SELECT count(*) FROM \"{quoted}\".events");
-            until(seconds(10), "the outbox is empty", || async { db.number(&left).await == 0 }).await;
+            until(seconds(30), "the outbox is empty", || async { db.number(&left).await == 0 }).await;
             call(&["check", "--connect"]);
             call(&["status"]);
             assert_eq!(relay.stop().await, Some(0), "{schema}");

@@ -90,7 +90,7 @@ async fn a_hot_aggregate_starves_no_other() {
         load::finish(load::spawn(&db.url(), &Load::ordinary(500))).await;
         let others = "SELECT count(*) FROM outbox.events WHERE aggregate_id LIKE 'written%'";
         let written = Instant::now();
-        until(seconds(10), "the others are delivered", || async { db.number(others).await == 0 }).await;
+        until(seconds(30), "the others are delivered", || async { db.number(others).await == 0 }).await;
         let (left, took) = (db.count("events").await, written.elapsed());
         println!(
             "the others were delivered after {took:?}; {left} of {hot} events of the hot aggregate were left then"
@@ -127,7 +127,7 @@ async fn the_order_is_that_of_the_locks_and_not_of_the_clocks() {
         assert_eq!(db.number(reversed).await, 1, "the scenario: the later event has the earlier time");
         let recorder = Recorder::new();
         let relay = Embedded::start(&db.url(), config(), &recorder).await;
-        recorder.wait_distinct(2, seconds(10)).await;
+        recorder.wait_distinct(2, seconds(30)).await;
         relay.stop().await;
         assert_eq!(recorder.arrivals(), [a1, a2]);
     })

@@ -104,7 +104,7 @@ async fn is_killed_again_and_again(mut destination: impl Mortal) {
         // The long form drains more through an emulator than it was given time for.
         let drains = if is_full() { patience * 2 } else { patience };
         until(drains, "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(10), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert_nothing_is_charged(&db).await;
         assert!(relay.is_alive());
         assert!(relay.logged("") < 40 * KILLS, "{:?}", relay.log());

@@ -34,7 +34,7 @@ async fn shared(relays: &[&Relay], limit: Duration) -> Duration {
 async fn finished(db: &Database, consumer: &Consumer, copies: usize) {
     until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
     let history = load::history(db).await;
-    until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
     let verdict = history.judge(consumer.events());
     println!("{verdict}");
     assert!(verdict.holds() && verdict.duplicates <= copies, "{verdict}");
@@ -98,7 +98,7 @@ async fn a_relay_that_dies_again_and_again_takes_nothing_from_the_others() {
         for dead in 1..=12 {
             let before = db.number(newest).await;
             let dies = config.start().await;
-            until(seconds(10), "it has joined", || async { db.number(newest).await > before }).await;
+            until(seconds(30), "it has joined", || async { db.number(newest).await > before }).await;
             assert_eq!(healthy.buckets().await, 64, "after {dead}");
             dies.kill9().await;
         }

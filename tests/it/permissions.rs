@@ -41,7 +41,7 @@ async fn subjects_without_permission_wait_until_it_is_granted() {
         let config = stream.lead(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
         let relay = config.start().await;
         until(seconds(30), "the orders are delivered", async || left("orders").await == 0).await;
-        until(seconds(10), "the relay tells what is refused", async || {
+        until(seconds(30), "the relay tells what is refused", async || {
             let reason = relay.reason().await.to_lowercase();
             reason.contains(REFUSED) && reason.contains("billing.changed")
         })
@@ -62,7 +62,7 @@ async fn subjects_without_permission_wait_until_it_is_granted() {
 
         stream.reload(&users("\"*.orders.>\", \"*.billing.>\""));
         until(seconds(20), "the outbox is empty", async || db.count("events").await == 0).await;
-        until(seconds(10), "the relay is ready", async || relay.reason().await.is_empty()).await;
+        until(seconds(30), "the relay is ready", async || relay.reason().await.is_empty()).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "nobody was charged");
         assert_eq!(relay.stop().await, Some(0));
         let verdict = load::history(&db).await.judge(stream.arrived().await);

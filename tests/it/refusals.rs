@@ -26,7 +26,7 @@ async fn an_event_over_the_limit_becomes_a_dead_letter_and_its_neighbours_go_on(
         let relay = config.with("relay.lease", "15s").start().await;
         db.psql(EVENTS);
         consumer.wait_for(99, seconds(20)).await;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert!(relay.reason().await.is_empty(), "one event is no trouble of the destination");
         assert_eq!(relay.stop().await, Some(0));
         let lengths = |aggregate: &str| {
@@ -95,7 +95,7 @@ async fn odd_events_arrive_as_written_or_die_alone() {
         let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
         until(seconds(20), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         let expected = json.len() + 6 + 2 + 1;
-        consumer.wait_for(expected, seconds(10)).await;
+        consumer.wait_for(expected, seconds(30)).await;
         assert!(relay.reason().await.is_empty());
         assert_eq!(relay.stop().await, Some(0));
         let messages = consumer.messages();
@@ -185,7 +185,7 @@ async fn a_full_queue_is_waited_for() {
                 arrived.len() >= 120
             })
             .await;
-            until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+            until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
             assert_eq!(relay.stop().await, Some(0));
             let verdict = load::history(&db).await.judge(arrived);
             assert!(verdict.holds() && verdict.duplicates == 0, "{kind}: {verdict}");

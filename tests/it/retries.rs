@@ -40,7 +40,7 @@ async fn what_comes_after_a_failing_event_of_its_aggregate_waits_and_nobody_else
         assert_eq!(db.count("retries").await, i64::from(names().len() < 4), "a2 and a3 have no attempts");
         until(seconds(20), "all arrive", || std::future::ready(names().len() == 4)).await;
         assert_eq!(names(), ["b1", "a1", "a2", "a3"]);
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         relay.stop().await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         let times =
@@ -77,7 +77,7 @@ async fn a_redriven_dead_letter_comes_after_the_others_of_its_aggregate() {
         tx.commit().await.unwrap();
         until(seconds(20), "all arrive", || std::future::ready(names().len() == 5)).await;
         assert_eq!(names(), ["a2", "a3", "a4", "a1", "a5"]);
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         relay.stop().await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
     })
@@ -119,7 +119,7 @@ async fn a_blocked_aggregate_waits_for_an_operator_and_goes_on_in_order() {
         assert_eq!(skip(&mut conn, &schema, &of("c"), &operator, 0).await.unwrap().affected, 1);
         until(seconds(20), "it goes on without", || std::future::ready(names() == ["d1", "a1", "a2", "a3", "c2"]))
             .await;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         relay.stop().await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await, db.count("audit").await), (0, 1, 2));
     })

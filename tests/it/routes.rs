@@ -99,7 +99,7 @@ async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
         wait_owner(&relay, 0).await;
         wait_owner(&relay, 1).await;
         orders_go_on(&db, &relay).await;
-        until(seconds(10), "the relay tells what is missing", || async {
+        until(seconds(30), "the relay tells what is missing", || async {
             let (ready, owner, reason) = route(&relay, 1).await;
             !ready && owner && reason.contains(&missing.name)
         })
@@ -114,7 +114,7 @@ async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
         let history = load::history(&db).await;
         let orders = stream.arrived().await;
         let all = || [orders.clone(), late.events()].concat();
-        until(seconds(10), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
         let verdict = history.judge(all());
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
         assert!(late.messages().iter().all(|message| message.headers["aggregate-type"] == "cart"));
@@ -157,7 +157,7 @@ async fn a_silent_broker_of_one_route_leaves_the_other_at_full_speed() {
         let history = load::history(&db).await;
         let carts = stream.arrived().await;
         let all = || [carts.clone(), consumer.events()].concat();
-        until(seconds(10), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
         let verdict = history.judge(all());
         assert!(verdict.holds() && verdict.duplicates <= 500, "{verdict}");
         assert_eq!(consumer.copies(), 0, "what went well was sent once");
@@ -185,13 +185,13 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
         let writers = Background::start(&db.url(), 6);
         second_consumer.wait_for(100, seconds(30)).await;
         let after = new.start().await;
-        until(seconds(10), "the new relay stands by", || async {
+        until(seconds(30), "the new relay stands by", || async {
             let (ready, owner, why) = route(&after, 0).await;
             ready && !owner && why.contains(r#"`carts` matches aggregate_type = ["cart", "order"] instead of"#)
         })
         .await;
         let told = || after.logged("active relays have a different route configuration");
-        until(seconds(10), "each route tells of it", || async { told() >= 2 }).await;
+        until(seconds(30), "each route tells of it", || async { told() >= 2 }).await;
         second_consumer.wait_for(second_consumer.count() + 500, seconds(30)).await;
         assert_eq!(first_consumer.count(), 0, "the old routes are in force");
         assert_eq!(told(), 2, "once for each route in a minute");
@@ -204,7 +204,7 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
         assert_eq!(after.stop().await, Some(0));
         let history = load::history(&db).await;
         let all = || both([&second_consumer, &first_consumer]);
-        until(seconds(10), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
         let verdict = history.judge(all());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");

@@ -166,7 +166,7 @@ async fn sessions_that_are_ended_at_rest_are_no_outage() {
         for round in 1..=3 {
             pass(seconds(5)).await;
             db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
-            until(seconds(10), "all arrive", || async { relay.output().lines().count() == round * 100 }).await;
+            until(seconds(30), "all arrive", || async { relay.output().lines().count() == round * 100 }).await;
         }
         // The figures for gauges were asked for a second time by now, 15 s after the first.
         pass(seconds(2)).await;

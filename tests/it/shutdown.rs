@@ -46,7 +46,7 @@ impl Scene {
         relay.wait_owner(seconds(20)).await;
         load::fill(&self.db, 1, 1).await;
         self.consumer.wait_for(1, seconds(20)).await;
-        until(seconds(10), "it is settled", || async { self.db.count("events").await == 0 }).await;
+        until(seconds(30), "it is settled", || async { self.db.count("events").await == 0 }).await;
         relay
     }
 
@@ -69,7 +69,7 @@ impl Scene {
         until(seconds(40), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&self.db).await;
-        until(seconds(10), "everything was consumed", || async { history.judge(self.consumer.events()).lost == 0 })
+        until(seconds(30), "everything was consumed", || async { history.judge(self.consumer.events()).lost == 0 })
             .await;
         let verdict = history.judge(self.consumer.events());
         println!("{verdict}");

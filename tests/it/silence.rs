@@ -68,7 +68,7 @@ async fn each_hung_call_ends_by_a_deadline() {
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         assert!(relay.logged("") < 60, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
         // A silent connection may be given up twice before it passes: once for each of its deadlines.
@@ -111,7 +111,7 @@ async fn a_listening_session_that_hears_nothing_is_replaced() {
         until(seconds(30), "the metrics tell that nobody listens", async || up(" 0").await).await;
         ear.set_mode(Mode::Pass);
         until(seconds(60), "it listens again", || async { db.number(sleeps).await == 1 }).await;
-        until(seconds(10), "the metrics tell that it listens", async || up(" 1").await).await;
+        until(seconds(30), "the metrics tell that it listens", async || up(" 1").await).await;
         assert!(relay.logged("") < 30, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
     })

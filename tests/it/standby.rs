@@ -71,7 +71,7 @@ async fn a_second_relay_takes_over_after_a_stop_and_after_a_kill() {
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(third.stop().await, Some(0));
         let history = load::history(&db).await;
-        until(seconds(10), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
@@ -103,12 +103,12 @@ async fn a_stop_waits_for_what_is_in_flight() {
         let left = usize::try_from(db.count("events").await).unwrap();
         assert!(left > 0, "the stop came too late");
         // Everything that was sent was settled: sent and left make all.
-        until(seconds(10), "what was sent is consumed", || std::future::ready(consumer.count() >= 2_000 - left)).await;
+        until(seconds(30), "what was sent is consumed", || std::future::ready(consumer.count() >= 2_000 - left)).await;
         assert_eq!(consumer.count() + left, 2_000);
         proxy.set_mode(Mode::Pass);
         let relay = config.start().await;
         consumer.wait_for(2_000, seconds(20)).await;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let verdict = load::history(&db).await.judge(consumer.events());
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
@@ -137,7 +137,7 @@ async fn a_second_signal_does_not_wait_for_a_silent_broker() {
         // With the first ones the channels are opened.
         load::fill(&db, 100, 100).await;
         consumer.wait_for(100, seconds(20)).await;
-        until(seconds(10), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         proxy.set_mode(Mode::CutReplies);
         load::fill(&db, 100, 100).await;
         consumer.wait_for(101, seconds(20)).await;

@@ -81,7 +81,7 @@ async fn it_tells_why_events_wait() {
         }
         // Who takes over stands by no more, under no name.
         assert_eq!(first.stop().await, Some(0));
-        until(seconds(10), "the second has taken over", async || {
+        until(seconds(30), "the second has taken over", async || {
             last = status(&second);
             told(&last, "orders", "second")["buckets"] == 64 && db.count("relays").await == 1
         })

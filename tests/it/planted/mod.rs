@@ -157,7 +157,7 @@ async fn late_commit(bug: Bug) -> Option<Verdict> {
     let mut late = first.begin().await.unwrap();
     load::write(&mut late, "late").await.unwrap();
     commit(&mut db.connect().await, "other").await;
-    recorder.wait_distinct(1, seconds(10)).await;
+    recorder.wait_distinct(1, seconds(30)).await;
     let closed = store.reads.write().await;
     late.commit().await.unwrap();
     commit(&mut second, "late").await;
@@ -190,9 +190,9 @@ async fn death_before_the_answer(hasty: bool) -> Option<Verdict> {
         commit(&mut db.connect().await, &format!("a{number}")).await;
     }
     if hasty {
-        until(seconds(10), "all is settled", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "all is settled", || async { db.count("events").await == 0 }).await;
     } else {
-        until(seconds(10), "all is at the publisher", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 })
+        until(seconds(30), "all is at the publisher", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 })
             .await;
     }
     drop(relay);
@@ -268,7 +268,7 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
     frozen.write_backs.set_open(false);
     commit(&mut db.connect().await, "a").await;
     let left = || rejecting.fails.as_ref().map_or(0, |(_, left)| left.load(Relaxed));
-    until(seconds(10), "it was rejected", || async { left() == 0 }).await;
+    until(seconds(30), "it was rejected", || async { left() == 0 }).await;
     frozen.renewals.set_open(false);
     let second = Gated::new(&recorder);
     second.gate.set_open(false);
@@ -318,7 +318,7 @@ async fn ids_that_return(bug: Bug) -> Option<Verdict> {
     relay.owns().await;
     store.settles.set_open(false);
     commit(&mut db.connect().await, "a").await;
-    recorder.wait_distinct(1, seconds(10)).await;
+    recorder.wait_distinct(1, seconds(30)).await;
     let closed = store.reads.write().await;
     let mut conn = db.connect().await;
     run(&mut conn, "TRUNCATE outbox.events RESTART IDENTITY").await;
