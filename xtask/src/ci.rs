@@ -23,6 +23,9 @@ const DEMOS: [&str; 6] = ["stdout", "rabbitmq", "nats", "sqs", "kafka", "webhook
 const SHARED_BY_THREE: &str = "--relays 3 --run-ignored=all -E \
     package(outbox-tests)&test(/^(order|atomicity|retries|kills|refusals|names_and_ids|bad_events|outages)::/)";
 
+/// The store's tests, without the model checks that use no server.
+const STORE_TESTS: &str = "-E package(outbox-pg)&!test(/^(doorbell::state|reader::cursor|reader::watermark)::/)";
+
 /// Tools that deepen `--full` where they are installed, and what each adds.
 const OPTIONAL_TOOLS: [(&str, &str); 4] = [
     ("deny", "licences, bans and sources of dependencies"),
@@ -87,15 +90,15 @@ impl Steps {
         let (oldest, newest) = (*POSTGRES_MAJORS.start(), *POSTGRES_MAJORS.end());
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });
         self.step(&format!("tests on PostgreSQL {newest}"), || test::run(&words(&tests)))?;
-        for broker in DEMOS {
+        for broker in DEMOS.into_iter().filter(|broker| full || ["stdout", "rabbitmq"].contains(broker)) {
             self.step(&format!("demo on {broker}"), || {
                 demo::run_built(&words(&format!("--broker {broker} --events 2000")))
             })?;
         }
-        self.step("demo with the relay killed four times", || {
-            demo::run_built(&words("--broker rabbitmq --kill 4 --events 8000"))
-        })?;
         if full {
+            self.step("demo with the relay killed four times", || {
+                demo::run_built(&words("--broker rabbitmq --kill 4 --events 8000"))
+            })?;
             self.step("tests with three relays", || test::run(&words(SHARED_BY_THREE)))?;
             for broker in ["rabbitmq", "nats"] {
                 let seeds = format!("--minutes 1 --seeds 10 --broker {broker}");
@@ -106,14 +109,14 @@ impl Steps {
         let majors = if full { oldest..=newest - 1 } else { oldest..=oldest };
         for major in majors {
             let is_short = !(full && major == oldest);
-            let (filter, what) = if is_short { ("-E package(outbox-pg)", " (store only)") } else { ("", "") };
+            let (filter, what) = if is_short { (STORE_TESTS, " (store only)") } else { ("", "") };
             self.step(&format!("tests on PostgreSQL {major}{what}"), || {
                 test::run(&words(&format!("--pg {major} {filter}")))
             })?;
         }
         self.step("documentation", || {
             let mut doc = cargo(&["doc", "--workspace", "--all-features", "--no-deps"]);
-            must(doc.env("RUSTDOCFLAGS", "-D warnings"))
+            must(doc.args((!full).then_some("--lib")).env("RUSTDOCFLAGS", "-D warnings"))
         })?;
         if full { self.run_full() } else { Ok(()) }
     }
