@@ -22,11 +22,15 @@ pub mod traces;
 mod wakeup;
 
 #[cfg(feature = "cli")]
+mod admin;
+#[cfg(feature = "cli")]
 mod brokers;
 #[cfg(feature = "cli")]
 pub mod cli;
 #[cfg(feature = "cli")]
 mod daemon;
+#[cfg(feature = "cli")]
+mod escape;
 #[cfg(feature = "cli")]
 mod failure;
 #[cfg(feature = "cli")]

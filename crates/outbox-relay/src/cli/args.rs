@@ -1,16 +1,18 @@
-//! What can be typed.
+//! Command-line arguments.
 
 use std::path::PathBuf;
 
-use clap::{Parser, Subcommand, ValueEnum};
+use clap::{Parser, Subcommand};
 
 use super::blocked::BlockedCommand;
-use super::dead_letters::{DeadLettersCommand, RedriveArgs};
+use super::change::RepublishArgs;
+use super::dead_letters::DeadLettersCommand;
 use super::enqueue::EnqueueArgs;
-use super::purge::PurgeArgs;
+use super::generate::{Generate, version};
+use super::history::PurgeArgs;
+use super::output::Output;
 use super::retries::RetriesCommand;
 use super::scheduled::ScheduledCommand;
-use super::shipped::{Shipped, version};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -43,27 +45,18 @@ pub(crate) struct Args {
     pub(crate) output: Output,
 
     #[command(subcommand)]
-    pub(crate) asked: Asked,
+    pub(crate) invocation: Invocation,
 }
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Asked {
+pub(crate) enum Invocation {
     #[command(flatten)]
     Command(Command),
     #[command(flatten)]
-    Shipped(Shipped),
+    Generate(Generate),
 }
 
-/// How results are printed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Output {
-    /// Human-readable text
-    Text,
-    /// One JSON value on a single line
-    Json,
-}
-
-/// What works with the configuration.
+/// Commands that read the configuration.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run the relay until SIGTERM, SIGINT or terminal hangup
@@ -124,15 +117,15 @@ pub(crate) enum Command {
     ///
     /// Events move back into the outbox, after any newer events of the same aggregate. Concurrent replays move each
     /// event only once. Changes are recorded in the `audit` table. Requires the outbox_operator role.
-    #[command(after_help = super::replay::EXAMPLES)]
-    Replay(RedriveArgs),
+    #[command(after_help = super::history::REPLAY_EXAMPLES)]
+    Replay(RepublishArgs),
 
     /// Delete old history or dead letters
     ///
     /// Relays do this automatically when history.keep or dead_letters.keep is set. History partitions are dropped only
     /// when they are entirely older than the cutoff. Changes are recorded in the `audit` table. Requires the
     /// outbox_operator role.
-    #[command(after_help = super::purge::EXAMPLES)]
+    #[command(after_help = super::history::PURGE_EXAMPLES)]
     Purge(PurgeArgs),
 
     /// Write events to the outbox in one transaction

@@ -8,17 +8,17 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use outbox_core::{EventId, InvalidEvent, NewEvent, Payload, parse_headers, parse_rfc3339};
-use outbox_pg::{EnqueueError, Outbox};
+use outbox_core::{EventId, NewEvent, Payload, parse_headers, parse_rfc3339};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
-use sqlx::{Connection as _, PgConnection};
 use uuid::Uuid;
 
-use super::args::Output;
-use super::output::{Items, Lines, harmless, print};
-use crate::failure::{Failure, with_causes};
-use crate::settings::{Settings, parse_duration};
+use super::output::{Output, print};
+use crate::admin::response::Items;
+use crate::admin::{AdminService, Due};
+use crate::escape::one_line;
+use crate::failure::Failure;
+use crate::settings::parse_duration;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -102,71 +102,23 @@ struct Written {
     event_id: EventId,
 }
 
-pub(crate) async fn enqueue(settings: &Settings, args: &EnqueueArgs, output: Output) -> Result<(), Failure> {
+pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Output) -> Result<(), Failure> {
     let events = if args.stdin { from_lines(&read(std::io::stdin(), "stdin")?)? } else { vec![from_flags(args)?] };
-    let mut connection = super::database::connect(settings).await?;
     let due = match (&args.at, args.delay) {
         (Some(at), _) => Some(Due::At(time(at)?)),
         (None, delay) => delay.map(Due::In),
     };
-    let failed = |error: sqlx::Error| Failure::failed(&error);
-    let mut transaction = connection.begin().await.map_err(failed)?;
-    let outbox = Outbox::new(settings.database.schema.clone()).without_named_statements();
-    let ids = write(&outbox, &mut transaction, &events, due).await.map_err(|error| match error {
-        EnqueueError::Invalid { index, source } => invalid(args.stdin, index, &source),
-        EnqueueError::TooLate => Failure::Usage(error.to_string()),
-        other => Failure::failed(&other),
-    })?;
-    transaction.commit().await.map_err(|error| {
-        let why = with_causes(&error);
-        Failure::Failed(format!("the answer to the commit was lost: the events may or may not be written: {why}"))
-    })?;
+    let ids = admin.enqueue(&events, due).await?;
     let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
     let items = ids.into_iter().map(|event_id| Written { event_id }).collect();
     // A caller that takes this for a failure and tries again would write the events twice.
-    let told = |failure| match failure {
-        Failure::Failed(why) => Failure::Failed(format!("the events are committed, do not write them again; {why}")),
-        other => other,
-    };
-    print(output, &text, &Items { items }).map_err(told)
-}
-
-/// When scheduled events are to be sent.
-#[derive(Debug, Clone, Copy)]
-enum Due {
-    In(Duration),
-    At(SystemTime),
-}
-
-async fn write(
-    outbox: &Outbox,
-    connection: &mut PgConnection,
-    events: &[NewEvent],
-    due: Option<Due>,
-) -> Result<Vec<EventId>, EnqueueError> {
-    let Some(due) = due else { return outbox.enqueue_many(connection, events).await };
-    let mut ids = Vec::new();
-    for (index, event) in events.iter().enumerate() {
-        let written = match due {
-            Due::In(delay) => outbox.enqueue_in(connection, delay, event).await,
-            Due::At(time) => outbox.enqueue_at(connection, time, event).await,
-        };
-        ids.push(written.map_err(|error| match error {
-            EnqueueError::Invalid { source, .. } => EnqueueError::Invalid { index, source },
-            other => other,
-        })?);
-    }
-    Ok(ids)
+    let printed = print(output, &text, &Items { items });
+    printed.map_err(|failure| failure.context("the events are committed, do not write them again"))
 }
 
 fn time(text: &str) -> Result<SystemTime, Failure> {
     let wrong = || Failure::Usage(format!("--at: `{text}` is no time like 2026-12-24T18:00:00Z"));
     parse_rfc3339(text).ok_or_else(wrong)
-}
-
-fn invalid(stdin: bool, index: usize, error: &InvalidEvent) -> Failure {
-    let place = if stdin { format!("event {}: ", index + 1) } else { String::new() };
-    Failure::Usage(format!("{place}{}", with_causes(error)))
 }
 
 fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, Failure> {
@@ -194,12 +146,12 @@ fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, Failure> {
     })
 }
 
-/// Each name once: of two the event would have the last.
+/// Rejects duplicate names, because only the last value would be kept.
 fn with_headers(mut event: NewEvent, headers: Vec<(String, String)>) -> Result<NewEvent, String> {
     let mut names = BTreeSet::new();
     for (name, value) in headers {
         if !names.insert(name.clone()) {
-            return Err(format!("the header `{}` is given twice; keep one of them", harmless(&name, Lines::One)));
+            return Err(format!("the header `{}` is given twice; keep one of them", one_line(&name)));
         }
         event = event.with_header(name, value);
     }
@@ -223,7 +175,7 @@ fn from_line(json: &[u8]) -> Result<NewEvent, String> {
         match serde_json::from_slice::<BTreeMap<String, &RawValue>>(json) {
             // An unknown or duplicate field. Other messages would quote a value.
             Ok(_) => {
-                format!("is not an event: {}", harmless(&error.to_string(), Lines::One).replace(" at line 1 ", " at "))
+                format!("is not an event: {}", one_line(&error.to_string()).replace(" at line 1 ", " at "))
             }
             Err(error) if error.is_data() => "is not an event: expected a JSON object".to_owned(),
             Err(error) => format!("is no JSON (at column {})", error.column()),

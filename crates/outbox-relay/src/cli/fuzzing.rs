@@ -1,21 +1,21 @@
-//! Doors for `fuzz/`: what the command line reads, without the process around it. Only there with the feature `fuzzing`.
+//! Entry points for the fuzz targets. Not a public interface.
 
 use std::ffi::OsString;
 
-use super::args::Output;
 use super::enqueue;
+use super::output::{Output, render_failure};
 use crate::http::api;
 use crate::settings::{self, Inputs, Needs};
 
-/// All that an operator could see of a configuration: what is wrong, or every value in force.
+/// Everything an operator could see of a configuration: its problems or its effective values.
 ///
 /// # Panics
-/// When the file can't be written to the system's directory for such.
+/// If the temporary file cannot be written.
 #[must_use]
 pub fn config(file: &str, variables: &[(&str, &str)]) -> Vec<String> {
     let path =
         std::env::temp_dir().join(format!("outbox-fuzz-{}-{:?}.toml", std::process::id(), std::thread::current().id()));
-    // Without the file there is nothing to try.
+    // The target cannot run without the file.
     std::fs::write(&path, file).expect("the config file can be written");
     let env = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect();
     let inputs = Inputs { file: Some(path), env, flags: Vec::new() };
@@ -25,14 +25,14 @@ pub fn config(file: &str, variables: &[(&str, &str)]) -> Vec<String> {
     }
 }
 
-/// What each operation of the API refuses about a query or a body.
+/// The errors that API requests return for a query or body.
 #[must_use]
 pub fn request(query: &str, body: &[u8]) -> Vec<String> {
-    api::refusals(query, body)
+    api::fuzzing::errors(query, body)
 }
 
-/// What `enqueue --stdin` refuses about its lines.
+/// The error that `enqueue --stdin` returns for this input.
 #[must_use]
 pub fn lines(input: &[u8]) -> Option<String> {
-    enqueue::from_lines(input).err().map(|failure| failure.render(Output::Text))
+    enqueue::from_lines(input).err().map(|failure| render_failure(&failure, Output::Text))
 }

@@ -9,8 +9,8 @@ use tracing_subscriber::util::SubscriberInitExt as _;
 
 use crate::settings::{Log, LogFormat};
 
-/// The crates whose lines obey `log.level`. Those of drivers are shown from `warn` on only: their finer lines may
-/// hold addresses and statements.
+/// Crates that follow `log.level`. Drivers log from `warn` only, because their debug lines may contain addresses and
+/// SQL.
 const OURS: &[&str] = &[
     "outbox_core",
     "outbox_kafka",
@@ -22,10 +22,9 @@ const OURS: &[&str] = &[
     "outbox_webhook",
 ];
 
-/// Clients that log each error that they also return, an ordinary close among them, or one line for each refused event.
-/// What they return reaches the log with its meaning, from us.
+/// Clients that log every error they also return. The relay logs those errors itself.
 ///
-/// The driver of PostgreSQL shows the value of a parameter of the URL that it does not know, such as a misspelt password.
+/// The PostgreSQL driver would log the value of an unknown URL parameter, such as a misspelt password.
 const SILENT: &[&str] = &["lapin", "async_nats", "krafka", "sqlx_postgres::options"];
 
 /// Starts logging; a second call in one process changes nothing.

@@ -1,37 +1,37 @@
-//! The command line: `outbox-relay run`, `migrate`, `check`, `status`, `dead-letters`, `blocked`, `retries`, `scheduled`,
-//! `replay`, `purge`, `enqueue` and `completions`.
+//! The command line: parses arguments, calls the daemon or the admin service, and prints the result.
 //!
-//! The only place that reads the environment, files and standard input. `outbox-relay --help` and
-//! `docs/configuration.md` tell how it is used.
+//! See `outbox-relay --help` and `docs/configuration.md`.
 
-pub(crate) mod args;
-pub(crate) mod blocked;
+mod args;
+mod blocked;
+mod change;
 mod check;
-pub(crate) mod database;
-pub(crate) mod dead_letters;
+mod dead_letters;
 mod enqueue;
+mod filter;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod generate;
+mod history;
+mod list;
 mod logging;
 mod migrate;
-pub(crate) mod output;
-mod purge;
-pub(crate) mod replay;
-pub(crate) mod retries;
-pub(crate) mod scheduled;
-pub(crate) mod selection;
-mod shipped;
-pub(crate) mod status;
+mod output;
+mod retries;
+mod scheduled;
+mod status;
 
 use std::ffi::OsString;
 use std::io::Write as _;
 use std::num::NonZeroUsize;
 use std::process::ExitCode;
 
-use clap::Parser as _;
+use clap::{CommandFactory as _, Parser as _};
 
-use self::args::{Args, Asked, Command, Migrate, Output};
+use self::args::{Args, Command, Invocation, Migrate};
+use self::output::{Output, render_failure};
+use crate::admin::{AdminService, Limits};
 use crate::failure::Failure;
 use crate::settings::{self, Inputs, Needs};
 
@@ -51,21 +51,20 @@ pub fn main() -> ExitCode {
         Err(error) => error.exit(),
     };
     let Err(failure) = done else { return ExitCode::SUCCESS };
-    // Where stderr is closed too, the exit code has to say it.
-    let _ = std::io::stderr().write_all(failure.render(output).as_bytes());
+    // If stderr is closed too, only the exit code reports the failure.
+    let _ = std::io::stderr().write_all(render_failure(&failure, output).as_bytes());
     ExitCode::from(failure.exit_code())
 }
 
-/// Whether arguments that can't be read as a whole ask for JSON: a program can't read the text for people.
+/// Whether arguments that failed to parse request JSON output.
 fn wants_json(arguments: impl Iterator<Item = OsString>) -> bool {
     let arguments: Vec<OsString> = arguments.collect();
     let apart = arguments.windows(2).any(|pair| pair[0] == "--output" && pair[1] == "json");
     apart || arguments.iter().any(|argument| argument == "--output=json")
 }
 
-/// Threads that do the relay's work: one for every two processors, unless `TOKIO_WORKER_THREADS` says how many. An event that
-/// comes alone goes from task to task, which costs a third less processor time on one thread than between two that wake each
-/// other; and one carries some 50 000 events a second.
+/// One worker thread per two CPUs, unless `TOKIO_WORKER_THREADS` is set. A single event costs a third less CPU on one
+/// thread than on two that wake each other, and one thread handles about 50,000 events per second.
 fn workers() -> usize {
     let wanted = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|text| text.parse::<NonZeroUsize>().ok());
     let half = |processors: NonZeroUsize| processors.get().div_ceil(2);
@@ -73,22 +72,14 @@ fn workers() -> usize {
 }
 
 fn dispatch(args: Args) -> Result<(), Failure> {
-    let command = match args.asked {
-        Asked::Command(command) => command,
-        Asked::Shipped(shipped) => return shipped::make(shipped),
+    let command = match args.invocation {
+        Invocation::Command(command) => command,
+        Invocation::Generate(artifact) => return generate::run(artifact, Args::command()),
     };
     let needs = match &command {
         Command::Run | Command::Check { .. } => Needs { database: true, route: true },
         Command::Migrate(Migrate::Sql { .. } | Migrate::Roles) => Needs { database: false, route: false },
-        Command::Migrate(_)
-        | Command::Status
-        | Command::DeadLetters(_)
-        | Command::Blocked(_)
-        | Command::Retries(_)
-        | Command::Scheduled(_)
-        | Command::Replay(_)
-        | Command::Purge(_)
-        | Command::Enqueue(_) => Needs { database: true, route: false },
+        _ => Needs { database: true, route: false },
     };
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
     let settings = settings::load(&inputs, needs).map_err(Failure::Config)?;
@@ -96,25 +87,26 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(format!("the runtime can't be started: {error}")))?;
     let output = args.output;
+    let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI);
     let result = runtime.block_on(async {
         match command {
             Command::Run => crate::daemon::run(settings).await,
             Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
                 let wanted = (doorbell || no_doorbell).then_some(doorbell);
-                migrate::up(&settings, wanted, output).await
+                migrate::up(admin, &settings, wanted, output).await
             }
-            Command::Migrate(Migrate::Status) => migrate::status(&settings, output).await,
+            Command::Migrate(Migrate::Status) => migrate::status(admin, &settings, output).await,
             Command::Migrate(Migrate::Sql { from, no_doorbell }) => migrate::sql(&settings, from, no_doorbell, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
-            Command::Check { connect, show } => check::check(&settings, connect, show, output).await,
-            Command::Status => status::status(&settings, output).await,
-            Command::DeadLetters(command) => dead_letters::dead_letters(&settings, &command, output).await,
-            Command::Blocked(command) => blocked::blocked(&settings, &command, output).await,
-            Command::Retries(command) => retries::retries(&settings, &command, output).await,
-            Command::Scheduled(command) => scheduled::scheduled(&settings, &command, output).await,
-            Command::Replay(args) => replay::replay(&settings, &args, output).await,
-            Command::Purge(args) => purge::purge(&settings, &args, output).await,
-            Command::Enqueue(args) => enqueue::enqueue(&settings, &args, output).await,
+            Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
+            Command::Status => status::run(admin, output).await,
+            Command::DeadLetters(command) => dead_letters::run(admin, command, output).await,
+            Command::Blocked(command) => blocked::run(admin, command, output).await,
+            Command::Retries(command) => retries::run(admin, command, output).await,
+            Command::Scheduled(command) => scheduled::run(admin, command, output).await,
+            Command::Replay(args) => history::replay(admin, args, output).await,
+            Command::Purge(args) => history::purge(admin, &settings, args, output).await,
+            Command::Enqueue(args) => enqueue::run(admin, &args, output).await,
         }
     });
     // A write to a pipe that nobody reads can't be cancelled; the process must not wait for it.

@@ -1,40 +1,19 @@
-//! Results on stdout.
+//! Text and JSON output.
 
 use std::io::Write as _;
 
+use clap::ValueEnum;
 use serde::Serialize;
 
-use super::args::Output;
 use crate::failure::Failure;
 
-/// A result with many parts, in JSON.
-#[derive(Debug, Serialize)]
-pub(crate) struct Items<T> {
-    pub(crate) items: Vec<T>,
-}
-
-/// Text from elsewhere for a terminal: what would move the cursor, change colours or turn the direction of writing stands
-/// there as a code. New lines and tabs stay if they are wanted.
-pub(crate) fn harmless(text: &str, lines: Lines) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for character in text.chars() {
-        let is_kept = lines == Lines::Kept && matches!(character, '\n' | '\t');
-        let turns = matches!(character, '\u{61c}' | '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
-        if !is_kept && (turns || character.is_control()) {
-            shown.extend(character.escape_debug());
-        } else {
-            shown.push(character);
-        }
-    }
-    shown
-}
-
-/// What becomes of new lines and tabs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lines {
-    Kept,
-    /// It is one line, whatever it holds.
-    One,
+/// How results are printed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Output {
+    /// Human-readable text
+    Text,
+    /// One JSON value on a single line
+    Json,
 }
 
 /// Prints a result: its text, or its JSON on one line.
@@ -57,18 +36,23 @@ pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     written.map_err(|error| Failure::Failed(format!("the result could not be written to stdout: {error}")))
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn text_from_elsewhere_can_not_pass_for_ours() {
-        let check = |text: &str, one: &str, kept: &str| {
-            assert_eq!((harmless(text, Lines::One).as_str(), harmless(text, Lines::Kept).as_str()), (one, kept));
+/// The text for stderr.
+pub(crate) fn render_failure(failure: &Failure, output: Output) -> String {
+    if output == Output::Json {
+        let value = match failure {
+            Failure::Config(problems) => serde_json::json!({ "error": "config", "problems": problems }),
+            Failure::Usage(text) => serde_json::json!({ "error": "usage", "message": text }),
+            Failure::Failed(text) => serde_json::json!({ "error": "failed", "message": text }),
         };
-        check("zażółć \"हिन्दी\" \\", "zażółć \"हिन्दी\" \\", "zażółć \"हिन्दी\" \\");
-        check("a\nb\t\r", "a\\nb\\t\\r", "a\nb\t\\r");
-        check("\u{1b}[31m\u{9b}1m\u{7f}", "\\u{1b}[31m\\u{9b}1m\\u{7f}", "\\u{1b}[31m\\u{9b}1m\\u{7f}");
-        check("\u{202e}gpj\u{2066}", "\\u{202e}gpj\\u{2066}", "\\u{202e}gpj\\u{2066}");
+        return format!("{value}\n");
+    }
+    match failure {
+        Failure::Config(problems) => {
+            let count = problems.len();
+            let noun = if count == 1 { "problem" } else { "problems" };
+            let lines: String = problems.iter().map(|problem| format!("  {problem}\n")).collect();
+            format!("error: {count} {noun} in the configuration\n{lines}")
+        }
+        Failure::Usage(text) | Failure::Failed(text) => format!("error: {text}\n"),
     }
 }

@@ -1,180 +1,86 @@
-//! `status`: what the outbox holds, who works on it, and what holds events up.
-
-use std::fmt::Write as _;
-use std::time::Duration;
+//! `status`.
 
 use outbox_core::{BreakerState, Condition};
-use outbox_pg::SchemaName;
-use outbox_pg::status::{Count, RouteOwner, Status};
-use serde::Serialize;
-use sqlx::PgConnection;
 
-use super::args::Output;
-use super::output::{Lines, harmless, print};
+use super::output::{Output, print};
+use crate::admin::AdminService;
+use crate::admin::response::{Count, Owner, Status};
+use crate::escape::one_line;
 use crate::failure::Failure;
-use crate::settings::Settings;
 
-#[derive(Debug, Serialize)]
-pub(crate) struct Report {
-    schema: String,
-    pending: CountReport,
-    oldest_pending_age_seconds: Option<f64>,
-    scheduled: CountReport,
-    retrying: CountReport,
-    blocked: CountReport,
-    dead_letters: CountReport,
-    /// Fingerprint of the routes in force.
-    config_in_force: Option<String>,
-    owners: Vec<OwnerReport>,
+pub(super) async fn run(mut admin: AdminService, output: Output) -> Result<(), Failure> {
+    let status = admin.status().await?;
+    print(output, &text(&status), &status)
 }
 
-#[derive(Debug, Serialize)]
-struct CountReport {
-    rows: u64,
-    /// `false`: beyond the limit up to which rows are counted; then an estimate or a lower bound.
-    exact: bool,
-}
-
-#[derive(Debug, Serialize)]
-struct OwnerReport {
-    route: String,
-    relay: Option<String>,
-    relay_id: Option<String>,
-    version: Option<String>,
-    buckets: u64,
-    lease_left_seconds: Option<f64>,
-    deaths: u32,
-    /// Fingerprint of its routes.
-    config: Option<String>,
-    /// Its routes are not those in force.
-    standby: bool,
-    told_seconds: Option<f64>,
-    condition: Option<Condition>,
-}
-
-pub(crate) async fn status(settings: &Settings, output: Output) -> Result<(), Failure> {
-    let mut connection = super::database::connect(settings).await?;
-    let report = super::database::answer(Report::ask(&mut connection, &settings.database.schema)).await?;
-    print(output, &report.text(), &report)
-}
-
-impl Report {
-    pub(crate) async fn ask(connection: &mut PgConnection, schema: &SchemaName) -> Result<Self, Failure> {
-        let status = outbox_pg::status::status(connection, schema).await.map_err(|error| Failure::failed(&error))?;
-        Ok(Self::new(schema.as_str(), &status))
+fn text(status: &Status) -> String {
+    let mut text = String::new();
+    let mut line = |name: &str, value: String| text += &format!("{name:<16}{}\n", one_line(&value));
+    let oldest = status.oldest_pending_age_seconds.map(|age| format!(", oldest {age:.1} s")).unwrap_or_default();
+    line("schema", status.schema.clone());
+    line("pending", format!("{}{oldest}", count(&status.pending)));
+    line("scheduled", count(&status.scheduled));
+    line("retrying", count(&status.retrying));
+    line("blocked", count(&status.blocked));
+    line("dead letters", count(&status.dead_letters));
+    if let Some(config) = &status.config_in_force {
+        line("config", format!("{} is in force", short(config)));
     }
-
-    fn new(schema: &str, status: &Status) -> Self {
-        Self {
-            schema: schema.to_owned(),
-            pending: status.pending.count.into(),
-            oldest_pending_age_seconds: status.pending.oldest_age.as_ref().map(Duration::as_secs_f64),
-            scheduled: status.scheduled.into(),
-            retrying: status.retries.into(),
-            blocked: status.blocked.into(),
-            dead_letters: status.dead_letters.into(),
-            config_in_force: status.in_force.clone(),
-            owners: status.owners.iter().map(|owner| OwnerReport::new(owner, status.in_force.as_deref())).collect(),
+    if status.owners.is_empty() {
+        line("routes", "none has run yet".to_owned());
+    }
+    for owner in &status.owners {
+        line("route", ownership(owner));
+        for (name, value) in details(owner) {
+            line(&format!("  {name}"), value);
         }
     }
+    text
+}
 
-    fn text(&self) -> String {
-        let mut text = String::new();
-        let mut line = |name: &str, value: String| {
-            let _ = writeln!(text, "{name:<16}{}", harmless(&value, Lines::One)); // writing to a String can't fail
+fn count(count: &Count) -> String {
+    if count.exact { count.rows.to_string() } else { format!("about {} or more", count.rows) }
+}
+
+fn ownership(owner: &Owner) -> String {
+    let Owner { route, buckets, .. } = owner;
+    let Some(relay_id) = &owner.relay_id else { return format!("{route}: {buckets} buckets without an owner") };
+    let relay = owner.relay.as_deref().unwrap_or("unknown relay");
+    let lease = match owner.lease_left_seconds {
+        Some(left) if left > 0.0 => format!("lease ends in {left:.1} s"),
+        Some(_) => "lease has ended".to_owned(),
+        None => "its row is gone".to_owned(),
+    };
+    format!("{route}: {buckets} buckets owned by {relay} ({relay_id}), {lease}")
+}
+
+/// Labelled details of a relay, delivery problems first.
+fn details(owner: &Owner) -> Vec<(&'static str, String)> {
+    let (Some(version), Some(config)) = (&owner.version, &owner.config) else { return Vec::new() };
+    let mut details = Vec::new();
+    let condition = owner.condition.clone().unwrap_or_default();
+    if owner.standby {
+        let difference = condition.difference.map(|text| format!(": {text}")).unwrap_or_default();
+        details.push(("stands by", format!("until relays with other routes have stopped{difference}")));
+    } else if owner.condition.is_some() {
+        details.extend(condition.database_error.as_ref().map(|error| ("database", error.clone())));
+        details.push(("destination", destination(&condition)));
+        let (count, first) = (condition.paused_topics, condition.paused_topic);
+        details.extend(first.map(|first| ("topics", format!("{count} paused, among them {first}"))));
+        let wakeup = match condition.listener_up {
+            Some(true) => "by the doorbell",
+            Some(false) => "by polling: no session listens to the doorbell",
+            None => "by polling",
         };
-        let oldest = self.oldest_pending_age_seconds.map(|age| format!(", oldest {age:.1} s")).unwrap_or_default();
-        line("schema", self.schema.clone());
-        line("pending", format!("{}{oldest}", self.pending.text()));
-        line("scheduled", self.scheduled.text());
-        line("retrying", self.retrying.text());
-        line("blocked", self.blocked.text());
-        line("dead letters", self.dead_letters.text());
-        if let Some(config) = &self.config_in_force {
-            line("config", format!("{} is in force", short(config)));
-        }
-        if self.owners.is_empty() {
-            line("routes", "none has run yet".to_owned());
-        }
-        for owner in &self.owners {
-            line("route", owner.text());
-            for (name, value) in owner.details() {
-                line(&format!("  {name}"), value);
-            }
-        }
-        text
+        details.push(("woken", wakeup.to_owned()));
     }
+    let reported =
+        owner.told_seconds.map_or_else(|| "tells nothing more".to_owned(), |ago| format!("told {ago:.1} s ago"));
+    details.push(("relay", format!("version {version}, config {}, {reported}", short(config))));
+    details
 }
 
-impl CountReport {
-    fn text(&self) -> String {
-        if self.exact { self.rows.to_string() } else { format!("about {} or more", self.rows) }
-    }
-}
-
-impl From<Count> for CountReport {
-    fn from(count: Count) -> Self {
-        Self { rows: count.rows, exact: count.exact }
-    }
-}
-
-impl OwnerReport {
-    fn new(owner: &RouteOwner, in_force: Option<&str>) -> Self {
-        Self {
-            route: owner.route.clone(),
-            relay: owner.name.clone(),
-            relay_id: owner.owner.map(|id| id.to_string()),
-            version: owner.version.clone(),
-            buckets: owner.buckets,
-            lease_left_seconds: owner.lease_left.as_ref().map(Duration::as_secs_f64),
-            deaths: owner.deaths,
-            config: owner.fingerprint.clone(),
-            standby: owner.fingerprint.is_some() && owner.fingerprint.as_deref() != in_force,
-            told_seconds: owner.told_ago.as_ref().map(Duration::as_secs_f64),
-            condition: owner.condition.clone(),
-        }
-    }
-
-    fn text(&self) -> String {
-        let Self { route, buckets, .. } = self;
-        let Some(relay_id) = &self.relay_id else { return format!("{route}: {buckets} buckets without an owner") };
-        let relay = self.relay.as_deref().unwrap_or("unknown relay");
-        let lease = match self.lease_left_seconds {
-            Some(left) if left > 0.0 => format!("lease ends in {left:.1} s"),
-            Some(_) => "lease has ended".to_owned(),
-            None => "its row is gone".to_owned(),
-        };
-        format!("{route}: {buckets} buckets owned by {relay} ({relay_id}), {lease}")
-    }
-
-    /// What else is known of the relay, each with a name: first what holds events up.
-    fn details(&self) -> Vec<(&'static str, String)> {
-        let (Some(version), Some(config)) = (&self.version, &self.config) else { return Vec::new() };
-        let mut details = Vec::new();
-        let condition = self.condition.clone().unwrap_or_default();
-        if self.standby {
-            let difference = condition.difference.map(|text| format!(": {text}")).unwrap_or_default();
-            details.push(("stands by", format!("until relays with other routes have stopped{difference}")));
-        } else if self.condition.is_some() {
-            details.extend(condition.database_error.as_ref().map(|error| ("database", error.clone())));
-            details.push(("destination", destination(&condition)));
-            let (count, first) = (condition.paused_topics, condition.paused_topic);
-            details.extend(first.map(|first| ("topics", format!("{count} paused, among them {first}"))));
-            let wakeup = match condition.listener_up {
-                Some(true) => "by the doorbell",
-                Some(false) => "by polling: no session listens to the doorbell",
-                None => "by polling",
-            };
-            details.push(("woken", wakeup.to_owned()));
-        }
-        let told =
-            self.told_seconds.map_or_else(|| "tells nothing more".to_owned(), |ago| format!("told {ago:.1} s ago"));
-        details.push(("relay", format!("version {version}, config {}, {told}", short(config))));
-        details
-    }
-}
-
-/// Enough of a fingerprint for people to compare.
+/// Abbreviates a fingerprint.
 fn short(config: &str) -> &str {
     config.get(..8).unwrap_or(config)
 }
@@ -189,7 +95,6 @@ fn destination(condition: &Condition) -> String {
     }
 }
 
-/// Whole seconds as people say them.
 fn span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),

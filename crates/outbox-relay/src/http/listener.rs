@@ -1,4 +1,4 @@
-//! The connections of probes and API: bounded in number and in time, so that none that says nothing holds up the others.
+//! Limits the number and lifetime of connections, so that idle clients cannot starve probes.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,56 +15,55 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-/// Probes and scrapers of one host are a few. One more takes the place of the one that was quiet for longest.
+/// At this limit, a new connection evicts the least recently served one.
 const MAX_CONNECTIONS: usize = 64;
 
-/// How long a connection may take to ask: whoever connects to a probe has its whole request ready.
-const ASK_WITHIN: Duration = Duration::from_secs(3);
+/// Time allowed for sending the first request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long a connection that has asked may live, idle or not: an answer takes milliseconds, and whoever comes every few
-/// seconds connects anew once in a while.
+/// Maximum lifetime of a connection, idle or not.
 const LIFETIME: Duration = Duration::from_secs(30);
 
 /// A listener that holds at most [`MAX_CONNECTIONS`] connections at a time, and always takes a new one.
 #[derive(Debug)]
 pub(crate) struct Bounded {
     listener: TcpListener,
-    present: Arc<Present>,
+    open: Arc<OpenConnections>,
     limits: Limits,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Limits {
     connections: usize,
-    ask_within: Duration,
+    request_timeout: Duration,
     lifetime: Duration,
 }
 
 impl Bounded {
     pub(crate) fn new(listener: TcpListener) -> Self {
-        let limits = Limits { connections: MAX_CONNECTIONS, ask_within: ASK_WITHIN, lifetime: LIFETIME };
-        Self { listener, present: Arc::default(), limits }
+        let limits = Limits { connections: MAX_CONNECTIONS, request_timeout: REQUEST_TIMEOUT, lifetime: LIFETIME };
+        Self { listener, open: Arc::default(), limits }
     }
 }
 
 impl Listener for Bounded {
-    type Io = Visitor;
+    type Io = Connection;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Visitor, SocketAddr) {
+    async fn accept(&mut self) -> (Connection, SocketAddr) {
         let (stream, address) = Listener::accept(&mut self.listener).await;
-        let asked_to_leave = CancellationToken::new();
-        let turn = self.present.admit(asked_to_leave.clone(), self.limits.connections);
-        let visitor = Visitor {
+        let evicted = CancellationToken::new();
+        let rank = self.open.admit(evicted.clone(), self.limits.connections);
+        let connection = Connection {
             stream,
-            end: Box::pin(tokio::time::sleep(self.limits.ask_within)),
+            end: Box::pin(tokio::time::sleep(self.limits.request_timeout)),
             last: Instant::now() + self.limits.lifetime,
-            stay: Stay::default(),
-            leave: Box::pin(asked_to_leave.cancelled_owned()),
-            turn,
-            present: Arc::clone(&self.present),
+            deadline: Deadline::default(),
+            evicted: Box::pin(evicted.cancelled_owned()),
+            rank,
+            open: Arc::clone(&self.open),
         };
-        (visitor, address)
+        (connection, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -72,98 +71,95 @@ impl Listener for Bounded {
     }
 }
 
-/// The connections that are there, the one that was quiet for longest first.
+/// Open connections, least recently served first.
 #[derive(Debug, Default)]
-struct Present {
-    turns: Mutex<Turns>,
+struct OpenConnections {
+    lru: Mutex<Lru>,
 }
 
 #[derive(Debug, Default)]
-struct Turns {
+struct Lru {
     next: u64,
-    visitors: BTreeMap<u64, CancellationToken>,
+    connections: BTreeMap<u64, CancellationToken>,
 }
 
-impl Present {
-    fn lock(&self) -> MutexGuard<'_, Turns> {
-        // Its changes are whole at each step, so a panic elsewhere has spoilt nothing.
-        self.turns.lock().unwrap_or_else(PoisonError::into_inner)
+impl OpenConnections {
+    fn lock(&self) -> MutexGuard<'_, Lru> {
+        // Every update leaves the map consistent.
+        self.lru.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes room for one more and gives it the last turn.
-    fn admit(&self, visitor: CancellationToken, most: usize) -> u64 {
-        let mut turns = self.lock();
-        while turns.visitors.len() >= most.max(1) {
-            if let Some((_, quiet)) = turns.visitors.pop_first() {
+    /// Registers a connection, evicting others if necessary.
+    fn admit(&self, connection: CancellationToken, most: usize) -> u64 {
+        let mut lru = self.lock();
+        while lru.connections.len() >= most.max(1) {
+            if let Some((_, quiet)) = lru.connections.pop_first() {
                 quiet.cancel();
             }
         }
-        turns.give(visitor)
+        lru.push(connection)
     }
 
-    /// A visitor was answered: all others have been quiet for longer.
-    fn answered(&self, turn: &mut u64) {
-        let mut turns = self.lock();
-        if let Some(visitor) = turns.visitors.remove(turn) {
-            *turn = turns.give(visitor);
+    /// Marks a connection as the most recently served.
+    fn touch(&self, rank: &mut u64) {
+        let mut lru = self.lock();
+        if let Some(connection) = lru.connections.remove(rank) {
+            *rank = lru.push(connection);
         }
     }
 }
 
-impl Turns {
-    fn give(&mut self, visitor: CancellationToken) -> u64 {
-        let turn = self.next;
+impl Lru {
+    fn push(&mut self, connection: CancellationToken) -> u64 {
+        let rank = self.next;
         self.next += 1;
-        self.visitors.insert(turn, visitor);
-        turn
+        self.connections.insert(rank, connection);
+        rank
     }
 }
 
-/// Lets a connection wait for an answer that takes longer than asking may.
+/// Lets a handler keep its connection open for a slow response.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Stay(Arc<Mutex<Option<Instant>>>);
+pub(crate) struct Deadline(Arc<Mutex<Option<Instant>>>);
 
-impl Stay {
-    /// The whole request is there, and its answer comes by `then`.
-    pub(crate) fn until(&self, then: Instant) {
+impl Deadline {
+    pub(crate) fn extend(&self, then: Instant) {
         *self.lock() = Some(then);
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
-        // It is one value, whole at any time.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Connected<IncomingStream<'_, Bounded>> for Stay {
+impl Connected<IncomingStream<'_, Bounded>> for Deadline {
     fn connect_info(stream: IncomingStream<'_, Bounded>) -> Self {
-        stream.io().stay.clone()
+        stream.io().deadline.clone()
     }
 }
 
-/// A connection that reads its end when its time is over or another one needs its place.
+/// A connection that reads EOF once it expires or is evicted.
 #[derive(Debug)]
-pub(crate) struct Visitor {
+pub(crate) struct Connection {
     stream: TcpStream,
-    /// Until when it must have asked, then the end of its life.
+    /// The request timeout at first, then `last`.
     end: Pin<Box<Sleep>>,
-    /// The end of its life.
+    /// The end of the connection's lifetime.
     last: Instant,
-    /// Until when an answer is on its way, where that is later.
-    stay: Stay,
-    leave: Pin<Box<WaitForCancellationFutureOwned>>,
-    turn: u64,
-    present: Arc<Present>,
+    deadline: Deadline,
+    evicted: Pin<Box<WaitForCancellationFutureOwned>>,
+    rank: u64,
+    open: Arc<OpenConnections>,
 }
 
-impl Visitor {
-    fn is_over(&mut self, cx: &mut Context<'_>) -> bool {
-        if self.leave.as_mut().poll(cx).is_ready() {
+impl Connection {
+    fn is_expired(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.evicted.as_mut().poll(cx).is_ready() {
             return true;
         }
         while self.end.as_mut().poll(cx).is_ready() {
             let ended = self.end.deadline();
-            let Some(later) = self.stay.lock().take().filter(|later| *later > ended) else { return true };
+            let Some(later) = self.deadline.lock().take().filter(|later| *later > ended) else { return true };
             self.last = self.last.max(later);
             self.end.as_mut().reset(later);
         }
@@ -171,35 +167,35 @@ impl Visitor {
     }
 }
 
-impl Drop for Visitor {
+impl Drop for Connection {
     fn drop(&mut self) {
-        self.present.lock().visitors.remove(&self.turn);
+        self.open.lock().connections.remove(&self.rank);
     }
 }
 
-impl AsyncRead for Visitor {
+impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.is_over(cx) {
+        if self.is_expired(cx) {
             return Poll::Ready(Ok(()));
         }
         Pin::new(&mut self.stream).poll_read(cx, buffer)
     }
 }
 
-impl AsyncWrite for Visitor {
+impl AsyncWrite for Connection {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        if self.is_over(cx) {
-            // Who does not read its answer.
+        if self.is_expired(cx) {
+            // The client is not reading its response.
             return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
         }
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
         if matches!(written, Poll::Ready(Ok(_))) {
-            // Only a whole request is answered.
-            let Self { end, last, turn, present, .. } = &mut *self;
+            // A response implies that the request was complete.
+            let Self { end, last, rank, open, .. } = &mut *self;
             if end.deadline() != *last {
                 end.as_mut().reset(*last);
             }
-            present.answered(turn);
+            open.touch(rank);
         }
         written
     }
@@ -227,12 +223,12 @@ mod tests {
         let address = listener.local_addr().unwrap();
         let app = axum::Router::new().route("/", axum::routing::get(async || "well"));
         // Answers when the time to ask is long over.
-        let slow = async move |ConnectInfo(stay): ConnectInfo<Stay>| {
-            stay.until(Instant::now() + PATIENCE);
-            tokio::time::sleep(limits.ask_within * 2).await; // tidy: this is the slow answer that is waited for
+        let slow = async move |ConnectInfo(deadline): ConnectInfo<Deadline>| {
+            deadline.extend(Instant::now() + PATIENCE);
+            tokio::time::sleep(limits.request_timeout * 2).await; // tidy: this is the slow answer that is waited for
             "well"
         };
-        let app = app.route("/slow", axum::routing::get(slow)).into_make_service_with_connect_info::<Stay>();
+        let app = app.route("/slow", axum::routing::get(slow)).into_make_service_with_connect_info::<Deadline>();
         let bounded = Bounded { limits, ..Bounded::new(listener) };
         tokio::spawn(async move { axum::serve(bounded, app).await });
         address
@@ -258,7 +254,7 @@ mod tests {
     #[tokio::test]
     async fn a_new_connection_takes_the_place_of_the_one_that_was_quiet_for_longest() {
         let long = Duration::from_secs(600);
-        let address = serve(Limits { connections: 3, ask_within: long, lifetime: long }).await;
+        let address = serve(Limits { connections: 3, request_timeout: long, lifetime: long }).await;
         let mut busy = TcpStream::connect(address).await.unwrap();
         let mut silent = TcpStream::connect(address).await.unwrap();
         let mut partial = TcpStream::connect(address).await.unwrap();
@@ -276,7 +272,7 @@ mod tests {
 
     #[tokio::test]
     async fn who_was_told_to_stay_gets_a_late_answer() {
-        let limits = Limits { connections: 9, ask_within: Duration::from_millis(300), lifetime: PATIENCE };
+        let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: PATIENCE };
         let mut stream = TcpStream::connect(serve(limits).await).await.unwrap();
         assert!(ask_for("/slow", &mut stream).await);
     }
@@ -284,7 +280,7 @@ mod tests {
     #[tokio::test]
     async fn who_does_not_ask_in_time_is_closed_and_who_has_asked_may_stay_for_a_while() {
         let (soon, later) = (Duration::from_millis(300), Duration::from_millis(1500));
-        let address = serve(Limits { connections: 9, ask_within: soon, lifetime: later }).await;
+        let address = serve(Limits { connections: 9, request_timeout: soon, lifetime: later }).await;
         let mut asking = TcpStream::connect(address).await.unwrap();
         let begun = Instant::now();
         assert!(ask(&mut asking).await);

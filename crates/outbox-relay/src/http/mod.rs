@@ -1,5 +1,4 @@
-//! The probes `/livez` and `/readyz`, and `/metrics`. They answer from memory, without asking database or broker; the API
-//! beside them asks the database.
+//! The HTTP server. `/livez`, `/readyz` and `/metrics` respond from memory; only the API queries the database.
 
 pub(crate) mod api;
 mod listener;
@@ -20,27 +19,26 @@ use serde::Serialize;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-use self::api::Api;
-use self::listener::{Bounded, Stay};
+use self::listener::{Bounded, Deadline};
 use crate::failure::Failure;
 use crate::metrics::{self, Outside, RetentionFigures};
 use crate::settings::Settings;
 use crate::{RelayHealth, RouteHealth, Unrouted};
 
-/// A route whose loop has not turned for this long is taken for dead. It turns every few seconds; while it takes over
-/// a route it waits for calls of the database of at most 20 s each.
+/// A route whose loop has not run for this long is not live. It runs every few seconds, or waits up to 20 s for a
+/// database call while acquiring leases.
 const STUCK: Duration = Duration::from_secs(30);
 
-/// What the probes look at.
+/// The state that probes and metrics report.
 #[derive(Debug)]
 pub(crate) struct Probes {
     pub(crate) relay: RelayHealth,
     pub(crate) shutdown: CancellationToken,
     /// `None` when the wake-up is polling.
     pub(crate) doorbell: Option<DoorbellHealth>,
-    /// What is asked of the database beside the probes.
+    /// Database gauges, sampled in the background.
     pub(crate) figures: LatestFigures,
-    /// `None` where nothing is removed for its age.
+    /// `None` when retention is off.
     pub(crate) retention: Option<RetentionHealth>,
 }
 
@@ -62,7 +60,7 @@ struct Ready {
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
     routes: Vec<RouteReady>,
-    /// The first event that no route takes; it waits, and the relay is ready all the same.
+    /// The first event that matches no route. Does not affect readiness.
     #[serde(skip_serializing_if = "Option::is_none")]
     unrouted: Option<UnroutedEvent>,
 }
@@ -88,21 +86,20 @@ impl From<Unrouted> for UnroutedEvent {
 struct RouteReady {
     route: String,
     ready: bool,
-    /// Whether this relay owns a share of the route; one that waits for a share is ready too.
+    /// Whether this relay owns any buckets. Does not affect readiness.
     owner: bool,
-    /// Its share, of 64 buckets.
     buckets: usize,
-    /// Relays with other routes are at work; this one waits for them and is ready too.
+    /// Set while waiting for relays with different routes to stop. Does not affect readiness.
     #[serde(skip_serializing_if = "Option::is_none")]
     standby: Option<String>,
-    /// Events that were sent and that somebody else has locked; the relay is ready until they fill the window.
+    /// Published events that another session has locked. The relay is ready until they fill the window.
     #[serde(skip_serializing_if = "Option::is_none")]
     locked: Option<usize>,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
 }
 
-/// Takes the address, so that a taken port stops the start.
+/// Binds early, so that a port in use fails startup.
 pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     TcpListener::bind(address).await.map_err(|error| {
         Failure::Failed(format!(
@@ -111,13 +108,13 @@ pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     })
 }
 
-/// Answers until the process ends.
+/// Serves until the process exits.
 pub(crate) async fn serve(listener: TcpListener, probes: Probes, settings: Arc<Settings>) -> std::io::Result<()> {
     let is_loopback = listener.local_addr()?.ip().is_loopback();
     let app = axum::Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
     let app = app.route("/metrics", get(scrape)).with_state(Arc::new(probes));
-    let app = app.merge(Api::new(settings, is_loopback).router());
-    axum::serve(Bounded::new(listener), app.into_make_service_with_connect_info::<Stay>()).await
+    let app = app.merge(api::router(settings, is_loopback));
+    axum::serve(Bounded::new(listener), app.into_make_service_with_connect_info::<Deadline>()).await
 }
 
 async fn livez(State(probes): State<Arc<Probes>>) -> (StatusCode, Json<Live>) {
@@ -126,7 +123,7 @@ async fn livez(State(probes): State<Arc<Probes>>) -> (StatusCode, Json<Live>) {
         RouteLive { route: route.name().to_owned(), live }
     };
     let routes: Vec<RouteLive> = probes.relay.routes().iter().map(live).collect();
-    // A route that ends because it was asked to is no reason to kill the process on its way out.
+    // Stay live during a graceful shutdown.
     let live = probes.shutdown.is_cancelled() || routes.iter().all(|route| route.live);
     (code(live), Json(Live { live, routes }))
 }

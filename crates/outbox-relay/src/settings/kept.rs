@@ -8,8 +8,8 @@ use outbox_pg::Partition;
 use super::keys::Value;
 use super::model::Reader;
 use super::path::Path;
-use super::problem::Problem;
 use super::{History, format_duration};
+use crate::failure::problem::Problem;
 
 /// How long published events and dead letters may be kept: they are looked at once an hour, and PostgreSQL's clock begins
 /// some thousand years ago.

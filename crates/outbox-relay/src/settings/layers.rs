@@ -9,7 +9,7 @@ use toml::de::{DeArray, DeTable, DeValue};
 use super::key_table;
 use super::keys::{Key, Kind, Place, find, later_key};
 use super::path::{Path, place};
-use super::problem::{MAX_PROBLEMS, Origin, Problem};
+use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
 
 /// The prefix of all variables that are read.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";

@@ -6,7 +6,6 @@ pub(crate) mod keys;
 mod layers;
 mod model;
 mod path;
-mod problem;
 mod quantity;
 #[cfg(test)]
 mod reference;
@@ -29,17 +28,18 @@ use outbox_core::wire::Format;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
 pub(crate) use self::keys::{Key, Value};
-pub(crate) use self::problem::Problem;
 pub(crate) use self::quantity::{format_duration, parse_duration};
 pub(crate) use self::refusal::joined;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
 pub(crate) use self::token::Token;
+pub(crate) use crate::failure::problem::Problem;
 
 use self::layers::Layers;
 use self::model::Reader;
 use self::resolve::resolve;
 use crate::RouteConfig;
+use crate::failure::problem;
 use crate::{brokers, daemon::traces};
 
 /// The file that is read when `--config` names none, if it exists.

@@ -11,7 +11,6 @@ use super::key_table::KEYS;
 use super::keys::{self, Field, Key, Place, Value};
 use super::layers::Layers;
 use super::path::Path;
-use super::problem::{Origin, Problem};
 use super::resolve::Values;
 use super::table::Table;
 use super::token::Token;
@@ -19,6 +18,7 @@ use super::{Admin, DEFAULT_FILE, Database, Log, LogFormat, Needs, RouteSettings,
 use crate::brokers::{self, State};
 use crate::daemon::traces;
 use crate::failure::Failure;
+use crate::failure::problem::{Origin, Problem};
 use crate::{OnDead, Ordering, RouteConfig};
 
 /// How often a relay reads that the doorbell has not rung.

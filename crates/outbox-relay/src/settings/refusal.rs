@@ -1,8 +1,8 @@
 //! Why a broker's table is refused.
 
 use super::path::Path;
-use super::problem::{Problem, nearest};
 use crate::brokers;
+use crate::failure::problem::{Problem, nearest};
 
 /// Why the table `[route.<name>]` at a path can't be used by a binary with these brokers; `None` when it can.
 pub(crate) fn refusal(path: &Path, name: &str, compiled_in: &[&str]) -> Option<Problem> {

@@ -7,9 +7,9 @@ use crate::brokers;
 use super::keys::{Key, Kind, Place, Value, find, later_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::Path;
-use super::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
 use super::refusal::refusal;
 use super::{key_table, secret_file};
+use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
 
 /// The values of all keys that were set, by path.
 pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;

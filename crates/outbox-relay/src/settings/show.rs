@@ -6,11 +6,11 @@ use super::key_table::{self, KEYS};
 use super::keys::{Key, Kind, Place, Value};
 use super::layers::Layers;
 use super::path::Path;
-use super::problem::Origin;
 use super::quantity::{format_duration, format_size};
 use super::resolve::Values;
 use super::secret::SecretUrl;
 use crate::brokers;
+use crate::failure::problem::Origin;
 
 /// One line of `check --show`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

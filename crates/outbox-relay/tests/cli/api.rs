@@ -95,12 +95,14 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
     db.psql("UPDATE outbox.dead_letters SET payload = to_json(repeat('x', 9000000)) WHERE id = 3").unwrap();
     let refused = api.expect(422, "GET", third, "");
     assert!(refused["error"].as_str().unwrap().contains("use `outbox-relay dead-letters show"), "{refused}");
+    assert_eq!(refused["code"], "too_large");
     let mut discard = json!({ "all": true, "reason": "test data" });
     let first = api.post("/dead-letters/discard", &discard.to_string());
     assert_eq!(first["affected"], 1000);
     (discard["after"], discard["until"]) = (first["next"].clone(), first["until"].clone());
     assert_eq!(api.post("/dead-letters/discard", &discard.to_string()), json!({ "affected": 1 }));
-    api.expect(404, "GET", third, "");
+    assert_eq!(api.expect(404, "GET", third, "")["code"], "not_found");
+    assert_eq!(api.expect(400, "GET", "/blocked?since=soon", "")["code"], "invalid");
 }
 
 #[test]
@@ -135,7 +137,7 @@ fn a_token_is_asked_for_where_one_is_set_and_never_shows() {
             [("GET", "/status"), ("POST", "/blocked/retry"), ("GET", "/nowhere"), ("GET", "/openapi.json")]
         {
             let refused = stranger.ask(method, path, "", b"");
-            assert_eq!(refused.status, 401, "{refused:?}");
+            assert_eq!((refused.status, &refused.body["code"]), (401, &json!("denied")), "{refused:?}");
             assert!(refused.head.contains("www-authenticate: bearer"), "{refused:?}");
             api.validate(method, path, &refused);
         }
@@ -156,7 +158,9 @@ fn without_a_database_it_says_so_and_shows_no_password() {
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let api = Client::new(&address, "Host: localhost\r\n");
     for (method, path, body) in [("GET", "/status", ""), ("POST", "/blocked/retry", r#"{"all": true}"#)] {
-        let refused = api.expect(503, method, path, body)["error"].as_str().unwrap().to_owned();
+        let response = api.expect(503, method, path, body);
+        assert_eq!(response["code"], "unavailable");
+        let refused = response["error"].as_str().unwrap();
         assert!(refused.starts_with("the database can't be reached: ") && !refused.contains("geheim"), "{refused}");
     }
 }

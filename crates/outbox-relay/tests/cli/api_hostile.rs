@@ -63,13 +63,13 @@ fn whatever_is_asked_gets_an_answer_that_helps() {
     // The same ones each time, or all.
     let mut random = fastrand::Rng::with_seed(7);
     let some = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { values().len() } else { 4 };
-    let (mut asked, parameters) = (0, &api.description["components"]["parameters"]);
+    let (mut asked, parameters) = (0, &api.description["paths"]["/retries"]["get"]["parameters"]);
     for (path, operations) in api.description["paths"].as_object().unwrap() {
         for method in ["PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "NONSENSE"] {
             assert_eq!(ask(method, path, JSON, b"{}"), 405, "{method} {path}");
         }
         let Some(post) = operations.get("post") else {
-            let names = parameters.as_object().unwrap().keys().map(String::as_str);
+            let names = parameters.as_array().unwrap().iter().map(|parameter| parameter["name"].as_str().unwrap());
             for name in names.chain(["unknown"]) {
                 for value in random.choose_multiple(values(), some) {
                     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);

@@ -7,14 +7,18 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use outbox_testkit::services::process::wait_until;
 use serde_json::Value;
 
+use crate::api_client::Client;
 use crate::binary::relay;
 use crate::running::{PATIENCE, Running, lines};
 
 #[test]
 fn released_flags_keys_routes_and_metrics_still_exist() {
     let directory = tempfile::tempdir().unwrap();
-    // Other tests hold these two files to the routes and metrics that the relay serves.
-    let api: Value = serde_json::from_str(include_str!("../../src/http/api/openapi.json")).unwrap();
+    let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
+    let running = Running::start(directory.path(), &env);
+    let api: Value =
+        Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
+    // Another test compares this file with the metrics that the relay serves.
     let metrics = include_str!("../../../../docs/metrics.md");
     let exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {

@@ -1,9 +1,7 @@
-//! Who may use the API. Pure.
+//! API authorization. Pure.
 //!
-//! On a loopback address whoever is on this machine, unless a token is set; elsewhere only who has the token. Without one,
-//! a web page that somebody on this machine looks at must get nothing: browsers name the page that asks (`Origin`), or say
-//! at least that it is another's (`Sec-Fetch-Site`), as with images; and a page whose name was made to lead here (DNS
-//! rebinding) is known by the name that it asks for (`Host`).
+//! A token is required if one is configured or the listener is not on loopback. Without a token, browser requests are
+//! rejected by `Origin` and `Sec-Fetch-Site`, and DNS rebinding by `Host`.
 
 use std::net::IpAddr;
 
@@ -11,13 +9,12 @@ use axum::http::header::{AUTHORIZATION, HOST, ORIGIN};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, StatusCode, Uri};
 
-use super::refusal::Refusal;
+use super::error::ApiError;
 use crate::settings::Token;
 
-/// How the page that a browser asks for stands to ours: <https://www.w3.org/TR/fetch-metadata/#sec-fetch-site-header>.
+/// See <https://www.w3.org/TR/fetch-metadata/#sec-fetch-site-header>.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
-/// What is asked of a request before anything else is looked at.
 #[derive(Debug)]
 pub(super) struct Access<'a> {
     pub(super) token: Option<&'a Token>,
@@ -26,19 +23,19 @@ pub(super) struct Access<'a> {
 }
 
 impl Access<'_> {
-    pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), Refusal> {
+    pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
         if let Some(token) = self.token {
-            let refused = || Refusal::new(StatusCode::UNAUTHORIZED, NO_TOKEN);
+            let refused = || ApiError::new(StatusCode::UNAUTHORIZED, NO_TOKEN);
             return bearer(headers).filter(|offered| token.is(offered)).map(|_| ()).ok_or_else(refused);
         }
-        let refused = |text: &str| Err(Refusal::new(StatusCode::FORBIDDEN, text));
+        let refused = |text: &str| Err(ApiError::new(StatusCode::FORBIDDEN, text));
         if !self.is_loopback {
             return refused(NEEDS_TOKEN);
         }
         if headers.contains_key(ORIGIN) {
             return refused(FROM_A_PAGE);
         }
-        // `none`: somebody has typed the address.
+        // `none` means that the user typed the address.
         if headers.get_all(SEC_FETCH_SITE).iter().any(|site| site != "none" && site != "same-origin") {
             return refused(FROM_ANOTHER_SITE);
         }
@@ -65,7 +62,7 @@ fn bearer(headers: &HeaderMap) -> Option<&[u8]> {
     scheme.eq_ignore_ascii_case(b"Bearer ").then_some(token)
 }
 
-/// Names that no foreign server can have been given.
+/// Host names that DNS rebinding cannot produce.
 fn is_address(named: &Authority) -> bool {
     let host = named.host();
     let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
@@ -78,9 +75,9 @@ mod tests {
 
     fn check(access: &Access<'_>, headers: &[(&'static str, &'static str)]) -> Result<(), String> {
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
-        access.check(&Uri::from_static("/status"), &headers).map_err(|refusal| {
-            format!("{} {}", refusal.status.as_u16(), refusal.text.split(':').next().unwrap_or_default())
-        })
+        access
+            .check(&Uri::from_static("/status"), &headers)
+            .map_err(|error| format!("{} {}", error.status.as_u16(), error.error.split(':').next().unwrap_or_default()))
     }
 
     #[test]

@@ -1,19 +1,16 @@
-//! What is shipped beside the binary and made by itself: completions of shells, man pages, and what `--version` tells.
-//! None of it reads the configuration.
+//! Shell completions, man pages and the `--version` text. None of them reads the configuration.
 
 use std::path::PathBuf;
 use std::sync::LazyLock;
 
-use clap::{CommandFactory as _, Subcommand};
+use clap::Subcommand;
 use clap_complete::Shell;
 
-use super::args::Args;
 use super::output;
 use crate::brokers;
 use crate::failure::Failure;
 
-/// The commit that this is built from, told by who builds: `cargo xtask dist` does. A build script that asked git would
-/// compile this crate anew after each commit.
+/// Set by `cargo xtask dist`. A build script that ran git would rebuild this crate after every commit.
 const COMMIT: Option<&str> = option_env!("OUTBOX_COMMIT");
 
 const EXAMPLES: &str = "\
@@ -22,7 +19,7 @@ Examples:
   source <(outbox-relay completions bash)    # for this shell only";
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum Shipped {
+pub(crate) enum Generate {
     /// Print a shell completion script
     #[command(after_help = EXAMPLES)]
     Completions {
@@ -37,16 +34,15 @@ pub(crate) enum Shipped {
     },
 }
 
-pub(crate) fn make(shipped: Shipped) -> Result<(), Failure> {
-    let mut command = Args::command();
-    match shipped {
-        Shipped::Completions { shell } => {
+pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), Failure> {
+    match artifact {
+        Generate::Completions { shell } => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut command, "outbox-relay", &mut script);
             output::write(&script)
         }
-        Shipped::ManPages { directory } => clap_mangen::generate_to(command, &directory)
-            .map_err(|error| Failure::Failed(format!("{} can't be written to: {error}", directory.display()))),
+        Generate::ManPages { directory } => clap_mangen::generate_to(command, &directory)
+            .map_err(|error| Failure::Failed(format!("cannot write to {}: {error}", directory.display()))),
     }
 }
 

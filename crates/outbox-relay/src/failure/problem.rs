@@ -5,7 +5,7 @@ use std::fmt;
 use serde::Serialize;
 
 /// Validation stops after this many problems, because suggesting a fix for each is expensive.
-pub(super) const MAX_PROBLEMS: usize = 50;
+pub(crate) const MAX_PROBLEMS: usize = 50;
 
 /// Longer than any known name.
 const MAX_COMPARED_CHARS: usize = 100;

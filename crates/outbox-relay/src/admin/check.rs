@@ -1,0 +1,109 @@
+//! The database checks of `check --connect`.
+
+use outbox_pg::check::{Facts, Severity, facts, is_same_database};
+use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
+use outbox_pg::{Doorbell, PgConfig};
+use serde::Serialize;
+use sqlx::PgConnection;
+
+use super::database::{Database, connect, query};
+use super::error::{AdminError, Result};
+use crate::settings::{Settings, Wakeup};
+
+#[derive(Debug, Serialize)]
+pub(crate) struct Finding {
+    pub(crate) about: &'static str,
+    pub(crate) severity: &'static str,
+    pub(crate) text: String,
+}
+
+impl Finding {
+    pub(crate) const fn new(about: &'static str, severity: &'static str, text: String) -> Self {
+        Self { about, severity, text }
+    }
+}
+
+impl From<AdminError> for Finding {
+    fn from(error: AdminError) -> Self {
+        Self::new("database", "error", error.message)
+    }
+}
+
+pub(super) async fn database(database: &mut Database, settings: &Settings) -> Result<Vec<Finding>> {
+    let (connection, schema) = database.open().await?;
+    let facts = query(schema, facts(connection, schema)).await?;
+    let Facts { server_major, database, schema, role, .. } = &facts;
+    let summary = format!("PostgreSQL {server_major}, database {database}, schema {schema}, role {role}");
+    let mut findings = vec![Finding::new("database", "ok", summary)];
+    findings.extend(facts.findings().into_iter().map(|finding| match finding.severity {
+        Severity::Warning => warning(finding.text),
+        Severity::Error => Finding::new("database", "error", finding.text),
+    }));
+    let has_doorbell = facts.table.as_ref().map(|table| table.has_doorbell);
+    findings.extend(doorbell(settings.wakeup, has_doorbell));
+    findings.extend(retention(settings, connection).await.unwrap_or_else(|error| vec![error.into()]));
+    findings.extend(api_login(settings, connection).await);
+    findings.extend(listener(settings, has_doorbell == Some(true)).await);
+    Ok(findings)
+}
+
+fn warning(text: impl Into<String>) -> Finding {
+    Finding::new("database", "warning", text.into())
+}
+
+fn doorbell(wakeup: Wakeup, has_trigger: Option<bool>) -> Option<Finding> {
+    match (wakeup, has_trigger?) {
+        (Wakeup::Doorbell { .. }, false) => Some(warning(
+            "relay.wakeup is \"doorbell\", but the doorbell trigger is missing or disabled, so an idle relay polls: \
+             run `migrate up --doorbell`, or set relay.wakeup = \"poll\"",
+        )),
+        (Wakeup::Poll, true) => Some(warning(
+            "relay.wakeup is \"poll\", but producers still run the doorbell trigger: run `migrate up \
+             --no-doorbell` if no other relay uses it",
+        )),
+        _ => None,
+    }
+}
+
+/// Missing privileges are warnings, because delivery works without retention.
+async fn retention(settings: &Settings, connection: &mut PgConnection) -> Result<Vec<Finding>> {
+    let (schema, mut findings) = (&settings.database.schema, Vec::new());
+    let mut report = |task: &str, grants: Vec<String>| {
+        findings.extend(grants.iter().map(|grant| warning(format!("this role cannot {task}: {grant}"))));
+    };
+    if settings.history.is_some() {
+        report("maintain history partitions", query(schema, missing_rights(connection, schema)).await?);
+    }
+    if settings.dead_letters.is_some() {
+        report("delete expired dead letters", query(schema, missing_rights_to_dead_letters(connection, schema)).await?);
+    }
+    Ok(findings)
+}
+
+/// The API's own login must reach the relay's database.
+async fn api_login(settings: &Settings, connection: &mut PgConnection) -> Option<Finding> {
+    let relay = settings.database.pg.as_ref()?;
+    let api = settings.admin.pg.as_ref().filter(|api| settings.admin.listen.is_some() && api.url != relay.url)?;
+    let is_same = async { query(&api.schema, is_same_database(connection, &mut connect(api).await?)).await };
+    let text = match is_same.await {
+        Ok(true) => return None,
+        Ok(false) => "points to a different database than database.url; the API would act on the wrong events".into(),
+        Err(error) => error.message,
+    };
+    Some(Finding::new("database", "error", format!("admin.database_url: {text}")))
+}
+
+/// Notifications must arrive on the listening connection.
+async fn listener(settings: &Settings, has_trigger: bool) -> Option<Finding> {
+    let (Some(config), Wakeup::Doorbell { fallback }) = (&settings.database.pg, settings.wakeup) else { return None };
+    let key = if config.listen_url.is_some() { "database.listen_url" } else { "database.url" };
+    let mut listening = PgConfig::new(config.listen_url.as_ref().unwrap_or(&config.url));
+    listening.ca_file.clone_from(&config.ca_file);
+    let report =
+        |error: &dyn std::fmt::Display| warning(format!("{key}: {error}; until this is fixed, an idle relay polls"));
+    match connect(&listening).await.err() {
+        Some(error) => Some(report(&error)),
+        None if has_trigger => Some(report(&Doorbell::new(config, fallback).ok()?.check().await.err()?)),
+        None => None,
+    }
+}

@@ -1,0 +1,113 @@
+//! The admin connection and its timeouts.
+
+use std::error::Error;
+use std::time::Duration;
+
+use outbox_pg::{PgConfig, SchemaName};
+use sqlx::PgConnection;
+
+use super::error::{AdminError, ErrorCode, Result};
+
+/// Client-side timeout. Admin queries are cheap, so only a lock or an unresponsive server reaches it.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Bounds on the time and memory that one caller may use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    /// Server-side timeout of a read.
+    pub(super) read_timeout: Duration,
+    /// Timeout of one scan of the history, which has no index.
+    pub(super) scan_timeout: Duration,
+    /// Rows buffered per scan.
+    pub(super) scan_rows: u32,
+    /// Total size of the dead letters returned with their payloads.
+    pub(super) payload_bytes: u64,
+}
+
+impl Limits {
+    /// A command has its own process and can wait.
+    pub(crate) const CLI: Self = Self {
+        read_timeout: TIMEOUT,
+        scan_timeout: Duration::from_secs(3_600),
+        scan_rows: 500_000,
+        payload_bytes: u64::MAX,
+    };
+
+    /// A request shares the relay's memory.
+    pub(crate) const HTTP: Self = Self {
+        read_timeout: Duration::from_secs(10),
+        scan_timeout: Duration::from_secs(10),
+        scan_rows: 1_000,
+        payload_bytes: 8 * 1024 * 1024,
+    };
+}
+
+/// One connection outside the relay's pool, opened on first use. Do not reuse it after a timeout.
+#[derive(Debug)]
+pub(super) struct Database {
+    config: Option<PgConfig>,
+    connection: Option<PgConnection>,
+    pub(super) limits: Limits,
+}
+
+impl Database {
+    pub(super) const fn new(config: Option<PgConfig>, limits: Limits) -> Self {
+        Self { config, connection: None, limits }
+    }
+
+    pub(super) async fn open(&mut self) -> Result<(&mut PgConnection, &SchemaName)> {
+        let config = self.config.as_ref().ok_or_else(|| unavailable("database.url: is missing".to_owned()))?;
+        let connection = match self.connection.take() {
+            Some(connection) => connection,
+            None => Box::pin(connect(config)).await?,
+        };
+        Ok((self.connection.insert(connection), &config.schema))
+    }
+}
+
+/// Opens a connection. Errors never include the URL.
+pub(super) async fn connect(config: &PgConfig) -> Result<PgConnection> {
+    config.connect().await.map_err(|error| unavailable(format!("cannot connect to the database: {error}")))
+}
+
+/// Runs a query under [`TIMEOUT`] and classifies its error.
+pub(super) async fn query<T, E: Error + 'static>(
+    schema: &SchemaName,
+    query: impl Future<Output = std::result::Result<T, E>>,
+) -> Result<T> {
+    within(TIMEOUT, query).await?.map_err(|error| AdminError::database(&error, schema))
+}
+
+pub(super) async fn within<T>(limit: Duration, query: impl Future<Output = T>) -> Result<T> {
+    let result = tokio::time::timeout(limit, Box::pin(query)).await;
+    result.map_err(|_| unavailable(format!("the database did not respond within {limit:?}")))
+}
+
+fn unavailable(message: String) -> AdminError {
+    AdminError::new(ErrorCode::Unavailable, message)
+}
+
+/// Calls `function(connection, schema, arguments…)` in a read-only transaction with a server-side timeout, so that an
+/// abandoned query does not keep running. Errors return from the enclosing function.
+macro_rules! read {
+    ($database:expr, $function:path $(, $argument:expr)*) => {{
+        let timeout = $database.limits.read_timeout;
+        let (connection, schema) = $database.open().await?;
+        let mut transaction = query(schema, outbox_pg::operator::begin_looking(connection, timeout)).await?;
+        let result = query(schema, $function(&mut transaction, schema $(, $argument)*)).await?;
+        query(schema, transaction.commit()).await?;
+        result
+    }};
+}
+pub(super) use read;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn unanswered_query_times_out() {
+        let error = query(&SchemaName::default(), std::future::pending::<sqlx::Result<()>>()).await.unwrap_err();
+        assert!(error.code == ErrorCode::Unavailable && error.message.contains("within 30s"), "{error}");
+    }
+}

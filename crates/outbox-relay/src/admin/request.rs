@@ -1,0 +1,131 @@
+//! Admin requests and their validation. Pure.
+
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{EventId, parse_rfc3339};
+use outbox_pg::operator::Selector;
+
+use super::error::{AdminError, Result};
+use crate::escape::excerpt;
+use crate::failure::problem::nearest;
+use crate::settings::parse_duration;
+
+/// The error kinds that can be recorded for an event.
+pub(crate) const ERROR_KINDS: [&str; 5] = ["failed", "rejected", "unconfirmed", "undecodable", "crash"];
+
+/// Selects the events that meet every condition.
+#[derive(Debug, Default)]
+pub(crate) struct Filter {
+    pub(crate) event_ids: Vec<EventId>,
+    pub(crate) aggregate_type: Option<String>,
+    pub(crate) aggregate_id: Option<String>,
+    pub(crate) event_type: Option<String>,
+    pub(crate) kind: Option<String>,
+    /// An age or an RFC 3339 timestamp, like `before`.
+    pub(crate) since: Option<String>,
+    pub(crate) before: Option<String>,
+    /// Confirms that a change without conditions is intended.
+    pub(crate) all: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Page {
+    pub(crate) after: i64,
+    pub(crate) limit: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    RetryBlocked,
+    SkipBlocked,
+    Redrive,
+    Discard,
+    CancelScheduled,
+    Replay,
+    PurgeHistory,
+}
+
+/// The parameters of an [`Action`].
+#[derive(Debug, Default)]
+pub(crate) struct Change {
+    pub(crate) filter: Filter,
+    /// The cursor and cutoff of an earlier job to resume.
+    pub(crate) after: i64,
+    pub(crate) until: Option<String>,
+    pub(crate) dry_run: bool,
+    /// Whether a redrive or replay assigns new event ids.
+    pub(crate) new_id: bool,
+    /// Lowers the number of events per redrive or replay transaction.
+    pub(crate) batch_size: Option<u32>,
+    /// Recorded in the `audit` table, like `actor`.
+    pub(crate) reason: Option<String>,
+    pub(crate) actor: Option<String>,
+}
+
+/// When a scheduled event becomes due.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Due {
+    In(Duration),
+    At(SystemTime),
+}
+
+impl Filter {
+    pub(crate) fn has_conditions(&self) -> bool {
+        let texts = [&self.aggregate_type, &self.aggregate_id, &self.event_type, &self.kind, &self.since, &self.before];
+        !self.event_ids.is_empty() || texts.into_iter().any(Option::is_some)
+    }
+
+    pub(crate) fn validate(&self) -> Result<()> {
+        if let Some(kind) = self.kind.as_deref().filter(|kind| !ERROR_KINDS.contains(kind)) {
+            let hint = nearest(kind, ERROR_KINDS).map(|near| format!("did you mean `{near}`?"));
+            let hint = hint.unwrap_or_else(|| format!("use one of {}", ERROR_KINDS.join(", ")));
+            return Err(AdminError::invalid("kind", format!("`{}` is not a valid error kind; {hint}", excerpt(kind))));
+        }
+        ensure(!(self.all && self.has_conditions()), "all", "conflicts with other filters; use either `all` or filters")
+    }
+
+    /// Resolves ages against `now`, so that the selection stays fixed while a job runs.
+    pub(super) fn resolve(self, now: SystemTime) -> Result<Selector> {
+        let (since, before) = (time("since", self.since, now)?, time("before", self.before, now)?);
+        let is_ordered = since.zip(before).is_none_or(|(since, before)| since < before);
+        ensure(is_ordered, "since", "must be earlier than `before`")?;
+        let mut selector = Selector::default().with_event_ids(self.event_ids);
+        (selector.aggregate_type, selector.aggregate_id) = (self.aggregate_type, self.aggregate_id);
+        (selector.event_type, selector.kind) = (self.event_type, self.kind);
+        (selector.since, selector.before) = (since, before);
+        Ok(selector)
+    }
+}
+
+impl Change {
+    pub(crate) fn validate(&self, action: Action) -> Result<()> {
+        let Self { filter, .. } = self;
+        filter.validate()?;
+        if action == Action::PurgeHistory {
+            return ensure(filter.before.is_some(), "before", "is missing; specify a cutoff, such as 30d");
+        }
+        let has_cutoff = self.until()?.is_some() || self.after == 0;
+        ensure(has_cutoff, "until", "is required with `after`; use the value from the previous response")?;
+        ensure(action != Action::Replay || filter.kind.is_none(), "kind", "published events have no error kind")?;
+        ensure(filter.all || filter.has_conditions(), "all", "is required when no event filter is given")?;
+        let has_reason = action != Action::Discard || self.reason.is_some() || self.dry_run;
+        ensure(has_reason, "reason", "is missing; give a reason for permanently deleting dead letters")
+    }
+
+    pub(super) fn until(&self) -> Result<Option<SystemTime>> {
+        let Some(text) = &self.until else { return Ok(None) };
+        let invalid = || AdminError::invalid("until", format!("`{}` is not an RFC 3339 timestamp", excerpt(text)));
+        parse_rfc3339(text).map(Some).ok_or_else(invalid)
+    }
+}
+
+pub(super) fn ensure(condition: bool, field: &'static str, message: &str) -> Result<()> {
+    if condition { Ok(()) } else { Err(AdminError::invalid(field, message)) }
+}
+
+fn time(field: &'static str, text: Option<String>, now: SystemTime) -> Result<Option<SystemTime>> {
+    let Some(text) = text else { return Ok(None) };
+    let age = || Some(now.checked_sub(parse_duration(&text).ok()?).unwrap_or(SystemTime::UNIX_EPOCH));
+    let message = || format!("`{}` is neither an age like 2h nor a time like 2026-12-24T18:00:00Z", excerpt(&text));
+    parse_rfc3339(&text).or_else(age).map(Some).ok_or_else(|| AdminError::invalid(field, message()))
+}

@@ -1,0 +1,246 @@
+//! Results of admin operations. Their JSON is the output of both the API and `--output json`.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use outbox_core::{EventId, rfc3339_micros};
+use outbox_pg::{SchemaName, blocked, dead_letters, retries, scheduled, status};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Items<T> {
+    pub(crate) items: Vec<T>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct EventSummary {
+    /// Sequence number, used as the pagination cursor.
+    pub(crate) id: i64,
+    #[schema(value_type = Uuid)]
+    pub(crate) event_id: EventId,
+    pub(crate) aggregate_type: String,
+    pub(crate) aggregate_id: String,
+    pub(crate) event_type: String,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct WaitingEvent {
+    #[serde(flatten)]
+    pub(crate) event: EventSummary,
+    pub(crate) attempts: u32,
+    pub(crate) crashes: u32,
+    /// Kind of the last error.
+    pub(crate) kind: String,
+    pub(crate) error: String,
+    /// Time until the next attempt; null if postponed indefinitely.
+    #[schema(required)]
+    pub(crate) due_in_seconds: Option<f64>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct BlockedEvent {
+    #[serde(flatten)]
+    pub(crate) event: EventSummary,
+    pub(crate) attempts: u32,
+    pub(crate) crashes: u32,
+    /// Kind of the last error.
+    pub(crate) kind: String,
+    pub(crate) error: String,
+    pub(crate) blocked_seconds: f64,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct ScheduledEvent {
+    #[serde(flatten)]
+    pub(crate) event: EventSummary,
+    #[schema(format = DateTime)]
+    pub(crate) due_at: String,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct DeadLetter {
+    #[serde(flatten)]
+    pub(crate) event: EventSummary,
+    pub(crate) attempts: u32,
+    /// Kind of the final error.
+    pub(crate) kind: String,
+    pub(crate) reason: String,
+    pub(crate) dead_seconds: f64,
+}
+
+/// A dead letter with its headers and payload as stored, even if they cannot be decoded.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct WholeDeadLetter {
+    #[serde(flatten)]
+    pub(crate) letter: DeadLetter,
+    #[schema(format = DateTime)]
+    pub(crate) created_at: String,
+    #[schema(required)]
+    pub(crate) content_type: Option<String>,
+    #[schema(required)]
+    pub(crate) headers: Option<String>,
+    #[schema(required)]
+    pub(crate) payload: Option<String>,
+    #[schema(required)]
+    pub(crate) payload_base64: Option<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Status {
+    pub(crate) schema: String,
+    pub(crate) pending: Count,
+    #[schema(required)]
+    pub(crate) oldest_pending_age_seconds: Option<f64>,
+    pub(crate) scheduled: Count,
+    pub(crate) retrying: Count,
+    pub(crate) blocked: Count,
+    pub(crate) dead_letters: Count,
+    /// Fingerprint of the active route configuration.
+    #[schema(required)]
+    pub(crate) config_in_force: Option<String>,
+    pub(crate) owners: Vec<Owner>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Count {
+    pub(crate) rows: u64,
+    /// `false` if the count is an estimate or a lower bound.
+    pub(crate) exact: bool,
+}
+
+/// One relay's ownership and health for a route. Includes live relays that own no buckets.
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Owner {
+    pub(crate) route: String,
+    #[schema(required)]
+    pub(crate) relay: Option<String>,
+    #[schema(required, format = Uuid)]
+    pub(crate) relay_id: Option<String>,
+    #[schema(required)]
+    pub(crate) version: Option<String>,
+    pub(crate) buckets: u64,
+    #[schema(required)]
+    pub(crate) lease_left_seconds: Option<f64>,
+    pub(crate) deaths: u32,
+    /// Fingerprint of the relay's routes.
+    #[schema(required)]
+    pub(crate) config: Option<String>,
+    /// Whether the relay is waiting for relays with a different route configuration to stop.
+    pub(crate) standby: bool,
+    /// Time since the relay last reported its condition.
+    #[schema(required)]
+    pub(crate) told_seconds: Option<f64>,
+    #[schema(required, value_type = Option<Condition>)]
+    pub(crate) condition: Option<outbox_core::Condition>,
+}
+
+/// Delivery problems reported at the last lease renewal. Strings are truncated to 400 bytes.
+#[derive(Serialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[allow(dead_code, reason = "the schema of outbox_core::Condition; API tests validate responses against it")]
+struct Condition {
+    /// For a standby relay, how its routes differ from the active configuration.
+    difference: Option<String>,
+    database_error: Option<String>,
+    /// Circuit breaker state; null if unknown.
+    #[schema(pattern = "^(closed|half-open|open)$")]
+    breaker: Option<String>,
+    /// How long the destination has been failing, or healthy if there is no error.
+    destination_seconds: u64,
+    destination_error: Option<String>,
+    paused_topics: u64,
+    /// One paused topic and the reason.
+    paused_topic: Option<String>,
+    /// Whether the relay is listening for commit notifications. If false, it polls; null if configured to poll.
+    listener_up: Option<bool>,
+}
+
+impl<Row, T: From<Row>> From<Vec<Row>> for Items<T> {
+    fn from(rows: Vec<Row>) -> Self {
+        Self { items: rows.into_iter().map(T::from).collect() }
+    }
+}
+
+/// Moves the common fields out of any of the store's row types.
+macro_rules! summary {
+    ($row:ident) => {{
+        let (aggregate_type, aggregate_id, event_type) = ($row.aggregate_type, $row.aggregate_id, $row.event_type);
+        EventSummary { id: $row.id, event_id: $row.event_id, aggregate_type, aggregate_id, event_type }
+    }};
+}
+
+impl From<retries::Waiting> for WaitingEvent {
+    fn from(row: retries::Waiting) -> Self {
+        let retries::Waiting { attempts, crashes, kind, error, .. } = row;
+        Self { event: summary!(row), attempts, crashes, kind, error, due_in_seconds: seconds(row.due_in) }
+    }
+}
+
+impl From<blocked::Blocked> for BlockedEvent {
+    fn from(row: blocked::Blocked) -> Self {
+        let blocked::Blocked { attempts, crashes, kind, error, .. } = row;
+        Self { event: summary!(row), attempts, crashes, kind, error, blocked_seconds: row.since.as_secs_f64() }
+    }
+}
+
+impl From<scheduled::Scheduled> for ScheduledEvent {
+    fn from(row: scheduled::Scheduled) -> Self {
+        Self { event: summary!(row), due_at: rfc3339_micros(row.due_at) }
+    }
+}
+
+impl From<dead_letters::DeadLetter> for DeadLetter {
+    fn from(row: dead_letters::DeadLetter) -> Self {
+        let dead_seconds = row.since.as_secs_f64();
+        Self { event: summary!(row), attempts: row.attempts, kind: row.kind, reason: row.reason, dead_seconds }
+    }
+}
+
+impl From<(dead_letters::DeadLetter, dead_letters::Body)> for WholeDeadLetter {
+    fn from((row, body): (dead_letters::DeadLetter, dead_letters::Body)) -> Self {
+        Self {
+            letter: row.into(),
+            created_at: rfc3339_micros(body.created_at),
+            content_type: body.content_type,
+            headers: body.headers,
+            payload: body.payload,
+            payload_base64: body.payload_bytes.map(|bytes| BASE64_STANDARD.encode(bytes)),
+        }
+    }
+}
+
+impl Status {
+    pub(super) fn new(schema: &SchemaName, status: status::Status) -> Self {
+        let count = |count: status::Count| Count { rows: count.rows, exact: count.exact };
+        let owner = |owner: status::RouteOwner| Owner {
+            route: owner.route,
+            relay: owner.name,
+            relay_id: owner.owner.map(|id| id.to_string()),
+            version: owner.version,
+            buckets: owner.buckets,
+            lease_left_seconds: seconds(owner.lease_left),
+            deaths: owner.deaths,
+            standby: owner.fingerprint.is_some() && owner.fingerprint != status.in_force,
+            config: owner.fingerprint,
+            told_seconds: seconds(owner.told_ago),
+            condition: owner.condition,
+        };
+        Self {
+            schema: schema.as_str().to_owned(),
+            pending: count(status.pending.count),
+            oldest_pending_age_seconds: seconds(status.pending.oldest_age),
+            scheduled: count(status.scheduled),
+            retrying: count(status.retries),
+            blocked: count(status.blocked),
+            dead_letters: count(status.dead_letters),
+            owners: status.owners.into_iter().map(owner).collect(),
+            config_in_force: status.in_force,
+        }
+    }
+}
+
+fn seconds(duration: Option<Duration>) -> Option<f64> {
+    duration.as_ref().map(Duration::as_secs_f64)
+}

@@ -1,0 +1,122 @@
+//! Runs a bulk change to completion and reports the result.
+
+use std::time::{Duration, Instant};
+
+use clap::Args;
+use outbox_core::rfc3339_micros;
+
+use super::filter::FailedFilterArgs;
+use super::output::{Output, print};
+use crate::admin::{Action, AdminService, Change, Filter, Job};
+use crate::escape::one_line;
+use crate::failure::Failure;
+
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Rejected rows listed in one error.
+const MAX_LISTED: usize = 10;
+
+#[derive(Debug, Args)]
+pub(crate) struct ChangeArgs<F: Args = FailedFilterArgs> {
+    #[command(flatten)]
+    filter: F,
+    /// Count matching events without changing them
+    #[arg(long)]
+    dry_run: bool,
+    /// Reason to record in the `audit` table; required to delete dead letters
+    #[arg(long, value_name = "TEXT")]
+    reason: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct RepublishArgs {
+    #[command(flatten)]
+    change: ChangeArgs,
+    /// Maximum events per second
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
+    rate: Option<u32>,
+    /// Assign new event ids to bypass deduplication by NATS (2 minutes), SQS FIFO (5 minutes) and consumers
+    #[arg(long)]
+    new_id: bool,
+}
+
+impl<F: Args + Into<Filter>> From<ChangeArgs<F>> for Change {
+    fn from(args: ChangeArgs<F>) -> Self {
+        Self { filter: args.filter.into(), dry_run: args.dry_run, reason: args.reason, ..Self::default() }
+    }
+}
+
+impl From<RepublishArgs> for Change {
+    fn from(args: RepublishArgs) -> Self {
+        Self { new_id: args.new_id, batch_size: args.rate, ..args.change.into() }
+    }
+}
+
+/// If the change has a batch size, applies at most that many events per second.
+pub(super) async fn apply(admin: AdminService, action: Action, change: Change, output: Output) -> Result<(), Failure> {
+    let Change { dry_run, new_id, batch_size, .. } = change;
+    let user = |variable| std::env::var(variable).ok().filter(|name| !name.is_empty());
+    let actor = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(user);
+    let mut job = admin.start(action, Change { actor, ..change }).await?;
+    if !dry_run && job.progress().until.is_some() {
+        let cutoff = rfc3339_micros(job.cutoff());
+        eprintln!("selecting events before {cutoff}; if interrupted, resume with --before {cutoff}");
+    }
+    complete(&mut job, batch_size.filter(|_| !dry_run)).await?;
+    let (progress, summary) = (job.progress(), summary(&job, action, dry_run));
+    if action == Action::Replay && progress.affected > 0 && !new_id && output == Output::Text {
+        eprintln!(
+            "note: inboxes, and NATS or SQS FIFO within their deduplication window, drop a known event id; use --new-id to avoid that"
+        );
+    }
+    if progress.vanished > 0 {
+        eprintln!("{} more matched, but another session purged or replayed them", progress.vanished);
+    }
+    if let count @ 1.. = progress.rejected.len() {
+        let rows = one_line(&progress.rejected[..count.min(MAX_LISTED)].join("; "));
+        return Err(Failure::Failed(format!("{summary}; {count} skipped as invalid: {rows}; {}", job.fix())));
+    }
+    let printed = print(output, &summary, &serde_json::json!({ "affected": progress.affected }));
+    let committed =
+        |failure: Failure| failure.context(&format!("the change is committed, do not repeat it: {summary}"));
+    if dry_run { printed } else { printed.map_err(committed) }
+}
+
+async fn complete(job: &mut Job, rate: Option<u32>) -> Result<(), Failure> {
+    let mut reported = Instant::now();
+    loop {
+        let before = job.progress().affected;
+        job.step().await.map_err(|error| match before {
+            0 => Failure::from(error),
+            _ => Failure::from(error).context(&format!("stopped after {before} events")),
+        })?;
+        let progress = job.progress();
+        if progress.next.is_none() {
+            return Ok(());
+        }
+        if reported.elapsed() >= PROGRESS_INTERVAL {
+            reported = Instant::now();
+            eprintln!("{} so far", progress.affected);
+        }
+        if let Some((rate, started)) = rate.zip(progress.batch_started) {
+            tokio::time::sleep_until((started + Duration::from_secs(progress.affected - before) / rate).into()).await;
+        }
+    }
+}
+
+fn summary(job: &Job, action: Action, dry_run: bool) -> String {
+    let (planned, done) = match action {
+        Action::RetryBlocked | Action::Redrive | Action::Replay => ("would be sent again", "will be sent again"),
+        Action::SkipBlocked => ("would become dead letters", "became dead letters"),
+        Action::Discard => ("would be deleted", "deleted"),
+        Action::CancelScheduled => ("would be cancelled", "cancelled"),
+        Action::PurgeHistory => ("published events would be removed", "published events removed"),
+    };
+    let progress = job.progress();
+    let bound = if progress.is_lower_bound { "more than " } else { "" };
+    let text = format!("{bound}{} {}", progress.affected, if dry_run { planned } else { done });
+    match progress.dropped_partitions {
+        0 => text,
+        count => format!("{text}, with {count} partitions"),
+    }
+}

@@ -1,0 +1,47 @@
+//! Escapes untrusted text for terminals and error messages.
+
+/// Escapes control and bidirectional formatting characters, so that the text stays on one line.
+pub(crate) fn one_line(text: &str) -> String {
+    escape(text, &[])
+}
+
+/// Like [`one_line`], but keeps newlines and tabs.
+pub(crate) fn multiline(text: &str) -> String {
+    escape(text, &['\n', '\t'])
+}
+
+/// Like [`one_line`], but truncates to 60 characters.
+pub(crate) fn excerpt(text: &str) -> String {
+    match text.char_indices().nth(60) {
+        Some((end, _)) => one_line(&text[..end]) + "…",
+        None => one_line(text),
+    }
+}
+
+fn escape(text: &str, keep: &[char]) -> String {
+    let mut escaped = String::with_capacity(text.len());
+    for c in text.chars() {
+        let is_bidi =
+            matches!(c, '\u{61c}' | '\u{200e}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        if (is_bidi || c.is_control()) && !keep.contains(&c) {
+            escaped.extend(c.escape_debug());
+        } else {
+            escaped.push(c);
+        }
+    }
+    escaped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_and_bidi_characters_are_escaped() {
+        let check = |text: &str, one: &str, kept: &str| assert_eq!([one_line(text), multiline(text)], [one, kept]);
+        check("zażółć \"हिन्दी\" \\", "zażółć \"हिन्दी\" \\", "zażółć \"हिन्दी\" \\");
+        check("a\nb\t\r", "a\\nb\\t\\r", "a\nb\t\\r");
+        check("\u{1b}[31m\u{9b}1m\u{7f}", "\\u{1b}[31m\\u{9b}1m\\u{7f}", "\\u{1b}[31m\\u{9b}1m\\u{7f}");
+        check("\u{202e}gpj\u{2066}", "\\u{202e}gpj\\u{2066}", "\\u{202e}gpj\\u{2066}");
+    }
+}

@@ -1,0 +1,71 @@
+//! Errors that end a command, and their exit codes.
+
+pub(crate) mod problem;
+
+use std::error::Error;
+
+use self::problem::Problem;
+
+pub(crate) const EXIT_FAILED: u8 = 1;
+pub(crate) const EXIT_USAGE: u8 = 2;
+
+#[derive(Debug)]
+pub(crate) enum Failure {
+    /// Invalid configuration.
+    Config(Vec<Problem>),
+    /// Invalid arguments or input.
+    Usage(String),
+    /// A runtime failure with its causes, on one line.
+    Failed(String),
+}
+
+impl Failure {
+    pub(crate) fn failed(error: &(dyn Error + 'static)) -> Self {
+        Self::Failed(with_causes(error))
+    }
+
+    pub(crate) const fn exit_code(&self) -> u8 {
+        match self {
+            Self::Config(_) | Self::Usage(_) => EXIT_USAGE,
+            Self::Failed(_) => EXIT_FAILED,
+        }
+    }
+
+    /// Prefixes a runtime failure with what had already happened.
+    pub(crate) fn context(self, context: &str) -> Self {
+        match self {
+            Self::Failed(text) => Self::Failed(format!("{context}; {text}")),
+            other => other,
+        }
+    }
+}
+
+/// Formats an error and its causes, omitting those that an outer message already includes.
+pub(crate) fn with_causes(error: &(dyn Error + 'static)) -> String {
+    let mut text = message_of(error);
+    let mut cause = cause_of(error);
+    while let Some(error) = cause {
+        let message = message_of(error);
+        if !text.contains(&message) {
+            text.push_str(": ");
+            text.push_str(&message);
+        }
+        cause = cause_of(error);
+    }
+    text
+}
+
+/// Stops at a server error, whose source only repeats it with a PostgreSQL source line number.
+fn cause_of<'e>(error: &'e (dyn Error + 'static)) -> Option<&'e (dyn Error + 'static)> {
+    match error.downcast_ref::<sqlx::Error>() {
+        Some(sqlx::Error::Database(_)) => None,
+        _ => error.source(),
+    }
+}
+
+fn message_of(error: &(dyn Error + 'static)) -> String {
+    match error.downcast_ref::<sqlx::Error>() {
+        Some(sqlx::Error::Database(error)) => format!("database error: {}", error.message()),
+        _ => error.to_string(),
+    }
+}

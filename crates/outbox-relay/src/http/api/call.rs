@@ -1,0 +1,97 @@
+//! Calls the admin service within the API's rate, concurrency and time limits.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::rejection::ExtensionRejection;
+use axum::extract::{ConnectInfo, FromRequestParts};
+use axum::http::StatusCode;
+use axum::http::request::Parts;
+use outbox_core::rfc3339_micros;
+use serde::Serialize;
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use super::error::ApiError;
+use super::limiter::Limiter;
+use crate::admin::{Action, AdminError, AdminService, Change, Limits};
+use crate::http::listener::Deadline;
+use crate::settings::Settings;
+
+/// Longer than the 20 s for which the database lets a change wait for another operator.
+const TIMEOUT: Duration = Duration::from_secs(25);
+const TIMED_OUT: &str = "database request timed out; check whether the change was applied before retrying";
+
+/// Extra time for sending the response.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) type Reply<T> = Result<Json<T>, ApiError>;
+
+/// State shared by all requests.
+#[derive(Debug)]
+pub(super) struct Api {
+    pub(super) settings: Arc<Settings>,
+    pub(super) is_loopback: bool,
+    pub(super) limiter: Limiter,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(super) struct Changed {
+    affected: u64,
+    /// Present if more events may remain. Repeat the request with this value as `after`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    next: Option<i64>,
+    /// Send this value with `after` to exclude events added since the first request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    until: Option<String>,
+    /// Invalid dead letters or history rows that were skipped, each with a suggested fix.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    unfit: Vec<String>,
+}
+
+/// One request's access to the admin service.
+pub(super) struct Call {
+    api: Arc<Api>,
+    deadline: Deadline,
+}
+
+impl FromRequestParts<Arc<Api>> for Call {
+    type Rejection = ExtensionRejection;
+
+    async fn from_request_parts(parts: &mut Parts, api: &Arc<Api>) -> Result<Self, Self::Rejection> {
+        let ConnectInfo(deadline) = ConnectInfo::from_request_parts(parts, api).await?;
+        Ok(Self { api: Arc::clone(api), deadline })
+    }
+}
+
+impl Call {
+    /// Pass the service's futures to [`Self::run`].
+    pub(super) fn admin(&self) -> AdminService {
+        AdminService::new(self.api.settings.admin.pg.clone(), Limits::HTTP)
+    }
+
+    pub(super) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
+        self.deadline.extend(Instant::now() + TIMEOUT + SEND_TIMEOUT);
+        let limited = Box::pin(async {
+            let _permit = self.api.limiter.acquire().await?;
+            Ok(Json(operation.await?))
+        });
+        let result = tokio::time::timeout(TIMEOUT, limited).await;
+        result.map_err(|_| ApiError::new(StatusCode::SERVICE_UNAVAILABLE, TIMED_OUT))?
+    }
+
+    /// Applies one batch. Invalid requests do not count against the rate limit.
+    pub(super) async fn change(&self, action: Action, change: Change) -> Reply<Changed> {
+        change.validate(action)?;
+        let batch = Box::pin(async {
+            let mut job = self.admin().start(action, change).await?;
+            job.step().await?;
+            let progress = job.progress();
+            let until = progress.next.and(progress.until).map(rfc3339_micros);
+            let unfit = progress.rejected.iter().map(|row| format!("{row}; {}", job.fix())).collect();
+            Ok(Changed { affected: progress.affected, next: progress.next, until, unfit })
+        });
+        self.run(batch).await
+    }
+}

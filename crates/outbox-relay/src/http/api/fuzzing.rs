@@ -1,0 +1,33 @@
+//! Request parsing without a server, for the fuzzer and unit tests.
+
+use super::error::ApiError;
+use super::extract::{from_json, from_query};
+use super::request::{Cancel, Change, Discard, ListFailed, Purge, Redrive, Replay};
+use crate::admin::{self, Action, Filter, Page};
+
+pub(super) fn list(query: &str) -> Result<(Filter, Page), ApiError> {
+    Ok(from_query::<ListFailed>(query)?.validate()?)
+}
+
+pub(super) fn change(action: Action, body: &[u8]) -> Result<admin::Change, ApiError> {
+    let change: admin::Change = match action {
+        Action::RetryBlocked | Action::SkipBlocked => from_json::<Change>(body)?.into(),
+        Action::Redrive => from_json::<Redrive>(body)?.into(),
+        Action::Discard => from_json::<Discard>(body)?.into(),
+        Action::CancelScheduled => from_json::<Cancel>(body)?.into(),
+        Action::Replay => from_json::<Replay>(body)?.into(),
+        Action::PurgeHistory => from_json::<Purge>(body)?.into(),
+    };
+    change.validate(action)?;
+    assert_ne!(change.filter.all, change.filter.has_conditions(), "a change needs either `all` or a filter");
+    Ok(change)
+}
+
+/// The errors that each kind of request returns for this input.
+#[cfg(feature = "fuzzing")]
+pub(crate) fn errors(query: &str, body: &[u8]) -> Vec<String> {
+    use Action as A;
+    let actions = [A::RetryBlocked, A::Redrive, A::Discard, A::CancelScheduled, A::Replay, A::PurgeHistory];
+    let errors = actions.into_iter().filter_map(|action| change(action, body).err());
+    errors.chain(list(query).err()).map(|error| error.error).collect()
+}

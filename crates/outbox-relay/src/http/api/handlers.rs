@@ -1,0 +1,151 @@
+//! One handler per route. Doc comments and attributes become the OpenAPI document.
+
+use std::sync::Arc;
+
+use axum::http::Uri;
+use axum::routing::{get, post};
+use axum::{Json, Router};
+use utoipa::OpenApi;
+
+use super::call::{Api, Call, Changed, Reply};
+use super::error::ApiError;
+use super::extract::{Body, Query};
+use super::openapi;
+use super::request::{Cancel, Change, Discard, ListFailed, ListScheduled, NoFields, Purge, Redrive, Replay};
+use crate::admin::Action;
+use crate::admin::response::{BlockedEvent, DeadLetter, Items, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter};
+use crate::escape::excerpt;
+use crate::failure::problem::Problem;
+
+/// Builds the router and the document from one list, so that every route is documented.
+macro_rules! routes {
+    ($($method:ident $path:literal => $handler:ident,)*) => {
+        #[derive(OpenApi)]
+        #[openapi(paths($($handler),*), components(schemas(ApiError)))]
+        struct Document;
+
+        pub(super) fn router() -> Router<Arc<Api>> {
+            Router::new()$(.route($path, $method($handler)))*
+        }
+    };
+}
+
+routes! {
+    get "/openapi.json" => describe,
+    get "/status" => status,
+    get "/retries" => list_retries,
+    get "/blocked" => list_blocked,
+    post "/blocked/retry" => retry_blocked,
+    post "/blocked/skip" => skip_blocked,
+    get "/dead-letters" => list_dead_letters,
+    get "/dead-letters/{event_id}" => show_dead_letter,
+    post "/dead-letters/redrive" => redrive_dead_letters,
+    post "/dead-letters/discard" => discard_dead_letters,
+    get "/scheduled" => list_scheduled,
+    post "/scheduled/cancel" => cancel_scheduled,
+    post "/history/replay" => replay_history,
+    post "/history/purge" => purge_history,
+}
+
+/// Get this OpenAPI document
+#[utoipa::path(get, path = "/openapi.json", responses((status = OK, body = Object)))]
+async fn describe(_: Query<NoFields>) -> Reply<serde_json::Value> {
+    Ok(Json(openapi::complete(&Document::openapi())))
+}
+
+/// Show backlog, relay ownership and delivery problems
+#[utoipa::path(get, path = "/status", responses((status = OK, body = Status)))]
+async fn status(call: Call, _: Query<NoFields>) -> Reply<Status> {
+    call.run(call.admin().status()).await
+}
+
+/// List failed events awaiting a retry
+#[utoipa::path(get, path = "/retries", params(ListFailed), responses((status = OK, body = Items<WaitingEvent>)))]
+async fn list_retries(call: Call, Query(query): Query<ListFailed>) -> Reply<Items<WaitingEvent>> {
+    let (filter, page) = query.validate()?;
+    call.run(call.admin().retries(filter, page)).await
+}
+
+/// List the event that blocks each aggregate
+#[utoipa::path(get, path = "/blocked", params(ListFailed), responses((status = OK, body = Items<BlockedEvent>)))]
+async fn list_blocked(call: Call, Query(query): Query<ListFailed>) -> Reply<Items<BlockedEvent>> {
+    let (filter, page) = query.validate()?;
+    call.run(call.admin().blocked(filter, page)).await
+}
+
+/// Retry blocked events, resetting their attempt and crash counts
+#[utoipa::path(post, path = "/blocked/retry", request_body = Change, responses((status = OK, body = Changed)))]
+async fn retry_blocked(call: Call, Body(body): Body<Change>) -> Reply<Changed> {
+    call.change(Action::RetryBlocked, body.into()).await
+}
+
+/// Dead-letter blocked events so that their aggregates can continue
+#[utoipa::path(post, path = "/blocked/skip", request_body = Change, responses((status = OK, body = Changed)))]
+async fn skip_blocked(call: Call, Body(body): Body<Change>) -> Reply<Changed> {
+    call.change(Action::SkipBlocked, body.into()).await
+}
+
+/// List dead letters without payloads
+#[utoipa::path(get, path = "/dead-letters", params(ListFailed), responses((status = OK, body = Items<DeadLetter>)))]
+async fn list_dead_letters(call: Call, Query(query): Query<ListFailed>) -> Reply<Items<DeadLetter>> {
+    let (filter, page) = query.validate()?;
+    call.run(call.admin().dead_letters(filter, page)).await
+}
+
+/// Show a dead letter's failure reason, headers and payload
+///
+/// Returns several items if the event was dead-lettered more than once.
+#[utoipa::path(get, path = "/dead-letters/{event_id}", params(("event_id" = Uuid, Path)),
+    responses((status = OK, body = Items<WholeDeadLetter>)))]
+async fn show_dead_letter(call: Call, uri: Uri, _: Query<NoFields>) -> Reply<Items<WholeDeadLetter>> {
+    let id = uri.path().rsplit('/').next().unwrap_or_default();
+    let invalid = |_| Problem::new("event_id", format!("`{}` is not a valid event id; send a UUID", excerpt(id)));
+    let id = id.parse().map_err(invalid)?;
+    call.run(call.admin().dead_letter(id)).await
+}
+
+/// Move dead letters back into the outbox in their original order
+///
+/// Events are published after any newer events of the same aggregate. Concurrent redrives move each event only once.
+#[utoipa::path(post, path = "/dead-letters/redrive", request_body = Redrive, responses((status = OK, body = Changed)))]
+async fn redrive_dead_letters(call: Call, Body(body): Body<Redrive>) -> Reply<Changed> {
+    call.change(Action::Redrive, body.into()).await
+}
+
+/// Permanently delete dead letters
+///
+/// `reason` is required unless `dry_run` is set.
+#[utoipa::path(post, path = "/dead-letters/discard", request_body = Discard, responses((status = OK, body = Changed)))]
+async fn discard_dead_letters(call: Call, Body(body): Body<Discard>) -> Reply<Changed> {
+    call.change(Action::Discard, body.into()).await
+}
+
+/// List scheduled events without payloads
+#[utoipa::path(get, path = "/scheduled", params(ListScheduled), responses((status = OK, body = Items<ScheduledEvent>)))]
+async fn list_scheduled(call: Call, Query(query): Query<ListScheduled>) -> Reply<Items<ScheduledEvent>> {
+    let (filter, page) = query.validate()?;
+    call.run(call.admin().scheduled(filter, page)).await
+}
+
+/// Cancel scheduled events that have not yet moved to the outbox
+#[utoipa::path(post, path = "/scheduled/cancel", request_body = Cancel, responses((status = OK, body = Changed)))]
+async fn cancel_scheduled(call: Call, Body(body): Body<Cancel>) -> Reply<Changed> {
+    call.change(Action::CancelScheduled, body.into()).await
+}
+
+/// Republish events from the history in their original order
+///
+/// Events move back into the outbox, after any newer events of the same aggregate. The history scan times out after
+/// 10 seconds; use `outbox-relay replay` for longer scans.
+#[utoipa::path(post, path = "/history/replay", request_body = Replay, responses((status = OK, body = Changed)))]
+async fn replay_history(call: Call, Body(body): Body<Replay>) -> Reply<Changed> {
+    call.change(Action::Replay, body.into()).await
+}
+
+/// Delete old events from the history
+///
+/// Each request deletes one batch of rows, or one partition that is entirely older than the cutoff.
+#[utoipa::path(post, path = "/history/purge", request_body = Purge, responses((status = OK, body = Changed)))]
+async fn purge_history(call: Call, Body(body): Body<Purge>) -> Reply<Changed> {
+    call.change(Action::PurgeHistory, body.into()).await
+}

@@ -1,0 +1,37 @@
+//! The parts of the OpenAPI document that all operations share.
+
+use serde_json::{Value, json};
+use utoipa::openapi::OpenApi;
+
+const DESCRIPTION: &str = "Responses match the CLI's `--output json`. A write request requires a filter or `all` and \
+    processes at most one batch. While the response contains `next`, repeat the request with `after` set to that value, \
+    and with the response's `until` if present.";
+const TOKEN: &str = "The value of `admin.token`. Not required on a loopback listener with no token configured.";
+const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
+
+pub(super) fn complete(generated: &OpenApi) -> Value {
+    let mut document = json!(generated);
+    document["info"]["version"] = json!("1");
+    document["info"]["description"] = json!(DESCRIPTION);
+    document["servers"] = json!([{ "url": super::PREFIX }]);
+    document["security"] = json!([{ "token": [] }, {}]);
+    document["components"]["securitySchemes"]["token"] =
+        json!({ "type": "http", "scheme": "bearer", "description": TOKEN });
+    let error = json!({ "application/json": { "schema": { "$ref": "#/components/schemas/Error" } } });
+    for (path, methods) in document["paths"].as_object_mut().into_iter().flatten() {
+        let tag = path.split('/').nth(1).filter(|tag| *tag != "openapi.json").unwrap_or("status");
+        for (_, operation) in methods.as_object_mut().into_iter().flatten() {
+            operation["operationId"] = json!(operation["operationId"].as_str().map(camel_case));
+            operation["tags"] = json!([tag]);
+            operation["responses"]["200"]["description"] = json!("Success.");
+            operation["responses"]["default"] = json!({ "description": FAILED, "content": error });
+        }
+    }
+    document
+}
+
+fn camel_case(name: &str) -> String {
+    let mut words = name.split('_');
+    let first = words.next().unwrap_or_default().to_owned();
+    words.filter_map(|word| word.split_at_checked(1)).fold(first, |all, (head, tail)| all + &head.to_uppercase() + tail)
+}
