@@ -134,18 +134,18 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_nats::{ConfigError, NatsConfig, NatsPublisher, QUESTION_TIMEOUT};
 
-    use crate::brokers::Examined;
     use crate::failure::Failure;
+    use crate::settings::table::Examined;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
     /// The engine would end each call before the publisher can say which of its events were confirmed.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
-        let patience = table.duration("confirm_timeout").saturating_mul(2);
-        let patience = patience.saturating_add(table.duration("connect_timeout")).saturating_add(QUESTION_TIMEOUT);
-        if patience < route.config.publish_timeout {
+        let timeout = table.duration("confirm_timeout").saturating_mul(2);
+        let timeout = timeout.saturating_add(table.duration("connect_timeout")).saturating_add(QUESTION_TIMEOUT);
+        if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
+        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
             format!(

@@ -120,11 +120,11 @@ mod publisher {
     /// The engine would end each call before the publisher can say which of its events were confirmed.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout").saturating_mul(3);
-        let patience = table.duration("confirm_timeout").saturating_add(connects);
-        if patience < route.config.publish_timeout {
+        let timeout = table.duration("confirm_timeout").saturating_add(connects);
+        if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
+        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
             format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),

@@ -113,11 +113,11 @@ mod publisher {
 
     /// The engine would end each call before the publisher can say which of its events were confirmed.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
-        let patience = table.duration("request_timeout").saturating_mul(2);
-        if patience < route.config.publish_timeout {
+        let timeout = table.duration("request_timeout").saturating_mul(2);
+        if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
+        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "request_timeout",
             format!("2 × request_timeout ({ours}) must be less than publish_timeout ({theirs}), to allow for queueing"),

@@ -122,18 +122,18 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_webhook::{ConfigError, TURN_PATIENCE, WebhookConfig, WebhookPublisher};
 
-    use crate::brokers::Examined;
     use crate::failure::Failure;
+    use crate::settings::table::Examined;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
     /// The engine would end each call before the publisher can say which of its events were confirmed.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout");
-        let patience = table.duration("request_timeout").saturating_add(connects).saturating_add(TURN_PATIENCE);
-        if patience < route.config.publish_timeout {
+        let timeout = table.duration("request_timeout").saturating_add(connects).saturating_add(TURN_PATIENCE);
+        if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(patience), format_duration(route.config.publish_timeout));
+        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "request_timeout",
             format!(

@@ -6,8 +6,8 @@ use serde::Serialize;
 use super::output::{Output, print};
 use crate::admin::AdminService;
 use crate::admin::check::Finding;
-use crate::brokers::State;
 use crate::failure::Failure;
+use crate::settings::table::State;
 use crate::settings::{RouteSettings, Settings, Shown, joined};
 
 /// Routes that one warning names.

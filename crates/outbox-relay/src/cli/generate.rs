@@ -9,6 +9,7 @@ use clap_complete::Shell;
 use super::output;
 use crate::brokers;
 use crate::failure::Failure;
+use crate::settings::compiled_in;
 
 /// Set by `cargo xtask dist`. A build script that ran git would rebuild this crate after every commit.
 const COMMIT: Option<&str> = option_env!("OUTBOX_COMMIT");
@@ -49,7 +50,7 @@ pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), 
 /// Version, commit and features, each on a line.
 pub(crate) fn version() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
-        let mut features = brokers::compiled_in();
+        let mut features = compiled_in(brokers::ALL);
         features.extend(cfg!(feature = "traces").then_some("traces"));
         let (version, commit) = (env!("CARGO_PKG_VERSION"), COMMIT.unwrap_or("unknown"));
         format!("{version}\ncommit: {commit}\nfeatures: {}", features.join(", "))

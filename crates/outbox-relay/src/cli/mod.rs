@@ -82,7 +82,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
         _ => Needs { database: true, route: false },
     };
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
-    let settings = settings::load(&inputs, needs).map_err(Failure::Config)?;
+    let settings = settings::load(&inputs, needs, crate::brokers::ALL).map_err(Failure::Config)?;
     logging::start(settings.log);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(format!("the runtime can't be started: {error}")))?;

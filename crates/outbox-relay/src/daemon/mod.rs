@@ -1,7 +1,7 @@
-//! `run`: PostgreSQL, a publisher for each route and the engine between them, until a signal.
+//! The `run` command: wires the store, publishers, engine and HTTP server, and supervises them.
 
 mod signals;
-pub(crate) mod traces;
+mod traces;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,17 +11,17 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use self::traces::Watch;
+use self::traces::Tracer;
 use crate::brokers;
 use crate::failure::{Failure, with_causes};
 use crate::http::{self, Probes};
 use crate::settings::{Problem, Settings, Wakeup};
 use crate::{Relay, RouteError};
 
-/// How long the database's connections may take to close; they hold nothing that could get lost.
-const GOODBYE: Duration = Duration::from_secs(2);
+/// Time allowed for closing database connections, which hold no uncommitted work.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Runs until a signal. Neither database nor broker need be there at the start.
+/// Runs until a signal. The database and brokers may be unavailable at startup.
 pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     let shutdown = CancellationToken::new();
     signals::watch(shutdown.clone())
@@ -52,9 +52,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     if let Some(interval) = interval {
         relay = relay.promoting_every(interval);
     }
-    let traces = Watch::start(settings.traces.as_ref())?;
+    let traces = Tracer::start(settings.traces.as_ref())?;
     for (route, publisher) in settings.routes.iter().zip(brokers::connect(&settings.routes)?) {
-        let publisher = traces.over(publisher, route);
+        let publisher = traces.wrap(publisher, route);
         relay = match &doorbell {
             Some(doorbell) => relay.route_with_wakeup(route.config.clone(), publisher, doorbell.wakeup()),
             None => relay.route(route.config.clone(), publisher),
@@ -97,7 +97,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
             .spawn(supervised(retention.run(), "retention panicked; nothing is purged or partitioned until a restart"));
     }
     let mut running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
-    let answering = async {
+    let server = async {
         match listener {
             Some(listener) => tokio::spawn(http::serve(listener, probes, Arc::clone(&settings))).await,
             None => std::future::pending().await,
@@ -105,7 +105,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     };
     let ended = tokio::select! {
         ended = &mut running => ended,
-        probes = answering => {
+        probes = server => {
             let why = match probes {
                 Ok(Ok(())) => "it ended".to_owned(),
                 Ok(Err(error)) => with_causes(&error),
@@ -119,9 +119,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
             return Err(Failure::Failed(format!("admin server failed: {why}")));
         }
     };
-    let (closed, ()) = tokio::join!(tokio::time::timeout(GOODBYE, store.close()), traces.finish());
+    let (closed, ()) = tokio::join!(tokio::time::timeout(CLOSE_TIMEOUT, store.close()), traces.finish());
     if closed.is_err() {
-        tracing::warn!("database connections did not close within {GOODBYE:?}");
+        tracing::warn!("database connections did not close within {CLOSE_TIMEOUT:?}");
     }
     match ended {
         Ok(Ok(())) => {
@@ -140,7 +140,7 @@ async fn supervised(task: impl Future<Output: Send + 'static> + Send + 'static, 
     }
 }
 
-/// What removes events that are older than they are kept; `None` where all are kept for ever, or not at all.
+/// The retention job, or `None` if nothing expires.
 fn retention(settings: &Settings, pg: &PgConfig) -> Result<Option<Retention>, Failure> {
     if settings.history.is_none() && settings.dead_letters.is_none() {
         return Ok(None);

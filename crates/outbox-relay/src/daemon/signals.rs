@@ -1,4 +1,4 @@
-//! SIGTERM, SIGINT and a terminal that is closed (SIGHUP): the first asks to stop, the second ends the process at once.
+//! SIGTERM, SIGINT and SIGHUP: the first starts a graceful shutdown, the second exits immediately.
 
 use std::io;
 use std::time::Duration;
@@ -37,7 +37,7 @@ async fn after_debounce(signals: &mut Signals) -> &'static str {
 struct Signals {
     terminate: tokio::signal::unix::Signal,
     interrupt: tokio::signal::unix::Signal,
-    /// Until the first signal. A closed terminal may tell twice, by itself and by its shell, and that is no second wish.
+    /// Handled only as the first signal, because both the terminal and its shell may send it.
     hangup: Option<tokio::signal::unix::Signal>,
 }
 
@@ -65,13 +65,12 @@ impl Signals {
     }
 }
 
-/// Whether a closed terminal would end the process. `nohup` has the signal ignored, which a handler would undo. Where the
-/// system does not tell (it is Linux that does), the signal does what it did.
+/// Whether SIGHUP would end the process. `nohup` ignores it, which a handler would undo. Always false outside Linux.
 #[cfg(unix)]
 fn ends_with_its_terminal() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
-    // The lowest bit is that of the first signal.
+    // The lowest bit is SIGHUP.
     ignored.is_some_and(|ignored| ignored & 1 == 0)
 }
 

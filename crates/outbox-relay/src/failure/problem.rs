@@ -1,4 +1,4 @@
-//! What is wrong with the configuration, and where a value came from.
+//! Validation errors that name a key, its origin and a fix.
 
 use std::fmt;
 
@@ -40,7 +40,7 @@ impl Serialize for Origin {
     }
 }
 
-/// One thing that is wrong: the key, where it was set, the problem, and what to do. Never holds a secret's value.
+/// One validation error. Never contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Problem {
     pub(crate) key: String,
@@ -89,10 +89,23 @@ impl fmt::Display for Problem {
     }
 }
 
-/// The known name that a wrong one most probably means: at most a third of its letters differ.
+/// The most similar known name, if at most a third of its characters differ.
 pub(crate) fn nearest<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let wrong = wrong.chars().take(MAX_COMPARED_CHARS).collect::<String>().to_lowercase();
     let distance = |name: &'a str| (strsim::damerau_levenshtein(&wrong, &name.to_lowercase()), name);
     let (distance, name) = known.into_iter().map(distance).min_by_key(|(distance, _)| *distance)?;
     (distance * 3 <= name.len().max(3)).then_some(name)
+}
+
+/// `a`, `b` and `c`, each in backquotes.
+pub(crate) fn list(names: &[&str]) -> String {
+    joined(&names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>())
+}
+
+/// a, b and c.
+pub(crate) fn joined(names: &[String]) -> String {
+    match names.split_last() {
+        Some((last, rest)) if !rest.is_empty() => format!("{} and {last}", rest.join(", ")),
+        _ => names.concat(),
+    }
 }

@@ -1,7 +1,6 @@
 //! The table of all keys: the one source of what is accepted, shown and documented.
 
 use super::keys::{Default, Field, Key, Kind, Place, key};
-use crate::brokers;
 
 const DATABASE: Place = Place::Table("database");
 const RELAY: Place = Place::Table("relay");
@@ -10,12 +9,7 @@ const ROUTE: Place = Place::Table("route");
 const MATCH: Place = Place::Table("route.match");
 const HISTORY: Place = Place::Table("history");
 
-/// Every key, those of the brokers last.
-pub(crate) fn all() -> impl Iterator<Item = &'static Key> {
-    KEYS.iter().chain(brokers::ALL.iter().flat_map(|broker| broker.keys))
-}
-
-/// Every key that is no broker's, in the order of the reference page.
+/// All keys except broker keys, in the order of the reference page.
 pub(crate) const KEYS: &[Key] = &[
     key(
         DATABASE,

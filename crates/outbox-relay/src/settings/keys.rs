@@ -1,17 +1,15 @@
-//! What a key is: where it may stand, how its value is read, what a later version will know.
+//! Key definitions and value parsing.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use outbox_core::{Pattern, SecretSource};
 
-use super::key_table;
 use super::quantity::{format_duration, format_size, parse_duration, parse_size};
 use crate::RouteConfig;
 
-/// Where a key may stand.
+/// The tables in which a key is allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
     /// In this table only.
@@ -62,7 +60,7 @@ pub(crate) enum Field {
     Duration(fn(&mut RouteConfig) -> &mut Duration),
 }
 
-/// What a key has when nobody sets it.
+/// The default of a key.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Default {
     /// The value of the field in [`RouteConfig::new`].
@@ -75,7 +73,7 @@ pub(crate) enum Default {
     ),
     /// This value, as it would be written.
     Is(&'static str),
-    /// Nothing: the key is optional, with what happens then.
+    /// No default; the text describes the behaviour when unset.
     Absent(
         #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
         &'static str,
@@ -119,7 +117,7 @@ pub(crate) enum Value {
 }
 
 impl Key {
-    /// The paths at which it may stand, the first one being its own.
+    /// The key's allowed paths, canonical path first.
     pub(crate) fn paths(&self) -> Vec<String> {
         match self.place {
             Place::Table(table) => vec![format!("{table}.{}", self.name)],
@@ -138,7 +136,7 @@ impl Key {
             Kind::Switch => {
                 text.parse().map(Value::Switch).map_err(|_| format!("`{text}` is neither `true` nor `false`"))
             }
-            // What follows a line break is no part of it, and might be another secret.
+            // A second line might be another secret.
             Kind::SecretUrl if text.contains(char::is_control) => Err("must be one line".to_owned()),
             Kind::SecretUrl if text.contains("://") || text.contains('=') => Ok(Value::Text(text.to_owned())),
             Kind::SecretUrl => Err("is not a URL".to_owned()),
@@ -148,7 +146,7 @@ impl Key {
             }
             Kind::Choice(words) => match words.contains(&text) {
                 true => Ok(Value::Text(text.to_owned())),
-                false => Err(format!("`{text}` is not one of {}", super::refusal::list(words))),
+                false => Err(format!("`{text}` is not one of {}", crate::failure::problem::list(words))),
             },
             Kind::Duration => parse_duration(text).map(Value::Duration),
             Kind::OptionalDuration if text == "off" => Ok(Value::OptionalDuration(None)),
@@ -208,27 +206,14 @@ fn parse_address(text: &str) -> Result<Option<SocketAddr>, String> {
         .map_err(|_| format!("`{text}` is not an IP address with a port, for example `127.0.0.1:9464`, nor `off`"))
 }
 
-/// Keys that a later version brings, with everything below them: the path and why it is refused.
+/// Reserved keys, each with its error message.
 const LATER_KEYS: &[(&str, &str)] = &[
     ("route.unroutable", "this version always pauses an unroutable topic; the choice comes in a later version"),
     ("route.unroutable_after", "this version always pauses an unroutable topic; the choice comes in a later version"),
 ];
 
-/// Why a path is refused that a later version will know.
+/// The error for a path at or below a reserved key.
 pub(crate) fn later_key(path: &str) -> Option<&'static str> {
     let below = |known: &str| path.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
     LATER_KEYS.iter().find(|(known, _)| below(known)).map(|(_, why)| *why)
-}
-
-/// The key at a path, and whether the path is its `_file` form.
-pub(crate) fn find(path: &str) -> Option<(&'static Key, bool)> {
-    static BY_PATH: LazyLock<BTreeMap<String, &Key>> = LazyLock::new(|| {
-        key_table::all().flat_map(|key| key.paths().into_iter().map(move |path| (path, key))).collect()
-    });
-    let at = |path: &str| BY_PATH.get(path).copied();
-    if let Some(key) = at(path) {
-        return Some((key, false));
-    }
-    let key = at(path.strip_suffix("_file")?)?;
-    key.is_secret().then_some((key, true))
 }

@@ -1,4 +1,4 @@
-//! What was set where: config file < environment < `--set`, flattened to paths such as `relay.window`.
+//! Merges the file, environment and `--set`, in rising precedence, into paths such as `relay.window`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -6,18 +6,18 @@ use std::ffi::OsString;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
-use super::key_table;
-use super::keys::{Key, Kind, Place, find, later_key};
+use super::keys::{Key, Kind, Place, later_key};
 use super::path::{Path, place};
+use super::registry::Registry;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
 
 /// The prefix of all variables that are read.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";
 
-/// Routes that a config may speak of. More than there may be, so that their number is told of and not their names.
-const MOST_ROUTES: usize = 1000;
+/// Above the route limit, so that excess routes are reported by count instead of as unknown keys.
+const MAX_PARSED_ROUTES: usize = 1000;
 
-/// A value as it was found, before anyone knows what it should be.
+/// A value before it is checked against its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Raw {
     /// Text in quotes, in the file.
@@ -42,16 +42,17 @@ pub(crate) struct Found {
     pub(crate) origin: Origin,
 }
 
-/// All that was set, the highest layer of each key.
+/// The highest-precedence value of each key.
 #[derive(Debug, Default)]
 pub(crate) struct Layers {
+    pub(super) registry: Registry,
     pub(crate) values: BTreeMap<Path, Found>,
     /// The tables of brokers, by the place of their `[[route]]`.
     pub(crate) brokers: BTreeMap<(usize, String), Origin>,
-    /// The places of the routes that are spoken of.
+    /// The indexes of all mentioned routes.
     pub(crate) routes: BTreeSet<usize>,
-    /// The file could not be read as TOML: nobody knows what is missing.
-    pub(crate) is_torn: bool,
+    /// The file could not be parsed, so missing keys are not reported.
+    pub(crate) is_unreadable: bool,
     pub(crate) problems: Vec<Problem>,
 }
 
@@ -68,7 +69,7 @@ impl Layers {
             self.problems.push(Problem::new("syntax", format!("is no TOML: {}{key}", error.message())).at(&origin));
         }
         if !errors.is_empty() {
-            self.is_torn = true;
+            self.is_unreadable = true;
             return;
         }
         let origin = |spanned: usize| Origin::File(path.to_owned(), line(spanned));
@@ -78,13 +79,15 @@ impl Layers {
             }
             let (name, at) = (table.get_ref().as_ref(), origin(table.span().start));
             match content.get_ref() {
-                _ if !tables().any(|known| known == name) => self.unknown_table(name, content.get_ref(), &at),
+                _ if !tables(&self.registry).any(|known| known == name) => {
+                    self.unknown_table(name, content.get_ref(), &at)
+                }
                 DeValue::Table(_) if name == "route" => {
                     self.problems.push(Problem::new("route", "is a list").at(&at).remedy("write `[[route]]`"));
                 }
                 DeValue::Table(entries) => self.add_table(&Path::new(None, name), entries, &origin),
                 DeValue::Array(routes) if name == "route" => {
-                    for (place, route) in routes.iter().enumerate().take(MOST_ROUTES) {
+                    for (place, route) in routes.iter().enumerate().take(MAX_PARSED_ROUTES) {
                         let path = Path::new(Some(place), "route");
                         match route.get_ref() {
                             DeValue::Table(entries) => {
@@ -107,7 +110,7 @@ impl Layers {
             let name = name.to_string_lossy().into_owned();
             let Some(rest) = name.strip_prefix(ENV_PREFIX) else { continue };
             let origin = Origin::Env(name.clone());
-            let path = match env_path(rest) {
+            let path = match env_path(&self.registry, rest) {
                 Ok(path) => path,
                 Err(problem) => {
                     self.problems.push(problem);
@@ -136,7 +139,7 @@ impl Layers {
             };
             let mut path = Path::parse(path);
             if path.route.is_none() && path.key.starts_with("route.") {
-                // Whoever has one route need not number it.
+                // The index is optional with a single route.
                 if self.routes.len() > 1 {
                     let problem = Problem::new(path.to_string(), "does not say of which route").at(&Origin::Flag);
                     let below = path.key.trim_start_matches("route");
@@ -145,7 +148,7 @@ impl Layers {
                 }
                 path.route = Some(0);
             }
-            if matches!(find(&path.key), Some((key, false)) if key.is_secret()) {
+            if matches!(self.registry.find(&path.key), Some((key, false)) if key.is_secret()) {
                 let problem =
                     Problem::new(path.to_string(), "may hold a secret, which all users of this machine would see");
                 self.problems.push(problem.at(&Origin::Flag).remedy(format!("set `{path}_file` or a variable")));
@@ -156,7 +159,7 @@ impl Layers {
         self.add_layer(layer);
     }
 
-    /// Says which routes are missing between those that are spoken of, by variables and flags.
+    /// Reports gaps in the route indexes.
     pub(crate) fn check_numbers(&mut self) {
         let missing = (0..).find(|place| !self.routes.contains(place)).unwrap_or_default();
         if let Some(next) = self.routes.range(missing..).next().copied() {
@@ -170,21 +173,20 @@ impl Layers {
         }
     }
 
-    /// Lays values over those that are there. A secret and its `_file` are one setting: each replaces the other
-    /// of a lower layer, and contradicts it in the same one.
+    /// Applies a layer. A secret and its `_file` form override each other across layers and conflict within one.
     fn add_layer(&mut self, layer: Vec<(Path, Found)>) {
         let paths: Vec<Path> = layer.iter().map(|(path, _)| path.clone()).collect();
         for (path, found) in layer {
             self.routes.extend(path.route);
-            if let (Some(route), Some(broker)) = (path.route, broker_of(&path.key, &found.raw)) {
-                // The table's own place is a better one than that of a key below it.
+            if let (Some(route), Some(broker)) = (path.route, broker_of(&self.registry, &path.key, &found.raw)) {
+                // Prefer the origin of the table to that of one of its keys.
                 let broker = (route, broker.to_owned());
                 match found.raw {
                     Raw::Table => drop(self.brokers.insert(broker, found.origin.clone())),
                     _ => drop(self.brokers.entry(broker).or_insert_with(|| found.origin.clone())),
                 }
             }
-            if let Some((_, is_file)) = find(&path.key).filter(|(key, _)| key.is_secret()) {
+            if let Some((_, is_file)) = self.registry.find(&path.key).filter(|(key, _)| key.is_secret()) {
                 let twin = match path.key.strip_suffix("_file").filter(|_| is_file) {
                     Some(secret) => path.beside(secret),
                     None => path.beside(format!("{}_file", path.key)),
@@ -209,13 +211,15 @@ impl Layers {
             let path = table.beside(format!("{}.{}", table.key, name.get_ref()));
             let raw = match value.get_ref() {
                 DeValue::Table(below)
-                    if find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::SecretTable)) =>
+                    if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::SecretTable)) =>
                 {
                     let members =
                         below.iter().map(|(name, value)| (name.get_ref().to_string(), value.get_ref().as_str()));
                     Raw::Bare(members.collect::<serde_json::Value>().to_string())
                 }
-                DeValue::Table(below) if path.key == "route.match" || broker_of(&path.key, &Raw::Table).is_some() => {
+                DeValue::Table(below)
+                    if path.key == "route.match" || broker_of(&self.registry, &path.key, &Raw::Table).is_some() =>
+                {
                     self.add_table(&path, below, origin);
                     Raw::Table
                 }
@@ -233,13 +237,13 @@ impl Layers {
 
     fn unknown_table(&mut self, name: &str, content: &DeValue<'_>, at: &Origin) {
         if matches!(content, DeValue::Table(_) | DeValue::Array(_)) {
-            self.problems.push(Problem::new(name, "unknown table").at(at).nearest(name, tables()));
+            self.problems.push(Problem::new(name, "unknown table").at(at).nearest(name, tables(&self.registry)));
             return;
         }
         let problem = Problem::new(name, "stands outside of any table").at(at);
-        self.problems.push(match key_table::all().find(|key| key.name == name) {
+        self.problems.push(match self.registry.keys().find(|key| key.name == name) {
             Some(key) => problem.remedy(format!("did you mean `{}`?", key.paths().swap_remove(0))),
-            None => problem.nearest(name, key_table::all().map(|key| key.name)),
+            None => problem.nearest(name, self.registry.keys().map(|key| key.name)),
         });
     }
 }
@@ -257,56 +261,56 @@ fn texts(values: &DeArray<'_>) -> Raw {
     values.iter().map(text).collect::<Option<Vec<_>>>().map_or(Raw::Other("array"), Raw::List)
 }
 
-/// The broker that a value of a route speaks of: `route.<broker>` as a table, or anything below it.
-fn broker_of<'a>(key: &'a str, raw: &Raw) -> Option<&'a str> {
+/// The broker named by `route.<broker>` or a key below it.
+fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str> {
     let rest = key.strip_prefix("route.")?;
     let (name, below) = rest.split_once('.').map_or((rest, None), |(name, below)| (name, Some(below)));
     let own = format!("route.{name}");
-    let is_key = name == "match" || find(&own).is_some() || later_key(&own).is_some();
+    let is_key = name == "match" || registry.find(&own).is_some() || later_key(&own).is_some();
     let is_table = *raw == Raw::Table || below.is_some();
     (is_table && !is_key).then_some(name)
 }
 
 /// The path of a variable without its prefix: `RELAY__WINDOW` is `relay.window`, `ROUTE__0__NAME` is `route[0].name`.
-fn env_path(rest: &str) -> Result<Path, Problem> {
+fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
     let parts: Vec<&str> = rest.split("__").collect();
     let plain = !rest.contains(|c: char| c.is_lowercase()) && parts.iter().all(|part| !part.is_empty());
-    let number = |text: &str| place(text).filter(|number| *number < MOST_ROUTES);
+    let number = |text: &str| place(text).filter(|number| *number < MAX_PARSED_ROUTES);
     match parts.as_slice() {
         ["ROUTE", place, below @ ..] if plain && !below.is_empty() && number(place).is_some() => {
             Ok(Path::of_route(number(place).unwrap_or_default(), &below.join(".").to_lowercase()))
         }
         [table, _, ..] if plain && *table != "ROUTE" => Ok(Path::new(None, parts.join(".").to_lowercase())),
-        _ => Err(unknown_variable(&format!("{ENV_PREFIX}{rest}"))),
+        _ => Err(unknown_variable(registry, &format!("{ENV_PREFIX}{rest}"))),
     }
 }
 
 /// A variable with our prefix that sets nothing.
-pub(crate) fn unknown_variable(name: &str) -> Problem {
+pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> Problem {
     // The nearest one is of the same route.
     let route = name.strip_prefix(ENV_PREFIX).and_then(|rest| rest.strip_prefix("ROUTE__"));
     let number: Option<usize> = route.and_then(|rest| rest.split("__").next()).and_then(|text| text.parse().ok());
     let variable = |key: &String| Path::new(Some(number.unwrap_or(0)), key.clone()).variable();
-    let known: Vec<String> = known_keys().iter().map(variable).collect();
+    let known: Vec<String> = known_keys(registry).iter().map(variable).collect();
     Problem::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }
 
 /// The tables that may stand in a file, some more than once.
-fn tables() -> impl Iterator<Item = &'static str> {
-    key_table::all().map(|key| match key.place {
+fn tables(registry: &Registry) -> impl Iterator<Item = &'static str> {
+    registry.keys().map(|key| match key.place {
         Place::Table(path) => path.split_once('.').map_or(path, |(table, _)| table),
         Place::RelayOrRoute => "relay",
     })
 }
 
 /// Every key that may be set, with its table, `_file` forms included.
-pub(crate) fn known_keys() -> Vec<String> {
+pub(crate) fn known_keys(registry: &Registry) -> Vec<String> {
     let with_file = |key: &Key| {
         let paths = key.paths();
         let files = paths.iter().filter(|_| key.is_secret()).map(|path| format!("{path}_file")).collect::<Vec<_>>();
         paths.into_iter().chain(files).collect::<Vec<_>>()
     };
-    key_table::all().flat_map(with_file).collect()
+    registry.keys().flat_map(with_file).collect()
 }
 
 #[cfg(test)]
@@ -315,10 +319,11 @@ mod tests {
 
     #[test]
     fn what_may_be_set_by_a_variable_may_stand_in_the_file() {
-        for path in known_keys() {
+        let registry = || Registry::new(crate::brokers::ALL, &[]);
+        for path in known_keys(&registry()) {
             let (table, _) = path.split_once('.').unwrap();
             let text = if table == "route" { "[[route]]".to_owned() } else { format!("[{table}]") };
-            let mut layers = Layers::default();
+            let mut layers = Layers { registry: registry(), ..Layers::default() };
             layers.add_file("outbox.toml", &text);
             assert!(layers.problems.is_empty(), "{path}: {:?}", layers.problems);
         }

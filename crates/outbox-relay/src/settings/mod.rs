@@ -1,6 +1,5 @@
 //! The configuration: one TOML file < environment < `--set`, read into one typed model.
 
-mod kept;
 mod key_table;
 pub(crate) mod keys;
 mod layers;
@@ -9,13 +8,14 @@ mod path;
 mod quantity;
 #[cfg(test)]
 mod reference;
-mod refusal;
+mod registry;
 mod resolve;
 mod secret;
 mod secret_file;
 mod show;
-mod table;
+pub(crate) mod table;
 mod token;
+pub(crate) mod traces;
 pub(crate) mod warnings;
 
 use std::ffi::OsString;
@@ -29,18 +29,19 @@ use outbox_pg::{Partition, PgConfig, SchemaName};
 
 pub(crate) use self::keys::{Key, Value};
 pub(crate) use self::quantity::{format_duration, parse_duration};
-pub(crate) use self::refusal::joined;
+pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;
 pub(crate) use self::token::Token;
-pub(crate) use crate::failure::problem::Problem;
+pub(crate) use crate::failure::problem::{Problem, joined};
 
 use self::layers::Layers;
 use self::model::Reader;
+use self::registry::Registry;
 use self::resolve::resolve;
+use self::table::Broker;
 use crate::RouteConfig;
 use crate::failure::problem;
-use crate::{brokers, daemon::traces};
 
 /// The file that is read when `--config` names none, if it exists.
 pub(crate) const DEFAULT_FILE: &str = "outbox.toml";
@@ -59,7 +60,7 @@ pub(crate) struct Inputs {
     pub(crate) flags: Vec<String>,
 }
 
-/// What a command can't do without.
+/// The sections that a command requires.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Needs {
     pub(crate) database: bool,
@@ -99,7 +100,7 @@ pub(crate) struct Database {
 pub(crate) struct Admin {
     /// Where; `None` is off.
     pub(crate) listen: Option<SocketAddr>,
-    /// What a request to the API must bring.
+    /// The bearer token of the API.
     pub(crate) token: Option<Token>,
     /// How the API connects.
     pub(crate) pg: Option<PgConfig>,
@@ -108,9 +109,9 @@ pub(crate) struct Admin {
 /// How an idle relay learns of new events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wakeup {
-    /// A commit rings.
+    /// A commit sends a notification.
     Doorbell {
-        /// How often it reads without having been rung.
+        /// Polling interval without notifications.
         fallback: Duration,
     },
     /// It reads every `poll_interval` of its routes.
@@ -143,22 +144,22 @@ pub(crate) struct RouteSettings {
     pub(crate) place: usize,
     /// Its name, filter and numbers.
     pub(crate) config: RouteConfig,
-    /// What consumers see.
+    /// The message format.
     pub(crate) format: Format,
-    /// Where it leads.
+    /// The destination.
     pub(crate) broker: Table,
 }
 
-/// Reads everything and checks everything.
+/// Loads and validates the configuration against the given publisher registry.
 ///
 /// # Errors
-/// All problems that there are, not only the first.
-pub(crate) fn load(inputs: &Inputs, needs: Needs) -> Result<Settings, Vec<Problem>> {
-    load_with(inputs, needs, &brokers::compiled_in())
+/// Every problem found.
+pub(crate) fn load(inputs: &Inputs, needs: Needs, brokers: &'static [Broker]) -> Result<Settings, Vec<Problem>> {
+    load_with(inputs, needs, Registry::new(brokers, &compiled_in(brokers)))
 }
 
-fn load_with(inputs: &Inputs, needs: Needs, compiled_in: &[&str]) -> Result<Settings, Vec<Problem>> {
-    let mut layers = Layers::default();
+fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settings, Vec<Problem>> {
+    let mut layers = Layers { registry, ..Layers::default() };
     let has_file = match read_file(inputs.file.as_deref()) {
         Ok(Some((path, text))) => {
             layers.add_file(&path, &text);
@@ -167,14 +168,14 @@ fn load_with(inputs: &Inputs, needs: Needs, compiled_in: &[&str]) -> Result<Sett
         Ok(None) => false,
         Err(problem) => {
             layers.problems.push(problem);
-            layers.is_torn = true;
+            layers.is_unreadable = true;
             true
         }
     };
     layers.add_env(inputs.env.iter().cloned());
     layers.add_flags(&inputs.flags);
     layers.check_numbers();
-    let (mut values, problems) = resolve(&layers, compiled_in);
+    let (mut values, problems) = resolve(&layers);
     model::choose_topics(&mut values, &layers);
     let mut problems: Vec<Problem> = layers.problems.iter().cloned().chain(problems).collect();
     if problems.len() > problem::MAX_PROBLEMS {
@@ -182,10 +183,10 @@ fn load_with(inputs: &Inputs, needs: Needs, compiled_in: &[&str]) -> Result<Sett
         problems.push(Problem::new("config", "has more problems").remedy("fix these first"));
         return Err(problems);
     }
-    if layers.is_torn {
+    if layers.is_unreadable {
         return Err(problems);
     }
-    let reader = Reader { values: &values, layers: &layers, has_file, compiled_in };
+    let reader = Reader { values: &values, layers: &layers, has_file };
     let settings = reader.build(needs, &mut problems);
     match settings {
         Some(settings) if problems.is_empty() => Ok(settings),
@@ -212,5 +213,4 @@ fn read_file(explicit: Option<&std::path::Path>) -> Result<Option<(String, Strin
 }
 
 #[cfg(test)]
-#[path = "tests.rs"]
 mod tests;

@@ -1,35 +1,43 @@
-//! From values to the typed model, with the checks between keys.
+//! Builds the typed settings and validates across keys.
 
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
 use outbox_core::{Filter, InvalidRoutes, Pattern, Routes, SecretSource};
-use outbox_pg::{PgConfig, SchemaName};
+use outbox_pg::{Partition, PgConfig, SchemaName};
 
 use super::key_table::KEYS;
 use super::keys::{self, Field, Key, Place, Value};
 use super::layers::Layers;
 use super::path::Path;
 use super::resolve::Values;
-use super::table::Table;
+use super::table::{State, Table};
 use super::token::Token;
-use super::{Admin, DEFAULT_FILE, Database, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, refusal, show};
-use crate::brokers::{self, State};
-use crate::daemon::traces;
+use super::traces;
+use super::{
+    Admin, DEFAULT_FILE, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration,
+    show,
+};
 use crate::failure::Failure;
-use crate::failure::problem::{Origin, Problem};
+use crate::failure::problem::{Origin, Problem, joined, list};
 use crate::{OnDead, Ordering, RouteConfig};
 
-/// How often a relay reads that the doorbell has not rung.
+/// Default polling interval when the doorbell is in use.
 const FALLBACK: Duration = Duration::from_secs(2);
 
-/// Events in Debezium's format go where its router sends them, unless a topic is set: its consumers listen there.
+/// Retention runs hourly, and the cutoff must be a valid PostgreSQL timestamp.
+const RETENTION: RangeInclusive<Duration> = Duration::from_secs(3_600)..=Duration::from_secs(36_500 * 24 * 3_600);
+
+/// The Debezium format defaults to the topics of Debezium's router, where existing consumers subscribe.
 pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
     for (route, name) in layers.brokers.keys() {
         let format = values.get(&Path::of_route(*route, "format"));
         let is_debezium = matches!(format, Some((Value::Text(text), _)) if text == Format::Debezium.as_str());
-        if is_debezium && brokers::find(name).is_some_and(|broker| broker.keys.iter().any(|key| key.name == "topic")) {
+        if is_debezium
+            && layers.registry.broker(name).is_some_and(|broker| broker.keys.iter().any(|key| key.name == "topic"))
+        {
             let topic = || (Value::Text(DEBEZIUM_TOPIC.to_owned()), Origin::Default);
             values.entry(Path::of_route(*route, &format!("{name}.topic"))).or_insert_with(topic);
         }
@@ -40,12 +48,10 @@ pub(super) struct Reader<'a> {
     pub(super) values: &'a Values,
     pub(super) layers: &'a Layers,
     pub(super) has_file: bool,
-    /// The brokers that a route can lead to.
-    pub(super) compiled_in: &'a [&'a str],
 }
 
 impl Reader<'_> {
-    /// Fills the model. Whatever has no usable value gets its default; its problem is in the list.
+    /// Invalid values fall back to their defaults, so that validation can continue.
     pub(super) fn build(&self, needs: Needs, problems: &mut Vec<Problem>) -> Option<Settings> {
         let routes = self.routes(needs.route, problems);
         let all = self.all_routes(&routes, problems);
@@ -65,7 +71,7 @@ impl Reader<'_> {
                 },
             },
             history: self.history(problems),
-            dead_letters: self.kept("dead_letters.keep", problems),
+            dead_letters: self.retention("dead_letters.keep", problems),
             admin: admin?,
             log: Log {
                 format: match self.text(&Path::new(None, "log.format"))?.as_str() {
@@ -103,6 +109,25 @@ impl Reader<'_> {
         Some(Admin { listen, token, pg })
     }
 
+    fn history(&self, problems: &mut Vec<Problem>) -> Option<History> {
+        let path = |name: &str| Path::new(None, format!("history.{name}"));
+        let partition = match self.text(&path("partition"))?.as_str() {
+            "month" => Partition::Month,
+            _ => Partition::Day,
+        };
+        Some(History { keep: self.retention("history.keep", problems)?, partition })
+    }
+
+    fn retention(&self, key: &str, problems: &mut Vec<Problem>) -> Option<Duration> {
+        let path = Path::new(None, key.to_owned());
+        let Value::OptionalDuration(Some(keep)) = self.value(&path)? else { return None };
+        if !RETENTION.contains(&keep) {
+            let problem = format!("must be 1h to 36500d, or `off`, got {}", format_duration(keep));
+            problems.push(self.problem(&path, problem));
+        }
+        Some(keep)
+    }
+
     fn traces(&self, problems: &mut Vec<Problem>) -> Option<traces::Config> {
         let path = |name: &str| Path::new(None, format!("traces.{name}"));
         let (endpoint, login) = (self.text(&path("endpoint")), self.text(&path("authorization")));
@@ -131,7 +156,7 @@ impl Reader<'_> {
             Some(Value::Number(number)) => Some(u32::try_from(number).unwrap_or(u32::MAX)),
             _ => None,
         };
-        // Checked also when there is no URL, and beside a wrong one.
+        // Validated even if the URL is missing or invalid.
         let mut counted = PgConfig::new("postgres://localhost");
         counted.max_connections = connections;
         let counts = counted.connect_options().err();
@@ -154,7 +179,7 @@ impl Reader<'_> {
 
     fn routes(&self, needed: bool, problems: &mut Vec<Problem>) -> Vec<RouteSettings> {
         if self.layers.routes.is_empty() {
-            // What stands in `[relay]` is checked all the same.
+            // Validate `[relay]` even without routes.
             self.config(None, problems);
             if needed {
                 problems.push(self.missing(&Path::new(None, "route"), "a `[[route]]` with a table `[route.stdout]`"));
@@ -181,8 +206,8 @@ impl Reader<'_> {
                     let path = Path::of_route(place, &format!("{}.{name}", route.broker.name()));
                     problems.push(self.problem(&path, problem));
                 }
-                // What a publisher says of its own configuration is told with all the rest. It connects to nothing yet,
-                // and any other failure comes again when it is made to be used.
+                // Building the publisher validates its configuration without connecting. Other failures recur at
+                // startup.
                 if let Err(Failure::Config(own)) = connect(&route.broker, &route) {
                     problems.extend(own.into_iter().map(|problem| self.placed(problem)));
                 }
@@ -201,7 +226,7 @@ impl Reader<'_> {
 
     /// All routes together, if nothing is wrong with what they match.
     fn all_routes(&self, routes: &[RouteSettings], problems: &mut Vec<Problem>) -> Option<Routes> {
-        // A filter that could not be read is no filter that matches everything, nor is a route without a broker none.
+        // An invalid filter or route would cause misleading follow-up errors.
         let unread = |path: &Path| path.key.starts_with("route.match.") && !self.values.contains_key(path);
         if self.layers.routes.is_empty()
             || routes.len() < self.layers.routes.len().min(outbox_core::MAX_ROUTES + 1)
@@ -239,7 +264,7 @@ impl Reader<'_> {
         self.values.keys().find(own).cloned()
     }
 
-    /// A route's numbers, or those of `[relay]`: `[[route]]` over `[relay]` over the defaults, then checked together.
+    /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
     fn config(&self, place: Option<usize>, problems: &mut Vec<Problem>) -> RouteConfig {
         let name = self.text(&Path::new(place, "route.name")).unwrap_or_default();
         let mut config = RouteConfig::new(name);
@@ -270,7 +295,7 @@ impl Reader<'_> {
             wrong.push(self.problem(&path, error.problem));
         }
         for problem in wrong {
-            // What stands in `[relay]` is said once, not for each route.
+            // Report a `[relay]` problem once, not per route.
             if !problems.contains(&problem) {
                 problems.push(problem);
             }
@@ -293,7 +318,7 @@ impl Reader<'_> {
 
     fn format(&self, place: usize, problems: &mut Vec<Problem>) -> Format {
         let path = |name: &str| Path::of_route(place, name);
-        // What is not among the choices was refused by name.
+        // An unknown format has already been reported.
         let format: Format = self.text(&path("format")).and_then(|text| text.parse().ok()).unwrap_or_default();
         let source = self.text(&path("cloudevents_source")).unwrap_or_default();
         if self.is_set(&path("cloudevents_source")) && !matches!(format, Format::CloudEvents(_)) {
@@ -312,19 +337,20 @@ impl Reader<'_> {
         let route = Path::new(Some(place), "route").to_string();
         let name = match named.as_slice() {
             [] => {
-                let tables: Vec<String> = self.compiled_in.iter().map(|name| format!("`[route.{name}]`")).collect();
+                let tables: Vec<String> =
+                    self.layers.registry.compiled_in.iter().map(|name| format!("`[route.{name}]`")).collect();
                 let problem = Problem::new(route, "names no broker");
-                problems.push(problem.remedy(format!("add one of the tables {}", refusal::joined(&tables))));
+                problems.push(problem.remedy(format!("add one of the tables {}", joined(&tables))));
                 return None;
             }
             [name] => *name,
             several => {
-                let problem = format!("leads to {} at once", refusal::list(several));
+                let problem = format!("leads to {} at once", list(several));
                 problems.push(Problem::new(route, problem).remedy("keep exactly one of these tables"));
                 return None;
             }
         };
-        let broker = brokers::find(name)?; // an unknown one was refused by name
+        let broker = self.layers.registry.broker(name)?; // an unknown one was refused by name
         let (mut values, mut complete) = (BTreeMap::new(), true);
         for key in broker.keys {
             let path = Path::of_route(place, &format!("{name}.{}", key.name));
@@ -362,7 +388,7 @@ impl Reader<'_> {
         let table = path.key.rsplit_once('.').map(|(table, _)| path.beside(table));
         let file = path.beside(format!("{}_file", path.key));
         let set = [&path, &file].into_iter().find_map(|path| self.layers.values.get(path)).map(|found| &found.origin);
-        // What is missing is told at its table.
+        // A missing key is reported at its table.
         let broker = table.and_then(|table| Some((table.route?, table.key.strip_prefix("route.")?.to_owned())));
         let set = set.or_else(|| self.layers.brokers.get(&broker?));
         set.map_or(problem.clone(), |origin| problem.at(origin))
@@ -377,7 +403,7 @@ impl Reader<'_> {
         if let Some((value, _)) = self.values.get(path) {
             return Some(value.clone());
         }
-        let (key, _) = keys::find(&path.key)?;
+        let (key, _) = self.layers.registry.find(&path.key)?;
         key.parse(&key.default_text()?).ok()
     }
 
@@ -404,7 +430,7 @@ fn relay(name: &str) -> Path {
     Path::new(None, format!("relay.{name}"))
 }
 
-/// Where a key may stand for this route, the place that wins last.
+/// The key's paths for this route, in rising precedence.
 fn places(key: &Key, route: Option<usize>) -> Vec<Path> {
     let path = |key: String| Path::new(route.filter(|_| key.starts_with("route.")), key);
     key.paths().into_iter().map(path).collect()

@@ -2,9 +2,9 @@
 
 use std::fmt::Write as _;
 
-use super::key_table;
 use super::keys::{Default, Key, Kind, Place};
 use super::path::Path;
+use super::registry;
 use crate::brokers;
 
 const HEAD: &str = include_str!("reference_head.md");
@@ -47,9 +47,10 @@ fn page() -> String {
             Place::RelayOrRoute => table == "relay",
         };
         // A secret's row already lists its `_file` form, even if an adapter declares that as a separate key.
-        let is_secret = |name: &str| key_table::all().any(|key| own(key) && key.is_secret() && key.name == name);
+        let is_secret =
+            |name: &str| registry::keys(brokers::ALL).any(|key| own(key) && key.is_secret() && key.name == name);
         let is_file_form = |key: &Key| key.name.strip_suffix("_file").is_some_and(is_secret);
-        let mut keys = key_table::all().filter(|key| own(key) && !is_file_form(key)).peekable();
+        let mut keys = registry::keys(brokers::ALL).filter(|key| own(key) && !is_file_form(key)).peekable();
         if keys.peek().is_some() {
             page.push_str("\n| Key | Type | Default | Description |\n|---|---|---|---|\n");
         }
@@ -102,7 +103,7 @@ fn the_page_in_docs_is_what_the_table_of_keys_says() {
 
 #[test]
 fn every_table_of_a_key_has_a_section() {
-    for path in key_table::all().flat_map(Key::paths) {
+    for path in registry::keys(brokers::ALL).flat_map(Key::paths) {
         let table = path.rsplit_once('.').unwrap().0;
         assert!(tables().iter().any(|(known, _)| *known == table), "{path}");
         assert!(Path::parse(&path).variable().starts_with("OUTBOX__"));

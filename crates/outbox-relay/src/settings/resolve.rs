@@ -1,28 +1,27 @@
-//! From what was set to values: everything unknown, unreadable or not available here is a problem of its own.
+//! Parses raw values by key, reporting unknown keys and invalid values.
 
 use std::collections::BTreeMap;
 
-use crate::brokers;
-
-use super::keys::{Key, Kind, Place, Value, find, later_key};
+use super::keys::{Key, Kind, Place, Value, later_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::Path;
-use super::refusal::refusal;
-use super::{key_table, secret_file};
+use super::registry::Registry;
+use super::secret_file;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
 
 /// The values of all keys that were set, by path.
 pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;
 
 /// Reads every value and lists everything that is wrong on the way.
-pub(crate) fn resolve(layers: &Layers, compiled_in: &[&str]) -> (Values, Vec<Problem>) {
+pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
+    let registry = &layers.registry;
     let mut problems = Vec::new();
     let mut refused = Vec::new();
     for ((route, name), origin) in &layers.brokers {
         if problems.len() > MAX_PROBLEMS {
             break;
         }
-        if let Some(problem) = refusal(&Path::of_route(*route, name), name, compiled_in) {
+        if let Some(problem) = registry.check_broker(&Path::of_route(*route, name), name) {
             problems.push(problem.at(origin));
             refused.push((*route, format!("route.{name}.")));
         }
@@ -40,8 +39,8 @@ pub(crate) fn resolve(layers: &Layers, compiled_in: &[&str]) -> (Values, Vec<Pro
             problems.push(Problem::new(path.to_string(), why).at(&found.origin));
             continue;
         }
-        let Some((key, is_file)) = find(&path.key) else {
-            problems.push(unknown(path, &found.origin));
+        let Some((key, is_file)) = registry.find(&path.key) else {
+            problems.push(unknown(registry, path, &found.origin));
             continue;
         };
         let text = text(key, is_file, &found.raw);
@@ -114,7 +113,7 @@ fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, Wrong> {
     }
 }
 
-/// A file's name for an error. Where a path is expected, people put the secret itself: what may be one is not repeated.
+/// Formats a file name for an error, hiding it if it could be a secret set in place of a path.
 fn shown(path: &str) -> String {
     let is_path = path.starts_with(['/', '.']) && !path.contains("://");
     if is_path {
@@ -124,7 +123,7 @@ fn shown(path: &str) -> String {
     }
 }
 
-/// Whether a file is there and may be read. What is in it is read by whoever needs it, each time anew.
+/// Checks that a file is readable. Its content is read on each use.
 fn can_be_read(path: &str) -> Result<(), Wrong> {
     let wrong = |problem: String| (format!("{} can't be read: {problem}", shown(path)), None);
     let file = std::fs::File::open(path).map_err(|error| wrong(error.to_string()))?;
@@ -135,10 +134,10 @@ fn can_be_read(path: &str) -> Result<(), Wrong> {
     }
 }
 
-fn unknown(path: &Path, origin: &Origin) -> Problem {
+fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
     let (table, name) = path.key.rsplit_once('.').unwrap_or(("", &path.key));
     let problem = |text: &str| Problem::new(path.to_string(), text).at(origin);
-    if table == "route" && (name == "match" || brokers::find(name).is_some()) {
+    if table == "route" && (name == "match" || registry.broker(name).is_some()) {
         return problem("is a table, not a value").remedy(match origin {
             Origin::Env(variable) => format!("set its keys as `{variable}__KEY`, or `{variable}={{}}` for none"),
             Origin::Flag => format!("set its keys as `{path}.KEY`, or `{path}={{}}` for none"),
@@ -147,16 +146,16 @@ fn unknown(path: &Path, origin: &Origin) -> Problem {
         });
     }
     if let Origin::Env(name) = origin {
-        return unknown_variable(name);
+        return unknown_variable(registry, name);
     }
     let problem = problem("unknown key");
     if let (Some(route), Some(broker)) = (path.route, table.strip_prefix("route.").filter(|below| *below != "match")) {
         let in_route = Path::of_route(route, name);
-        if find(&in_route.key).is_some() {
+        if registry.find(&in_route.key).is_some() {
             return problem.remedy(format!("it belongs into `[[route]]`, above `[route.{broker}]`: set `{in_route}`"));
         }
     }
-    if let Some(key) = key_table::all().find(|key| key.name == name) {
+    if let Some(key) = registry.keys().find(|key| key.name == name) {
         let own = path.beside(key.paths().swap_remove(0));
         let where_else = match key.place {
             Place::Table("relay") if table == "route" => format!("it can't be set per route; set `{own}`"),
@@ -164,7 +163,7 @@ fn unknown(path: &Path, origin: &Origin) -> Problem {
         };
         return problem.remedy(where_else);
     }
-    let keys = known_keys();
+    let keys = known_keys(registry);
     let in_table = |key: &&String| key.rsplit_once('.').is_some_and(|(known, _)| known == table);
     let near = nearest(name, keys.iter().filter(in_table).filter_map(|key| key.rsplit('.').next()));
     match near {

@@ -1,15 +1,14 @@
-//! Every key with its value in force and where it came from.
+//! Effective values and their origins, for `check --show`.
 
 use serde::Serialize;
 
-use super::key_table::{self, KEYS};
+use super::key_table::KEYS;
 use super::keys::{Key, Kind, Place, Value};
 use super::layers::Layers;
 use super::path::Path;
 use super::quantity::{format_duration, format_size};
 use super::resolve::Values;
 use super::secret::SecretUrl;
-use crate::brokers;
 use crate::failure::problem::Origin;
 
 /// One line of `check --show`.
@@ -31,17 +30,17 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
     }
     for route in &layers.routes {
         let path = |key: String| Path::new(Some(*route), key);
-        for key in key_table::all() {
+        for key in layers.registry.keys() {
             match key.place {
                 Place::RelayOrRoute => shown.extend(line(key, path(format!("route.{}", key.name)), values, false)),
-                Place::Table(table) if !is_anothers(table, *route, layers) => {
+                Place::Table(table) if !is_outside_route(table, *route, layers) => {
                     shown.extend(line(key, path(format!("{table}.{}", key.name)), values, true));
                 }
                 Place::Table(_) => {}
             }
         }
         for ((_, name), origin) in layers.brokers.iter().filter(|((place, _), _)| place == route) {
-            if brokers::find(name).is_some_and(|broker| broker.keys.is_empty()) {
+            if layers.registry.broker(name).is_some_and(|broker| broker.keys.is_empty()) {
                 let key = Path::of_route(*route, name).to_string();
                 shown.push(Shown { key, value: "{}".to_owned(), origin: origin.clone() });
             }
@@ -50,8 +49,8 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
     shown
 }
 
-/// Whether a table is none of a route's: another table, or that of a broker to which it does not lead.
-fn is_anothers(table: &str, route: usize, layers: &Layers) -> bool {
+/// Whether a table is global or belongs to a broker that the route does not use.
+fn is_outside_route(table: &str, route: usize, layers: &Layers) -> bool {
     match table.strip_prefix("route.") {
         None => table != "route",
         Some("match") => false,

@@ -1,19 +1,55 @@
-//! A broker's table with every value that its keys have.
+//! Broker descriptors and their `[route.<broker>]` tables.
 
 use std::collections::BTreeMap;
 use std::fmt;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::Redactor;
+use outbox_core::{PublishError, Publisher, Redactor};
 use serde::de::DeserializeOwned;
 
-use super::keys::{Kind, parse_table};
+use super::keys::{Key, Kind, parse_table};
 use super::path::Path;
 use super::quantity::{format_duration, format_size};
-use super::{Problem, Value, secret_file};
-use crate::brokers::{Broker, State};
+use super::{Problem, RouteSettings, Value, secret_file};
 use crate::failure::{Failure, with_causes};
+
+/// An entry of the publisher registry.
+#[derive(Debug)]
+pub(crate) struct Broker {
+    /// Its table is `[route.<name>]`, its feature has the same name.
+    pub(crate) name: &'static str,
+    #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
+    pub(crate) about: &'static str,
+    pub(crate) keys: &'static [Key],
+    pub(crate) state: State,
+}
+
+pub(crate) type Made = Result<Arc<dyn Publisher>, Failure>;
+
+/// Warnings about a destination, or the reason why it is unusable.
+pub(crate) type Examined = Pin<Box<dyn Future<Output = Result<Vec<String>, PublishError>> + Send>>;
+
+/// Whether the broker is compiled in.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum State {
+    Here {
+        /// Cross-key validation: returns each offending key with its problem.
+        check: fn(&Table, &RouteSettings) -> Vec<(&'static str, String)>,
+        /// Validates the configuration and builds the publisher, which connects lazily.
+        connect: fn(&Table, &RouteSettings) -> Made,
+        /// Additional checks for `check --connect`.
+        examine: Option<fn(&Table, &RouteSettings) -> Examined>,
+    },
+    /// This binary was built without its feature.
+    #[cfg_attr(
+        all(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook"),
+        expect(dead_code, reason = "every broker that there is has been built in")
+    )]
+    Absent,
+}
 
 /// One of the tables `[route.<broker>]`: each key with its value or default; required ones are there.
 #[derive(Clone)]
@@ -90,7 +126,7 @@ impl Table {
     /// The publisher's config, whose fields have the names of the keys.
     ///
     /// # Errors
-    /// Names the table: the keys were read before, so only a slip in the broker's list of keys comes here.
+    /// Fails only if the broker's key list does not match its config type.
     #[cfg_attr(
         not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
         expect(dead_code, reason = "stdout has no config")

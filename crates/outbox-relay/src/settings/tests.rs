@@ -6,6 +6,10 @@ const ALL: &[&str] = &["stdout", "rabbitmq"];
 const RUN: Needs = Needs { database: true, route: true };
 const VALID: &str = "[database]\nurl = 'postgres://relay:geheim@localhost/app'\n[[route]]\n[route.stdout]\n";
 
+fn load_with(inputs: &Inputs, needs: Needs, compiled_in: &[&'static str]) -> Result<Settings, Vec<Problem>> {
+    super::load_with(inputs, needs, Registry::new(crate::brokers::ALL, compiled_in))
+}
+
 fn load_text(text: &str, env: &[(&str, &str)], flags: &[&str]) -> Result<Settings, Vec<String>> {
     load_text_for(text, env, flags, ALL)
 }
@@ -14,7 +18,7 @@ fn load_text_for(
     text: &str,
     env: &[(&str, &str)],
     flags: &[&str],
-    compiled_in: &[&str],
+    compiled_in: &[&'static str],
 ) -> Result<Settings, Vec<String>> {
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("outbox.toml");
@@ -334,7 +338,7 @@ fn secrets_come_from_files_and_never_show() {
 
 #[test]
 fn every_default_reads_back() {
-    for key in super::key_table::all() {
+    for key in registry::keys(crate::brokers::ALL) {
         if let Some(text) = key.default_text() {
             key.parse(&text).unwrap_or_else(|error| panic!("{}: {error}", key.name));
         }

@@ -5,13 +5,13 @@ use std::fmt;
 use outbox_core::SecretSource;
 use subtle::ConstantTimeEq as _;
 
-/// Nobody guesses so many characters, and whoever takes a word for a token is told.
+/// Rejects guessable tokens.
 const MIN_BYTES: usize = 16;
 
 /// Servers and proxies cut long headers.
 const MAX_BYTES: usize = 512;
 
-/// A secret that never shows itself.
+/// A secret with a redacting `Debug`.
 pub(crate) struct Token {
     text: String,
     source: Option<SecretSource>,
@@ -34,7 +34,7 @@ impl Token {
         Self { source, ..self }
     }
 
-    /// Compares all of it, so that the time that it takes tells nothing but the length.
+    /// Compares in constant time, revealing only the length.
     pub(crate) fn is(&self, offered: &[u8]) -> bool {
         match &self.source {
             Some(source) => Self::new(source.current()).is_ok_and(|token| token.is(offered)),
