@@ -385,12 +385,12 @@ async fn the_binary_sleeps_by_default_and_check_compares_trigger_and_configurati
         let deaf = check(&config.clone().with("database.listen_url", &other.url()));
         assert!(deaf.contains("warning: database.listen_url: ") && deaf.contains("behind a pooler"), "{deaf}");
         let up = config.call(&["migrate", "up", "--no-doorbell"]);
-        assert!(String::from_utf8_lossy(&up.stdout).contains("the doorbell is taken away"), "{up:?}");
+        assert!(String::from_utf8_lossy(&up.stdout).contains("doorbell trigger removed"), "{up:?}");
         // Whoever runs the migrations at each start does not bring it back.
         for (args, is_away) in [(&["migrate", "up"][..], true), (&["migrate", "up", "--doorbell"], false)] {
             let up = config.call(args);
             assert!(up.status.success(), "{up:?}");
-            assert_eq!(check(&config).contains("the trigger that rings is missing"), is_away, "{}", check(&config));
+            assert_eq!(check(&config).contains("the doorbell trigger is missing"), is_away, "{}", check(&config));
         }
         assert!(relay.is_alive());
     })

@@ -76,7 +76,7 @@ async fn it_tells_why_events_wait() {
         assert_eq!(stands_by["condition"]["difference"], "`carts` is gone (everything)");
 
         let text = String::from_utf8(second.call(&["status"]).stdout).unwrap();
-        for part in ["scheduled       3\n", "breaker ", "1 paused, among them topic `no-queue.cart`", "stands by"] {
+        for part in ["scheduled       3\n", "breaker ", "1 paused, including topic `no-queue.cart`", "standby"] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
         // Who takes over stands by no more, under no name.

@@ -107,7 +107,7 @@ impl Report {
             checked.iter().flatten().map(|text| Finding::new("broker", "warning", format!("route `{route}`: {text}"))),
         );
         let item = match checked {
-            Ok(_) => Finding::new("broker", "ok", format!("route `{route}`: the destination can be reached")),
+            Ok(_) => Finding::new("broker", "ok", format!("route `{route}`: the destination is reachable")),
             Err(error) if error.kind() == ErrorKind::Throttled => {
                 Finding::new("broker", "warning", format!("route `{route}`: {}", error.report()))
             }

@@ -117,7 +117,7 @@ pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Out
 }
 
 fn time(text: &str) -> Result<SystemTime, Failure> {
-    let wrong = || Failure::Usage(format!("--at: `{text}` is no time like 2026-12-24T18:00:00Z"));
+    let wrong = || Failure::Usage(format!("--at: `{text}` is not a timestamp like 2026-12-24T18:00:00Z"));
     parse_rfc3339(text).ok_or_else(wrong)
 }
 
@@ -167,7 +167,7 @@ pub(super) fn from_lines(input: &[u8]) -> Result<Vec<NewEvent>, Failure> {
         }
         events.push(from_line(line).map_err(|problem| Failure::Usage(format!("line {}: {problem}", index + 1)))?);
     }
-    if events.is_empty() { Err(Failure::Usage("stdin holds no event".to_owned())) } else { Ok(events) }
+    if events.is_empty() { Err(Failure::Usage("stdin contains no events".to_owned())) } else { Ok(events) }
 }
 
 fn from_line(json: &[u8]) -> Result<NewEvent, String> {
@@ -178,7 +178,7 @@ fn from_line(json: &[u8]) -> Result<NewEvent, String> {
                 format!("is not an event: {}", one_line(&error.to_string()).replace(" at line 1 ", " at "))
             }
             Err(error) if error.is_data() => "is not an event: expected a JSON object".to_owned(),
-            Err(error) => format!("is no JSON (at column {})", error.column()),
+            Err(error) => format!("invalid JSON (at column {})", error.column()),
         }
     })?;
     let optional = |name: &str, value: Option<&RawValue>| {
@@ -192,9 +192,9 @@ fn from_line(json: &[u8]) -> Result<NewEvent, String> {
         (required("event_type", line.event_type)?, optional("content_type", line.content_type)?);
     let payload = match (line.payload.map(RawValue::get), optional("payload_base64", line.payload_base64)?) {
         (Some(json), None) if content_type.is_none() => Payload::raw_json(json.to_owned()),
-        (Some(_), None) => return Err("content_type goes with payload_base64 only".to_owned()),
+        (Some(_), None) => return Err("content_type requires payload_base64".to_owned()),
         (None | Some("null"), Some(text)) => {
-            let data = STANDARD.decode(text).map_err(|_| "payload_base64 is no base64 with padding")?;
+            let data = STANDARD.decode(text).map_err(|_| "payload_base64 is not valid base64 with padding")?;
             Payload::Bytes { data: data.into(), content_type }
         }
         _ => return Err("needs exactly one of payload and payload_base64".to_owned()),
@@ -259,13 +259,13 @@ mod tests {
             assert!(problem.contains(expected) && !problem.contains("geheim"), "{problem}");
         };
         let with = |rest: &str| format!(r#"{{"aggregate_type":"o","aggregate_id":"1","event_type":"e"{rest}}}"#);
-        check("", "stdin holds no event");
-        check("{geheim", "line 2: is no JSON");
+        check("", "stdin contains no events");
+        check("{geheim", "line 2: invalid JSON");
         check(r#"{"aggregate_type":"geheim"}"#, "line 2: aggregate_id is missing");
         check(&with(""), "line 2: needs exactly one of payload and payload_base64");
         check(&with(r#","payload":1,"payload_base64":"""#), "line 2: needs exactly one");
-        check(&with(r#","payload":"geheim","content_type":"x""#), "line 2: content_type goes with payload_base64 only");
-        check(&with(r#","payload_base64":"geheim!""#), "line 2: payload_base64 is no base64");
+        check(&with(r#","payload":"geheim","content_type":"x""#), "line 2: content_type requires payload_base64");
+        check(&with(r#","payload_base64":"geheim!""#), "line 2: payload_base64 is not valid base64");
         check(&with(r#","payload":1,"paylod":"geheim""#), "line 2: is not an event");
         let twice = r#","payload":1,"headers":{"tenant":"geheim","a":"b","tenant":"geheim"}"#;
         check(&with(twice), "line 2: the header `tenant` is given twice");

@@ -33,7 +33,7 @@ pub(crate) async fn up(
     if let Some(enabled) = doorbell
         && admin.set_doorbell(enabled).await?
     {
-        text.push_str(if enabled { "; the doorbell is back" } else { "; the doorbell is taken away" });
+        text.push_str(if enabled { "; doorbell trigger restored" } else { "; doorbell trigger removed" });
     }
     let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
     print(output, &text, &Items { items })

@@ -85,7 +85,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     let settings = settings::load(&inputs, needs, crate::brokers::ALL).map_err(Failure::Config)?;
     logging::start(settings.log);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
-    let runtime = runtime.map_err(|error| Failure::Failed(format!("the runtime can't be started: {error}")))?;
+    let runtime = runtime.map_err(|error| Failure::Failed(format!("cannot start the runtime: {error}")))?;
     let output = args.output;
     let admin = AdminService::new(settings.database.pg.clone(), Limits::CLI);
     let result = runtime.block_on(async {

@@ -24,7 +24,7 @@ fn text(status: &Status) -> String {
     line("blocked", count(&status.blocked));
     line("dead letters", count(&status.dead_letters));
     if let Some(config) = &status.config_in_force {
-        line("config", format!("{} is in force", short(config)));
+        line("config", format!("{} is active", short(config)));
     }
     if status.owners.is_empty() {
         line("routes", "none has run yet".to_owned());
@@ -47,9 +47,9 @@ fn ownership(owner: &Owner) -> String {
     let Some(relay_id) = &owner.relay_id else { return format!("{route}: {buckets} buckets without an owner") };
     let relay = owner.relay.as_deref().unwrap_or("unknown relay");
     let lease = match owner.lease_left_seconds {
-        Some(left) if left > 0.0 => format!("lease ends in {left:.1} s"),
-        Some(_) => "lease has ended".to_owned(),
-        None => "its row is gone".to_owned(),
+        Some(left) if left > 0.0 => format!("lease expires in {left:.1} s"),
+        Some(_) => "lease expired".to_owned(),
+        None => "no lease record".to_owned(),
     };
     format!("{route}: {buckets} buckets owned by {relay} ({relay_id}), {lease}")
 }
@@ -61,21 +61,21 @@ fn details(owner: &Owner) -> Vec<(&'static str, String)> {
     let condition = owner.condition.clone().unwrap_or_default();
     if owner.standby {
         let difference = condition.difference.map(|text| format!(": {text}")).unwrap_or_default();
-        details.push(("stands by", format!("until relays with other routes have stopped{difference}")));
+        details.push(("standby", format!("until relays with other routes have stopped{difference}")));
     } else if owner.condition.is_some() {
         details.extend(condition.database_error.as_ref().map(|error| ("database", error.clone())));
         details.push(("destination", destination(&condition)));
         let (count, first) = (condition.paused_topics, condition.paused_topic);
-        details.extend(first.map(|first| ("topics", format!("{count} paused, among them {first}"))));
+        details.extend(first.map(|first| ("topics", format!("{count} paused, including {first}"))));
         let wakeup = match condition.listener_up {
             Some(true) => "by the doorbell",
             Some(false) => "by polling: no session listens to the doorbell",
             None => "by polling",
         };
-        details.push(("woken", wakeup.to_owned()));
+        details.push(("wakeup", wakeup.to_owned()));
     }
     let reported =
-        owner.told_seconds.map_or_else(|| "tells nothing more".to_owned(), |ago| format!("told {ago:.1} s ago"));
+        owner.told_seconds.map_or_else(|| "no health report".to_owned(), |ago| format!("reported {ago:.1} s ago"));
     details.push(("relay", format!("version {version}, config {}, {reported}", short(config))));
     details
 }
@@ -88,10 +88,10 @@ fn short(config: &str) -> &str {
 fn destination(condition: &Condition) -> String {
     let span = span(condition.destination_seconds);
     match (condition.breaker, &condition.destination_error) {
-        (Some(breaker), Some(error)) => format!("has failed for {span}, breaker {}: {error}", breaker.as_str()),
-        (Some(BreakerState::Closed), None) => format!("has worked for {span}"),
+        (Some(breaker), Some(error)) => format!("failing for {span}, breaker {}: {error}", breaker.as_str()),
+        (Some(BreakerState::Closed), None) => format!("healthy for {span}"),
         (Some(breaker), None) => format!("is being checked, breaker {}", breaker.as_str()),
-        (None, _) => "nothing told yet".to_owned(),
+        (None, _) => "not reported yet".to_owned(),
     }
 }
 

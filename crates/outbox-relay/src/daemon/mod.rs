@@ -25,7 +25,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     let shutdown = CancellationToken::new();
     signals::watch(shutdown.clone())
-        .map_err(|error| Failure::Failed(format!("signals can't be handled: {}", with_causes(&error))))?;
+        .map_err(|error| Failure::Failed(format!("cannot install signal handlers: {}", with_causes(&error))))?;
     let settings = Arc::new(settings);
     let listener = match settings.admin.listen {
         Some(address) => Some(http::bind(address).await?),
@@ -129,7 +129,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
             Ok(())
         }
         Ok(Err(error)) => Err(Failure::failed(&error)),
-        Err(panicked) => Err(Failure::Failed(format!("a core task died: {panicked}"))),
+        Err(panicked) => Err(Failure::Failed(format!("the relay panicked: {panicked}"))),
     }
 }
 

@@ -103,7 +103,7 @@ struct RouteReady {
 pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
     TcpListener::bind(address).await.map_err(|error| {
         Failure::Failed(format!(
-            "admin.listen: {address} can't be listened on: {error}; choose another port, or \"off\" for no probes"
+            "admin.listen: cannot listen on {address}: {error}; choose another port, or \"off\" for no probes"
         ))
     })
 }

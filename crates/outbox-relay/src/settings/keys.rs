@@ -142,7 +142,7 @@ impl Key {
             Kind::SecretUrl => Err("is not a URL".to_owned()),
             Kind::Number => {
                 let number = text.replace('_', "").parse().map(Value::Number);
-                number.map_err(|_| format!("`{text}` is not a whole number from 0 on"))
+                number.map_err(|_| format!("`{text}` is not a non-negative integer"))
             }
             Kind::Choice(words) => match words.contains(&text) {
                 true => Ok(Value::Text(text.to_owned())),
@@ -176,7 +176,7 @@ impl Key {
 /// Reads `order.*,paid` and `["order.*", "paid"]`; the second for names with commas.
 fn parse_list(text: &str) -> Result<Vec<String>, String> {
     Ok(if text.trim_start().starts_with('[') {
-        serde_json::from_str(text).map_err(|_| "is no list of texts such as [\"order.*\", \"paid\"]".to_owned())?
+        serde_json::from_str(text).map_err(|_| "is not a list of strings such as [\"order.*\", \"paid\"]".to_owned())?
     } else {
         text.split(',').map(|pattern| pattern.trim().to_owned()).collect()
     })

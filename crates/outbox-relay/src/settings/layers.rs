@@ -66,7 +66,7 @@ impl Layers {
             let origin = Origin::File(path.to_owned(), error.span().map_or(1, |span| line(span.start)));
             let key = error.span().and_then(|span| text.get(span)).filter(|_| error.message() == "duplicate key");
             let key = key.map(|key| format!(" `{}`", key.escape_debug())).unwrap_or_default();
-            self.problems.push(Problem::new("syntax", format!("is no TOML: {}{key}", error.message())).at(&origin));
+            self.problems.push(Problem::new("syntax", format!("invalid TOML: {}{key}", error.message())).at(&origin));
         }
         if !errors.is_empty() {
             self.is_unreadable = true;
@@ -94,7 +94,7 @@ impl Layers {
                                 self.routes.insert(place);
                                 self.add_table(&path, entries, &origin);
                             }
-                            _ => self.problems.push(Problem::new(path.to_string(), "is no table").at(&at)),
+                            _ => self.problems.push(Problem::new(path.to_string(), "is not a table").at(&at)),
                         }
                     }
                 }
@@ -123,7 +123,7 @@ impl Layers {
                     self.problems.push(problem.remedy("give it a value or unset it"));
                 }
                 Ok(text) => layer.push((path, Found { raw: bare(text), origin })),
-                Err(_) => self.problems.push(Problem::new(name, "is no valid UTF-8")),
+                Err(_) => self.problems.push(Problem::new(name, "is not valid UTF-8")),
             }
         }
         self.add_layer(layer);
@@ -141,7 +141,7 @@ impl Layers {
             if path.route.is_none() && path.key.starts_with("route.") {
                 // The index is optional with a single route.
                 if self.routes.len() > 1 {
-                    let problem = Problem::new(path.to_string(), "does not say of which route").at(&Origin::Flag);
+                    let problem = Problem::new(path.to_string(), "needs a route index").at(&Origin::Flag);
                     let below = path.key.trim_start_matches("route");
                     self.problems.push(problem.remedy(format!("write `route[0]{below}`, counted from 0")));
                     continue;
@@ -240,7 +240,7 @@ impl Layers {
             self.problems.push(Problem::new(name, "unknown table").at(at).nearest(name, tables(&self.registry)));
             return;
         }
-        let problem = Problem::new(name, "stands outside of any table").at(at);
+        let problem = Problem::new(name, "is outside any table").at(at);
         self.problems.push(match self.registry.keys().find(|key| key.name == name) {
             Some(key) => problem.remedy(format!("did you mean `{}`?", key.paths().swap_remove(0))),
             None => problem.nearest(name, self.registry.keys().map(|key| key.name)),

@@ -91,7 +91,7 @@ impl Reader<'_> {
         let token = match self.text(&path("token")).map(Token::new) {
             Some(Err(problem)) => {
                 let problem = self.problem(&path("token"), problem);
-                problems.push(problem.remedy("for example what `openssl rand -hex 32` prints"));
+                problems.push(problem.remedy("generate one with `openssl rand -hex 32`"));
                 None
             }
             token => token.and_then(Result::ok).map(|token| token.with_source(self.source(&path("token")))),
@@ -133,7 +133,7 @@ impl Reader<'_> {
         let (endpoint, login) = (self.text(&path("endpoint")), self.text(&path("authorization")));
         let Some(endpoint) = endpoint else {
             if login.is_some() && !self.is_set(&path("endpoint")) {
-                let problem = self.problem(&path("authorization"), "is of no use without an endpoint");
+                let problem = self.problem(&path("authorization"), "requires an endpoint");
                 problems.push(problem.remedy("set `traces.endpoint`, or leave it out"));
             }
             return None;
@@ -192,13 +192,13 @@ impl Reader<'_> {
             if earlier != place {
                 let problem = format!("`{}` is the name of an earlier route", config.name);
                 let problem = self.problem(&Path::of_route(place, "name"), problem);
-                problems.push(problem.remedy(format!("give it another name than route[{earlier}]")));
+                problems.push(problem.remedy(format!("use a different name from route[{earlier}]")));
             }
             let format = self.format(place, problems);
             let Some(broker) = self.broker(place, problems) else { continue };
             let route = RouteSettings { place, config, format, broker };
             if route.broker.name() == "stdout" && route.format != Format::Plain {
-                let problem = self.problem(&Path::of_route(place, "format"), "stdout knows no other than `plain`");
+                let problem = self.problem(&Path::of_route(place, "format"), "stdout supports only `plain`");
                 problems.push(problem.remedy("leave it out"));
             }
             if let State::Here { check, connect, .. } = route.broker.state() {
@@ -217,7 +217,7 @@ impl Reader<'_> {
         let mut to_stdout = routes.iter().filter(|route| route.broker.name() == "stdout");
         if let Some(first) = to_stdout.next() {
             for route in to_stdout {
-                let problem = format!("route[{}] leads there too, and their lines would mix", first.place);
+                let problem = format!("route[{}] also writes to stdout, and their lines would interleave", first.place);
                 problems.push(Problem::new(route.broker.path(), problem).remedy("keep one of them"));
             }
         }
@@ -246,12 +246,12 @@ impl Reader<'_> {
                 InvalidRoutes::Name { .. } => continue, // told already
                 InvalidRoutes::Unreachable { .. } => (
                     self.set_match(place).unwrap_or_else(|| path("match")),
-                    "narrow what stands before it, or put it first".to_owned(),
+                    "narrow the earlier routes, or put it first".to_owned(),
                 ),
                 InvalidRoutes::Patterns { .. } => {
                     (self.set_match(place).unwrap_or_else(|| path("match")), "use `*`".to_owned())
                 }
-                _ => (path("match"), "lead several kinds of events into one route".to_owned()),
+                _ => (path("match"), "combine several event types in one route".to_owned()),
             };
             problems.push(self.problem(&path, error.to_string()).remedy(remedy));
         }
@@ -322,7 +322,7 @@ impl Reader<'_> {
         let format: Format = self.text(&path("format")).and_then(|text| text.parse().ok()).unwrap_or_default();
         let source = self.text(&path("cloudevents_source")).unwrap_or_default();
         if self.is_set(&path("cloudevents_source")) && !matches!(format, Format::CloudEvents(_)) {
-            let problem = self.problem(&path("cloudevents_source"), "is of no use without CloudEvents");
+            let problem = self.problem(&path("cloudevents_source"), "requires a CloudEvents format");
             problems.push(problem.remedy("set `format = \"cloudevents\"`, or leave it out"));
         }
         format.clone().with_source(&source).unwrap_or_else(|error| {
@@ -345,7 +345,7 @@ impl Reader<'_> {
             }
             [name] => *name,
             several => {
-                let problem = format!("leads to {} at once", list(several));
+                let problem = format!("names several brokers: {}", list(several));
                 problems.push(Problem::new(route, problem).remedy("keep exactly one of these tables"));
                 return None;
             }

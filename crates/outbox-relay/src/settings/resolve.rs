@@ -92,35 +92,33 @@ fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, Wrong> {
             Raw::Bare(text) => Ok(text.clone()),
             Raw::List(texts) => serde_json::to_string(texts).map_err(|error| (error.to_string(), None)),
             _ if matches!(key.kind, Kind::List) => Err(("must be a list of strings".to_owned(), None)),
-            _ => Err(("must be a list of texts".to_owned(), Some("for example [\"order.*\", \"paid\"]".to_owned()))),
+            _ => Err(("must be a list of strings".to_owned(), Some("for example [\"order.*\", \"paid\"]".to_owned()))),
         };
     }
     match raw {
         Raw::Bare(text) => Ok(text.clone()),
         Raw::Switch(switch) if matches!(key.kind, Kind::Switch) && !is_file => Ok(switch.to_string()),
-        Raw::Switch(_) => Err(("must be text in quotes, not a value of type boolean".to_owned(), None)),
+        Raw::Switch(_) => Err(("must be a quoted string, not a value of type boolean".to_owned(), None)),
         Raw::Quoted(_) if matches!(key.kind, Kind::Switch) => {
             Err(("must be `true` or `false`, not text".to_owned(), Some("write it without quotes".to_owned())))
         }
         Raw::Quoted(text) if !bare_number => Ok(text.clone()),
         Raw::Integer(number) if bare_number || unit => Ok(number.clone()),
-        Raw::Quoted(_) => Err(("must be a number, not text".to_owned(), Some("write it without quotes".to_owned()))),
-        Raw::Integer(_) => Err(("must be text, not a number".to_owned(), Some("write it in quotes".to_owned()))),
+        Raw::Quoted(_) => {
+            Err(("must be a number, not a string".to_owned(), Some("write it without quotes".to_owned())))
+        }
+        Raw::Integer(_) => Err(("must be a string, not a number".to_owned(), Some("write it in quotes".to_owned()))),
         Raw::List(_) => Err(("must be one value, not a list".to_owned(), None)),
         Raw::Table => Err(("must be a value, not a table".to_owned(), None)),
         Raw::Other(kind) if bare_number => Err((format!("must be a whole number, not a value of type {kind}"), None)),
-        Raw::Other(kind) => Err((format!("must be text in quotes, not a value of type {kind}"), None)),
+        Raw::Other(kind) => Err((format!("must be a quoted string, not a value of type {kind}"), None)),
     }
 }
 
 /// Formats a file name for an error, hiding it if it could be a secret set in place of a path.
 fn shown(path: &str) -> String {
     let is_path = path.starts_with(['/', '.']) && !path.contains("://");
-    if is_path {
-        format!("`{path}`")
-    } else {
-        "a file with the name that is set, which may be the secret itself,".to_owned()
-    }
+    if is_path { format!("`{path}`") } else { "the file (name hidden because it may be the secret)".to_owned() }
 }
 
 /// Checks that a file is readable. Its content is read on each use.
@@ -152,7 +150,7 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
     if let (Some(route), Some(broker)) = (path.route, table.strip_prefix("route.").filter(|below| *below != "match")) {
         let in_route = Path::of_route(route, name);
         if registry.find(&in_route.key).is_some() {
-            return problem.remedy(format!("it belongs into `[[route]]`, above `[route.{broker}]`: set `{in_route}`"));
+            return problem.remedy(format!("it belongs in `[[route]]`, above `[route.{broker}]`: set `{in_route}`"));
         }
     }
     if let Some(key) = registry.keys().find(|key| key.name == name) {

@@ -57,7 +57,7 @@ fn variables_and_flags_name_routes_by_number() {
     assert_eq!(settings.routes[1].config.window, 3);
 
     let found = problems(&format!("{DATABASE}{CARTS}{REST}"), &[], &["route.window=3"]);
-    assert_eq!(found, ["route.window (--set): does not say of which route; write `route[0].window`, counted from 0"]);
+    assert_eq!(found, ["route.window (--set): needs a route index; write `route[0].window`, counted from 0"]);
     let found = problems(&format!("{DATABASE}{CARTS}"), &[("OUTBOX__ROUTE__2__NAME", "x")], &[]);
     let gap = "route[2] (OUTBOX__ROUTE__2__NAME): is set, but there is no route[1]; routes are numbered from 0, without \
                gaps, those of the file first";
@@ -95,7 +95,7 @@ fn problems_name_their_route() {
     check(
         &format!("{CARTS}{}", REST.replace("exchange = 'x'", "exchnge = 'x'\nchannels = 'four'")),
         &[
-            "route[1].rabbitmq.channels (outbox.toml:12): must be a number, not text; write it without quotes",
+            "route[1].rabbitmq.channels (outbox.toml:12): must be a number, not a string; write it without quotes",
             "route[1].rabbitmq.exchnge (outbox.toml:11): unknown key; did you mean `route[1].rabbitmq.exchange`?",
             "route[1].rabbitmq.exchange: is missing; for example orders",
         ],
@@ -125,7 +125,7 @@ fn matches_are_lists_of_patterns() {
         &["route[0].match (outbox.toml:5): is a table, not a value; write `match = { event_type = [\"order.*\"] }`"],
     );
     for value in ["'cart'", "5", "['cart', 5]", "[['cart']]", "true"] {
-        let expected = "route[0].match.aggregate_type (outbox.toml:5): must be a list of texts; for example [\"order.*\", \"paid\"]";
+        let expected = "route[0].match.aggregate_type (outbox.toml:5): must be a list of strings; for example [\"order.*\", \"paid\"]";
         check(&of(&format!("{{ aggregate_type = {value} }}")), &[expected]);
     }
     let empty = "route[0].match.aggregate_type (outbox.toml:5): is an empty list, which matches nothing; leave the key out to match all";
@@ -152,28 +152,28 @@ fn contradictions_between_routes_are_found() {
     check(
         &format!("{REST}{CARTS}"),
         &[
-            "route[1].match.aggregate_type (outbox.toml:10): can never get an event: `rest` takes everything that it matches; narrow what stands before it, or put it first",
+            "route[1].match.aggregate_type (outbox.toml:10): can never get an event: `rest` takes everything that it matches; narrow the earlier routes, or put it first",
         ],
     );
     check(
         &format!("{CARTS}{}", REST.replace("'rest'", "'carts'")),
-        &["route[1].name (outbox.toml:8): `carts` is the name of an earlier route; give it another name than route[0]"],
+        &["route[1].name (outbox.toml:8): `carts` is the name of an earlier route; use a different name from route[0]"],
     );
     // Also where another problem keeps the routes from being looked at together.
     check(
         &format!("{CARTS}{}", REST.replace("'rest'", "'carts'").replace("exchange = 'x'", "")),
         &[
-            "route[1].name (outbox.toml:8): `carts` is the name of an earlier route; give it another name than route[0]",
+            "route[1].name (outbox.toml:8): `carts` is the name of an earlier route; use a different name from route[0]",
             "route[1].rabbitmq.exchange: is missing; for example orders",
         ],
     );
     check(
         &format!("{CARTS}[[route]]\nname = 'more'\n[route.stdout]\n"),
-        &["route[1].stdout: route[0] leads there too, and their lines would mix; keep one of them"],
+        &["route[1].stdout: route[0] also writes to stdout, and their lines would interleave; keep one of them"],
     );
     let many: String =
         (0..33).map(|n| REST.replace("'rest'", &format!("'r{n}'\nmatch = {{ event_type = ['e{n}'] }}"))).collect();
-    check(&many, &["route: 33 routes are too many: at most 32; lead several kinds of events into one route"]);
+    check(&many, &["route: 33 routes are too many: at most 32; combine several event types in one route"]);
 }
 
 #[test]

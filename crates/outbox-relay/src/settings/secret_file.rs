@@ -15,7 +15,7 @@ pub(super) fn read(path: &str) -> Result<String, String> {
     if bytes.len() as u64 > MAX_SECRET_BYTES {
         return Err(format!("holds more than {MAX_SECRET_BYTES} bytes"));
     }
-    let text = String::from_utf8(bytes).map_err(|_| "is no UTF-8 text")?;
+    let text = String::from_utf8(bytes).map_err(|_| "is not valid UTF-8")?;
     let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
     if text.is_empty() { Err("is empty".to_owned()) } else { Ok(text.to_owned()) }
 }

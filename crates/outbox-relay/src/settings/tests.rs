@@ -58,10 +58,10 @@ fn a_problem_names_key_place_and_remedy() {
     );
     check(
         "[relay]\nwindow = '5'",
-        &["relay.window (outbox.toml:6): must be a number, not text; write it without quotes"],
+        &["relay.window (outbox.toml:6): must be a number, not a string; write it without quotes"],
     );
-    check("[relay]\nname = 5", &["relay.name (outbox.toml:6): must be text, not a number; write it in quotes"]);
-    check("[relay]\nwindow = -5", &["relay.window (outbox.toml:6): `-5` is not a whole number from 0 on"]);
+    check("[relay]\nname = 5", &["relay.name (outbox.toml:6): must be a string, not a number; write it in quotes"]);
+    check("[relay]\nwindow = -5", &["relay.window (outbox.toml:6): `-5` is not a non-negative integer"]);
     check(
         "[relay]\nwindow = 1.5",
         &["relay.window (outbox.toml:6): must be a whole number, not a value of type float"],
@@ -78,7 +78,7 @@ fn a_problem_names_key_place_and_remedy() {
         "[log]\nlevel = 'loud'",
         &["log.level (outbox.toml:6): `loud` is not one of `error`, `warn`, `info`, `debug` and `trace`"],
     );
-    check("[relay]\nwindow = 5\nwindow = 6", &["syntax (outbox.toml:7): is no TOML: duplicate key `window`"]);
+    check("[relay]\nwindow = 5\nwindow = 6", &["syntax (outbox.toml:7): invalid TOML: duplicate key `window`"]);
     check(
         "[relay]\nwindow = 0\nwindo = 1\nlease = 5",
         &[
@@ -120,7 +120,7 @@ fn routes_and_brokers() {
     );
     check(
         "[[route]]\n[route.stdout]\n[route.rabbitmq]\nurl = 'amqp://x'\nexchange = ''",
-        &["route[0]: leads to `rabbitmq` and `stdout` at once; keep exactly one of these tables"],
+        &["route[0]: names several brokers: `rabbitmq` and `stdout`; keep exactly one of these tables"],
     );
     check(
         "[[route]]\nlease = '5s'\n[route.stdout]",
@@ -200,8 +200,8 @@ fn what_comes_later_is_refused_with_a_sentence() {
     };
     in_route("unroutable = 'dead-letter'", "route[0].unroutable", "the choice comes in a later version");
     in_route("format = 'avro'", "route[0].format", "`avro` is not one of `plain`, `cloudevents`");
-    in_route("format = 'cloudevents'", "route[0].format", "stdout knows no other than `plain`");
-    in_route("cloudevents_source = '/x'", "route[0].cloudevents_source", "is of no use without CloudEvents");
+    in_route("format = 'cloudevents'", "route[0].format", "stdout supports only `plain`");
+    in_route("cloudevents_source = '/x'", "route[0].cloudevents_source", "requires a CloudEvents format");
 }
 
 #[test]
@@ -237,7 +237,7 @@ fn the_environment_is_checked_as_strictly() {
     check("OUTBOX__ROUTE__NAME", "x", "OUTBOX__ROUTE__NAME: unknown variable; did you mean `OUTBOX__ROUTE__0__NAME`?");
     check("OUTBOX__RELAY__WINDOW", "", "OUTBOX__RELAY__WINDOW: is set but empty; give it a value or unset it");
     check("OUTBOX__RELAY__WINDOW", " ", "OUTBOX__RELAY__WINDOW: is set but empty; give it a value or unset it");
-    check("OUTBOX__RELAY__WINDOW", "no", "relay.window (OUTBOX__RELAY__WINDOW): `no` is not a whole number from 0 on");
+    check("OUTBOX__RELAY__WINDOW", "no", "relay.window (OUTBOX__RELAY__WINDOW): `no` is not a non-negative integer");
     check(
         "OUTBOX__RELAY__LEASE",
         "20",
@@ -252,7 +252,7 @@ fn a_variable_that_is_no_utf8_is_refused() {
     use std::os::unix::ffi::OsStringExt as _;
     let env = vec![("OUTBOX__RELAY__NAME".into(), OsString::from_vec(vec![0xff]))];
     let found = load_with(&Inputs { env, ..Inputs::default() }, Needs { database: false, route: false }, ALL);
-    assert_eq!(found.unwrap_err()[0].to_string(), "OUTBOX__RELAY__NAME: is no valid UTF-8");
+    assert_eq!(found.unwrap_err()[0].to_string(), "OUTBOX__RELAY__NAME: is not valid UTF-8");
 }
 
 #[test]
@@ -411,7 +411,7 @@ fn all_problems_of_a_brokers_table_are_told_at_once_with_their_places() {
         "rabbitmq]\nurl = 'amqp://h'\nexchange = 'x'\nformat = 'cloudevents'",
         &[],
         &[
-            "route[0].rabbitmq.format (outbox.toml:7): unknown key; it belongs into `[[route]]`, above `[route.rabbitmq]`: set `route[0].format`",
+            "route[0].rabbitmq.format (outbox.toml:7): unknown key; it belongs in `[[route]]`, above `[route.rabbitmq]`: set `route[0].format`",
         ],
     );
     // A file that is missing is told at the start, not once the broker is needed.

@@ -71,7 +71,7 @@ mod tests {
         check(
             &[login],
             &[
-                "traces.authorization (OUTBOX__TRACES__AUTHORIZATION): is of no use without an endpoint; set `traces.endpoint`, or leave it out",
+                "traces.authorization (OUTBOX__TRACES__AUTHORIZATION): requires an endpoint; set `traces.endpoint`, or leave it out",
             ],
         );
     }

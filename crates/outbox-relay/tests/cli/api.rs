@@ -161,6 +161,6 @@ fn without_a_database_it_says_so_and_shows_no_password() {
         let response = api.expect(503, method, path, body);
         assert_eq!(response["code"], "unavailable");
         let refused = response["error"].as_str().unwrap();
-        assert!(refused.starts_with("the database can't be reached: ") && !refused.contains("geheim"), "{refused}");
+        assert!(refused.starts_with("cannot connect to the database: ") && !refused.contains("geheim"), "{refused}");
     }
 }

@@ -41,11 +41,11 @@ fn what_comes_meanwhile_is_left_alone() {
     let check = |args: &[&str], said: &str, table: &str| {
         let done = relay(directory.path(), &[args, &["--all", "--reason", "test data"]].concat(), &env, "");
         assert_eq!(done.stdout, said, "{done:?}");
-        assert!(done.stderr.contains("only what is there at 20"), "{done:?}");
+        assert!(done.stderr.contains("selecting events before 20"), "{done:?}");
         let late = db.psql(&format!("SELECT count(*) > 1, every(event_type = 'late') FROM outbox.{table}")).unwrap();
         assert_eq!(late, "t|t", "{args:?}");
     };
-    check(&["scheduled", "cancel"], "10001 are cancelled\n", "scheduled");
+    check(&["scheduled", "cancel"], "10001 cancelled\n", "scheduled");
     check(&["blocked", "skip"], "10001 became dead letters\n", "events");
-    check(&["dead-letters", "discard"], "10001 are deleted\n", "dead_letters");
+    check(&["dead-letters", "discard"], "10001 deleted\n", "dead_letters");
 }

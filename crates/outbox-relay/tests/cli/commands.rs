@@ -107,11 +107,11 @@ fn migrate_enqueue_status_check() {
     assert!(about("config") && about("database") && about("broker"), "{findings}");
     let nowhere = [env[0], env[1], ("OUTBOX__DATABASE__LISTEN_URL", "postgres://127.0.0.1:1/app")];
     let deaf = relay(directory.path(), &["check", "--connect"], &nowhere, "");
-    let told = "database: warning: database.listen_url: the database can't be reached: ";
+    let told = "database: warning: database.listen_url: cannot connect to the database: ";
     assert!(deaf.code == Some(0) && deaf.stdout.contains(told), "{deaf:?}");
     let url = db.url.replace(&db.name, "nowhere");
     let nowhere = relay(directory.path(), &["status"], &[("OUTBOX__DATABASE__URL", url.as_str())], "");
-    let told = "error: the database can't be reached: connecting to the database failed (the database does not exist): \
+    let told = "error: cannot connect to the database: connecting to the database failed (the database does not exist): \
                 error returned from database: database \"nowhere\" does not exist\n";
     assert_eq!(nowhere.stderr, told);
     let other = db.url.replace(&db.name, "postgres");
@@ -150,7 +150,7 @@ fn blocked_events_are_listed_retried_and_skipped() {
     for args in [&["blocked", "retry"][..], &["blocked", "skip", "--dry-run"]] {
         let refused = run(args);
         assert_eq!(refused.code, Some(2), "{refused:?}");
-        assert!(refused.stderr.contains("say which events: --event-id"), "{refused:?}");
+        assert!(refused.stderr.contains("--all: is required when no event filter"), "{refused:?}");
     }
     assert_eq!(run(&["blocked", "retry", "--all", "--aggregate-id", "1"]).code, Some(2));
     let affected = |args: &[&str]| {
@@ -209,7 +209,7 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
     assert!(text.contains("payload         {\"n\": 1.10}\n") && text.contains("no\\nroute"), "{text}");
     assert!(text.contains("headers         {\"tenant\":\"a\"}\n"), "{text}");
     let empty = run(&["dead-letters", "list", "--since", "2h", "--before", "3h"]);
-    let said = "error: --since: is not earlier than --before, so no event is between them\n";
+    let said = "error: --since: must be earlier than `before`\n";
     assert_eq!((empty.code, empty.stderr.as_str()), (Some(2), said));
     let nobody = run(&["dead-letters", "show", "00000000-0000-4000-8000-00000000000a"]);
     assert!(nobody.code == Some(1) && nobody.stderr.contains("no dead letter has the event id"), "{nobody:?}");
@@ -224,7 +224,7 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let unread = command(directory.path(), &args, &env).stdout(full).output().unwrap();
         let told = String::from_utf8(unread.stderr).unwrap();
-        assert_eq!((unread.status.code(), told.contains("it is done")), (Some(1), done), "{told}");
+        assert_eq!((unread.status.code(), told.contains("the change is committed")), (Some(1), done), "{told}");
     }
     let redriven = ["dead-letters", "redrive", "--kind", "failed", "--rate", "2", "--reason", "mended"];
     assert_eq!(run(&redriven).stdout, "4 will be sent again\n");
@@ -248,15 +248,15 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
     db.psql(of_their_own).unwrap();
     let mended = run(&["dead-letters", "redrive", "--kind", "rejected", "--since", "30d"]);
     assert_eq!(mended.code, Some(1), "{mended:?}");
-    let said = "error: 2 are sent again; 2 are no valid events: 00000000-0000-4000-8000-000000000007: not this one; \
+    let said = "error: 2 will be sent again; 2 skipped as invalid: 00000000-0000-4000-8000-000000000007: not this one; \
                 00000000-0000-4000-8000-000000000008: ";
-    assert!(mended.stderr.contains(said) && mended.stderr.contains("mend their rows"), "{mended:?}");
+    assert!(mended.stderr.contains(said) && mended.stderr.contains("fix the rows"), "{mended:?}");
     db.psql("DROP TRIGGER refuse ON outbox.events").unwrap();
     assert_eq!(run(&["dead-letters", "redrive", "--event-id", &sixth.replace('6', "7")]).code, Some(0));
     db.psql("UPDATE outbox.dead_letters SET died_at = 'infinity' WHERE id = 8").unwrap();
     assert_eq!(ids(&[]), [8]);
     // Who dates one so keeps it.
-    assert_eq!(run(&["dead-letters", "discard", "--all", "--reason", "test data"]).stdout, "0 are deleted\n");
+    assert_eq!(run(&["dead-letters", "discard", "--all", "--reason", "test data"]).stdout, "0 deleted\n");
     db.psql("UPDATE outbox.dead_letters SET died_at = now() WHERE id = 8").unwrap();
     let discarded = run(&["dead-letters", "discard", "--all", "--reason", "test data", "--output", "json"]);
     assert_eq!(discarded.json(), serde_json::json!({ "affected": 1 }));
@@ -296,7 +296,7 @@ fn a_redrive_ends_though_nothing_was_mended() {
     let redrive = ["dead-letters", "redrive", "--all", "--rate", "1000000"];
     let done = relay(directory.path(), &redrive, &env, "");
     assert_eq!(done.stdout, "2500 will be sent again\n", "{done:?}");
-    assert!(done.stderr.contains("if this is interrupted, go on with --before 20"), "{done:?}");
+    assert!(done.stderr.contains("if interrupted, resume with --before 20"), "{done:?}");
 
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
@@ -330,7 +330,7 @@ fn a_purge_says_until_when_and_for_dead_letters_why() {
         assert_eq!(run(wrong).code, Some(2), "{wrong:?}");
     }
     assert_eq!(run(&[&old[..], &["--dry-run"]].concat()).stdout, "3 would be deleted\n");
-    assert_eq!(run(&[&old[..], &["--reason", "old"]].concat()).stdout, "3 are deleted\n");
-    assert_eq!(run(&["--before", "1h"]).stdout, "0 published events are removed\n");
+    assert_eq!(run(&[&old[..], &["--reason", "old"]].concat()).stdout, "3 deleted\n");
+    assert_eq!(run(&["--before", "1h"]).stdout, "0 published events removed\n");
     assert_eq!(db.psql("SELECT action, affected, reason FROM outbox.audit").unwrap(), "dead-letters discard|3|old");
 }

@@ -79,7 +79,7 @@ fn a_replay_finds_what_has_moved_and_names_what_is_refused() {
     let done = relay(directory.path(), &["replay", "--all"], &env, "");
     assert_eq!(done.code, Some(1), "{done:?}");
     for said in
-        ["2498 are sent again; 1 are no valid events: ", "mend their rows in the table history", "1 more were found"]
+        ["2498 will be sent again; 1 skipped as invalid: ", "fix the rows in the history table", "1 more matched"]
     {
         assert!(done.stderr.contains(said), "no {said:?} in {done:?}");
     }

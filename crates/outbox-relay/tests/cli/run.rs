@@ -156,7 +156,7 @@ fn a_taken_port_stops_the_start() {
     ];
     let done = relay(directory.path(), &["run"], &env, "");
     assert_eq!(done.code, Some(1));
-    let expected = format!("admin.listen: {address} can't be listened on");
+    let expected = format!("admin.listen: cannot listen on {address}");
     assert!(done.stderr.contains(&expected) && done.stderr.contains("choose another port"), "{}", done.stderr);
 }
 

@@ -26,7 +26,7 @@ fn scheduled_events_are_written_listed_and_cancelled() {
     let many = run(&["enqueue", "--stdin", "--in", "7d"], &format!("{line}\n{line}\n"));
     assert_eq!((many.code, many.stdout.lines().count()), (Some(0), 2), "{many:?}");
     for (when, problem) in [
-        (&["--at", "soon"][..], "--at: `soon` is no time like 2026-"),
+        (&["--at", "soon"][..], "--at: `soon` is not a timestamp like 2026-"),
         (&["--in", "10"], "has no unit"),
         (&["--in", "2000000d"], "can't be due in more than three thousand years"),
         (&["--in", "2h", "--at", "2126-12-24T18:00:00Z"], "cannot be used with"),
@@ -69,7 +69,7 @@ fn scheduled_events_are_written_listed_and_cancelled() {
     }
     let cancel = |args: &[&str]| run(&[&["scheduled", "cancel", "--reason", "a mistake"], args].concat(), "").stdout;
     assert_eq!(cancel(&["--event-type", "left", "--dry-run"]), "2 would be cancelled\n");
-    assert_eq!(cancel(&["--event-type", "left"]), "2 are cancelled\n");
+    assert_eq!(cancel(&["--event-type", "left"]), "2 cancelled\n");
     assert_eq!(cancel(&["--all", "--output", "json"]), "{\"affected\":1}\n");
     let audit = db.psql("SELECT os_user, action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
     let by_command = "ewa|scheduled cancel";

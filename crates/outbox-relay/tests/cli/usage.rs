@@ -78,7 +78,7 @@ fn a_database_that_is_away_fails_without_its_password() {
         let done = relay(directory.path(), args, &[], "");
         assert_eq!(done.code, Some(1), "{done:?}");
         let text = format!("{}{}", done.stdout, done.stderr);
-        assert!(text.contains("the database can't be reached") && !text.contains("geheim"), "{text}");
+        assert!(text.contains("cannot connect to the database") && !text.contains("geheim"), "{text}");
     }
 }
 
