@@ -51,7 +51,7 @@ pub(crate) struct Args {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Invocation {
     #[command(flatten)]
-    Command(Command),
+    Command(Box<Command>),
     #[command(flatten)]
     Generate(Generate),
 }

@@ -73,7 +73,7 @@ fn workers() -> usize {
 
 fn dispatch(args: Args) -> Result<(), Failure> {
     let command = match args.invocation {
-        Invocation::Command(command) => command,
+        Invocation::Command(command) => *command,
         Invocation::Generate(artifact) => return generate::run(artifact, Args::command()),
     };
     let needs = match &command {

@@ -27,7 +27,7 @@ use std::time::Duration;
 use outbox_core::wire::Format;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
-pub(crate) use self::keys::{Key, Value};
+pub(crate) use self::keys::Value;
 pub(crate) use self::quantity::{format_duration, parse_duration};
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
