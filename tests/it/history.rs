@@ -135,7 +135,7 @@ async fn dead_letters_are_deleted_when_they_are_older_than_they_are_kept() {
         // The documented role may not; what is missing is told as a statement.
         let said = || String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
         let told = said();
-        let (_, grant) = told.split_once("can't delete dead letters that are old: ").expect(&told);
+        let (_, grant) = told.split_once("cannot delete expired dead letters: ").expect(&told);
         run(&mut conn, grant.lines().next().unwrap()).await;
         assert!(!said().contains("dead letters"), "{}", said());
         let relays = [config.start().await, config.start().await];

@@ -213,8 +213,8 @@ fn the_api_has_a_token_and_a_login_of_its_own() {
     assert_eq!(settings.admin.pg.as_ref().unwrap().url, "postgres://ops:geheim@x");
     assert!(!format!("{settings:?}").contains("geheim"), "{settings:?}");
     assert_eq!(load_text(VALID, &[], &[]).unwrap().admin.pg.unwrap().url, "postgres://relay:geheim@localhost/app");
-    let short = "admin.token (OUTBOX__ADMIN__TOKEN): must have 16 to 512 characters, got 6; for example what `openssl rand \
-                 -hex 32` prints";
+    let short = "admin.token (OUTBOX__ADMIN__TOKEN): must have 16 to 512 characters, got 6; generate one with `openssl rand \
+                 -hex 32`";
     assert_eq!(problems(VALID, &[("OUTBOX__ADMIN__TOKEN", "geheim")], &[]), [short]);
 }
 

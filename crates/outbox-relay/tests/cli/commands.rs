@@ -121,7 +121,10 @@ fn migrate_enqueue_status_check() {
         &[env[0], env[1], ("OUTBOX__ADMIN__DATABASE_URL", &other)],
         "",
     );
-    assert!(astray.code == Some(1) && astray.stdout.contains("admin.database_url: leads to another"), "{astray:?}");
+    assert!(
+        astray.code == Some(1) && astray.stdout.contains("admin.database_url: points to a different"),
+        "{astray:?}"
+    );
 }
 
 #[test]
