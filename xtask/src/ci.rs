@@ -42,7 +42,7 @@ const NEVER_CHECKED: [&str; 2] = [
 
 /// The packages that people depend on: their default features are linted by themselves, for in the whole workspace
 /// features are unified.
-const LIBRARIES: [&str; 8] = [
+const LIBRARIES: [&str; 9] = [
     "--package=outbox-core",
     "--package=outbox-kafka",
     "--package=outbox-nats",
@@ -50,6 +50,7 @@ const LIBRARIES: [&str; 8] = [
     "--package=outbox-rabbitmq",
     "--package=outbox-relay",
     "--package=outbox-sqs",
+    "--package=outbox-tls",
     "--package=outbox-webhook",
 ];
 

@@ -63,7 +63,10 @@ pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Login>), String> {
 }
 
 fn login_of(address: &ServerAddr) -> Result<Option<Login>, String> {
-    let decode = |text: &str| decoded(text).ok_or("user and password must be UTF-8, percent-encoded");
+    let decode = |text: &str| {
+        String::from_utf8(outbox_core::wire::percent_decode(text.as_bytes()))
+            .map_err(|_| "user and password must be UTF-8, percent-encoded")
+    };
     Ok(match (address.username(), address.password()) {
         (None, None) => None,
         (None, Some(_)) => return Err("has a password without a user".to_owned()),
@@ -71,25 +74,6 @@ fn login_of(address: &ServerAddr) -> Result<Option<Login>, String> {
         (Some(token), None) => Some(Login::Token(decode(token)?)),
         (Some(user), Some(password)) => Some(Login::Password { user: decode(user)?, password: decode(password)? }),
     })
-}
-
-/// A text of a URL without its percent-encoding; `None` when it is not UTF-8.
-fn decoded(text: &str) -> Option<String> {
-    let (mut bytes, mut rest) = (Vec::with_capacity(text.len()), text.as_bytes());
-    while let Some((first, after)) = rest.split_first() {
-        let encoded = (*first == b'%').then(|| after.get(..2).and_then(|hex| std::str::from_utf8(hex).ok())).flatten();
-        match encoded.and_then(|hex| u8::from_str_radix(hex, 16).ok()) {
-            Some(byte) => {
-                bytes.push(byte);
-                rest = &after[2..];
-            }
-            None => {
-                bytes.push(*first);
-                rest = after;
-            }
-        }
-    }
-    String::from_utf8(bytes).ok()
 }
 
 #[cfg(test)]

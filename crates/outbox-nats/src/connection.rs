@@ -17,7 +17,6 @@ use tokio::time::{interval, timeout};
 use crate::config::{Access, NatsConfig};
 use crate::error::{Fault, classify};
 use crate::session::{LOOK_AGAIN, Session, Watch};
-use crate::tls;
 
 /// What the server shows for this connection.
 const CONNECTION_NAME: &str = "outbox";
@@ -149,7 +148,7 @@ async fn connect(access: &Access, config: &NatsConfig) -> Result<Session, Proble
         .max_reconnects(access.servers.addresses.len() + EXTRA_RECONNECTS)
         .ping_interval(PING_INTERVAL)
         .require_tls(access.servers.tls)
-        .tls_client_config(tls::client_config(config).await.map_err(Problem::File)?)
+        .tls_client_config(tls_config(config).await.map_err(Problem::File)?)
         .event_callback(move |event| {
             events.event(&event);
             async {}
@@ -181,4 +180,13 @@ async fn over(client: Client, config: &NatsConfig) -> Result<Session, PublishErr
 
 pub(crate) fn unreachable(detail: &str) -> PublishError {
     PublishError::new(classify(Fault::Unreachable).kind, detail)
+}
+
+/// Reloads the TLS files. CA certificates are optional, because the server decides whether `nats://` uses TLS.
+async fn tls_config(config: &NatsConfig) -> std::io::Result<async_nats::rustls::ClientConfig> {
+    let files = outbox_tls::Files {
+        ca: config.ca_file.clone(),
+        identity: config.cert_file.clone().zip(config.key_file.clone()),
+    };
+    tokio::task::spawn_blocking(move || files.load_optional(outbox_tls::ring())).await?
 }

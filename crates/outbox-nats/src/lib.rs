@@ -14,7 +14,6 @@ mod probe;
 mod publisher;
 mod receive;
 mod session;
-mod tls;
 mod waiting;
 
 pub use config::{

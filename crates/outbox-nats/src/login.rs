@@ -80,7 +80,5 @@ async fn text_of(file: &Path) -> std::io::Result<String> {
 /// Reads a file off the runtime's threads; an error names the file.
 pub(crate) async fn bytes_of(file: &Path) -> std::io::Result<Vec<u8>> {
     let path = file.to_owned();
-    // tidy: credentials and certificates are renewed while a relay runs, so the adapter reads them at each connect
-    let read = tokio::task::spawn_blocking(move || std::fs::read(path)).await.map_err(std::io::Error::other)?;
-    read.map_err(|error| std::io::Error::new(error.kind(), format!("{}: {error}", file.display())))
+    tokio::task::spawn_blocking(move || outbox_tls::read(&path)).await?
 }

@@ -1,7 +1,5 @@
 //! Makes the client of SQS: HTTP over rustls with `ring`, or plain, and nothing that retries by itself.
 
-use std::path::Path;
-
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::retry::RetryConfig;
 use aws_sdk_sqs::config::timeout::TimeoutConfig;
@@ -11,9 +9,6 @@ use aws_sdk_sqs::config::{
 use aws_smithy_http_client::tls::rustls_provider::CryptoMode;
 use aws_smithy_http_client::tls::{self, TlsContext, TrustStore};
 use outbox_core::ConfigError;
-use rustls::RootCertStore;
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject as _;
 
 use crate::config::{Destination, SqsConfig};
 
@@ -61,22 +56,13 @@ fn http_client(config: &SqsConfig, plain: bool) -> Result<SharedHttpClient, Conf
     }
     let builder = builder.tls_provider(tls::Provider::Rustls(CryptoMode::Ring));
     let Some(file) = &config.ca_file else { return Ok(builder.build_https()) };
-    let problem = |problem: String| ConfigError::new("ca_file", format!("{}: {problem}", file.display()));
-    let trusted = TrustStore::default().with_pem_certificate(read_authorities(file).map_err(problem)?);
-    let context = TlsContext::builder().with_trust_store(trusted).build();
-    Ok(builder.tls_context(context.map_err(|error| problem(error.to_string()))?).build_https())
-}
-
-/// Reads a PEM file and looks at each certificate as the HTTP client will: on one that it can't use it would panic.
-fn read_authorities(file: &Path) -> Result<Vec<u8>, String> {
-    // tidy: an authority belongs to the connection, and the relay's own files are read by `cli`
-    let pem = std::fs::read(file).map_err(|error| format!("can't be read: {error}"))?;
-    let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_slice_iter(&pem) {
-        let certificate = certificate.map_err(|error| format!("is no PEM file: {error}"))?;
-        roots.add(certificate).map_err(|error| format!("holds a certificate that can't be used: {error}"))?;
-    }
-    if roots.is_empty() { Err("holds no certificate".to_owned()) } else { Ok(pem) }
+    let invalid = |error: std::io::Error| ConfigError::new("ca_file", error.to_string());
+    let pem = outbox_tls::read(file).map_err(invalid)?;
+    // The HTTP client panics on an invalid certificate.
+    outbox_tls::ca_certificates(file, &pem).map_err(invalid)?;
+    let context = TlsContext::builder().with_trust_store(TrustStore::default().with_pem_certificate(pem)).build();
+    let context = context.map_err(|error| ConfigError::new("ca_file", format!("{}: {error}", file.display())))?;
+    Ok(builder.tls_context(context).build_https())
 }
 
 #[cfg(test)]
@@ -96,9 +82,9 @@ mod tests {
             let problem = http_client(&config, false).unwrap_err().to_string();
             assert!(problem.starts_with("ca_file: ") && problem.contains(expected), "{problem}");
         };
-        check(None, "can't be read");
-        check(Some("no certificate"), "holds no certificate");
-        check(Some("-----BEGIN CERTIFICATE-----\nü\n-----END CERTIFICATE-----\n"), "is no PEM file");
-        check(Some("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"), "can't be used");
+        check(None, "ca.pem: No such file");
+        check(Some("no certificate"), "no certificate in PEM");
+        check(Some("-----BEGIN CERTIFICATE-----\nü\n-----END CERTIFICATE-----\n"), "malformed PEM");
+        check(Some("-----BEGIN CERTIFICATE-----\nAAAA\n-----END CERTIFICATE-----\n"), "invalid CA certificate");
     }
 }

@@ -9,13 +9,13 @@ use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use outbox_core::wire::{Format, PLAIN_HEADERS};
 use outbox_core::{ConfigError, units};
+use outbox_tls::Files;
 use serde::Deserialize;
 
 use crate::encode::{Rules, fixed_headers, is_control};
 use crate::endpoint::Endpoint;
 use crate::guard::{self, Reach};
 use crate::sign::Keys;
-use crate::tls::Files;
 
 /// Standard Webhooks advises 15 to 30 seconds; with the wait for a connection it stays below the relay's 30 s.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);

@@ -122,10 +122,10 @@ async fn assert_invalid_files_are_named(secured: &Secured) {
     let absent = secured.files.path().join("absent.pem");
     is_refused("absent", secured.config_to("localhost").with_ca_file(&absent), "absent.pem").await;
     let garbage = secured.file("garbage.pem", "no certificate");
-    is_refused("garbage", secured.config_to("localhost").with_ca_file(garbage), "garbage.pem: holds no").await;
+    is_refused("garbage", secured.config_to("localhost").with_ca_file(garbage), "garbage.pem: no certificate").await;
     let mut identity = secured.authority.issue("relay", Validity::Valid);
     std::mem::swap(&mut identity.cert_pem, &mut identity.key_pem);
-    is_refused("mixed up", secured.with_client(secured.config(), &identity), "client.pem: holds no").await;
+    is_refused("mixed up", secured.with_client(secured.config(), &identity), "client.pem: no certificate").await;
 }
 
 /// Field report B85: the choice of a crypto provider is the application's, before our first connection and after it.

@@ -1,7 +1,6 @@
 //! One request to the collector and what its answer means.
 
 use std::error::Error;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,9 +12,8 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceResponse;
+use outbox_tls::rustls::RootCertStore;
 use prost::Message as _;
-use rustls::crypto::{CryptoProvider, ring};
-use rustls::{ClientConfig, RootCertStore};
 use tokio::time::timeout;
 
 use super::config::{Target, TracesConfig};
@@ -50,8 +48,11 @@ impl Collector {
     /// Connects to nothing yet.
     pub(super) fn new(config: &TracesConfig) -> Result<Self, Vec<ConfigError>> {
         let target = config.target()?;
-        let tls = tls(target.uri.scheme_str() == Some("https"));
-        let tls = tls.map_err(|problem| vec![ConfigError::new("endpoint", problem)])?;
+        let tls = match target.uri.scheme_str() {
+            Some("https") => outbox_tls::Files::default().load(outbox_tls::ring()),
+            _ => outbox_tls::builder(outbox_tls::ring(), RootCertStore::empty()).map(|tls| tls.with_no_client_auth()),
+        };
+        let tls = tls.map_err(|error| vec![ConfigError::new("endpoint", error.to_string())])?;
         let connector = HttpsConnectorBuilder::new().with_tls_config(tls).https_or_http().enable_http1().build();
         Ok(Self {
             client: Client::builder(TokioExecutor::new()).build(connector),
@@ -101,21 +102,6 @@ fn judge(status: StatusCode, answer: &[u8]) -> Result<u64, Refused> {
         429 | 502 | 503 | 504 => Refused::ForNow(text),
         _ => Refused::ForGood(text),
     })
-}
-
-/// With `ring`, whatever the process has installed. Plain HTTP needs no authorities, and a system may have none.
-fn tls(is_needed: bool) -> Result<ClientConfig, String> {
-    let mut roots = RootCertStore::empty();
-    if is_needed {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        if roots.is_empty() {
-            return Err("can't be trusted: this system has no authorities for `https://`".to_owned());
-        }
-    }
-    let provider: Arc<CryptoProvider> = Arc::new(ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
-    let config = config.map_err(|error| error.to_string())?;
-    Ok(config.with_root_certificates(roots).with_no_client_auth())
 }
 
 fn with_causes(error: &dyn Error) -> String {

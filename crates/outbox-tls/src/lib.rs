@@ -1,0 +1,114 @@
+//! Loads CA certificates and client identities for the outbox crates. Internal: this API is not stable.
+//!
+//! Loading blocks on file I/O and is never cached, so callers pick up renewed certificates. Errors name the file but never
+//! quote it, because it may contain a private key.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
+
+pub use rustls;
+use rustls::client::WantsClientCert;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::{ClientConfig, ConfigBuilder, RootCertStore};
+
+/// The PEM files of a TLS client.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Files {
+    /// CA certificates to trust in addition to the system's.
+    pub ca: Option<PathBuf>,
+    /// The client certificate chain and its private key.
+    pub identity: Option<(PathBuf, PathBuf)>,
+}
+
+impl Files {
+    /// Builds a client configuration.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, or if there are no CA certificates at all.
+    pub fn load(&self, provider: Arc<CryptoProvider>) -> io::Result<ClientConfig> {
+        self.build(provider, true)
+    }
+
+    /// Like [`load`](Self::load), but accepts a system without CA certificates. For connections that may stay plaintext.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid.
+    pub fn load_optional(&self, provider: Arc<CryptoProvider>) -> io::Result<ClientConfig> {
+        self.build(provider, false)
+    }
+
+    fn build(&self, provider: Arc<CryptoProvider>, require_roots: bool) -> io::Result<ClientConfig> {
+        let mut roots = match &self.ca {
+            Some(file) => ca_certificates(file, &read(file)?)?,
+            None => RootCertStore::empty(),
+        };
+        let system = rustls_native_certs::load_native_certs();
+        // System stores often contain certificates that rustls cannot parse.
+        roots.add_parsable_certificates(system.certs);
+        if require_roots && roots.is_empty() {
+            let cause = system.errors.first().map(|error| format!(" ({error})")).unwrap_or_default();
+            return Err(io::Error::other(format!(
+                "this system has no CA certificates{cause}; install them or set SSL_CERT_FILE"
+            )));
+        }
+        let builder = builder(provider, roots)?;
+        let Some((cert_file, key_file)) = &self.identity else { return Ok(builder.with_no_client_auth()) };
+        let chain = certificates(cert_file, &read(cert_file)?)?;
+        let key =
+            PrivateKeyDer::from_pem_slice(&read(key_file)?).map_err(|_| invalid(key_file, "no private key in PEM"))?;
+        builder.with_client_auth_cert(chain, key).map_err(|error| invalid(cert_file, error))
+    }
+}
+
+/// Returns the `ring` provider without installing it. The rustls default panics if several providers are compiled in.
+#[must_use]
+pub fn ring() -> Arc<CryptoProvider> {
+    Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Starts a configuration that trusts only `roots`.
+///
+/// # Errors
+/// Fails if the provider has no usable cipher suites.
+pub fn builder(
+    provider: Arc<CryptoProvider>,
+    roots: RootCertStore,
+) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>> {
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    Ok(builder.map_err(io::Error::other)?.with_root_certificates(roots))
+}
+
+/// Parses `pem`, the contents of `file`, as CA certificates.
+///
+/// # Errors
+/// Fails if there is no certificate or any is invalid.
+pub fn ca_certificates(file: &Path, pem: &[u8]) -> io::Result<RootCertStore> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates(file, pem)? {
+        roots.add(certificate).map_err(|error| invalid(file, format_args!("invalid CA certificate: {error}")))?;
+    }
+    Ok(roots)
+}
+
+/// Reads a file.
+///
+/// # Errors
+/// Returns the I/O error, prefixed with the path.
+pub fn read(file: &Path) -> io::Result<Vec<u8>> {
+    // tidy: certificates are renewed while a relay runs, so adapters reload them
+    std::fs::read(file).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.display())))
+}
+
+fn certificates(file: &Path, pem: &[u8]) -> io::Result<Vec<CertificateDer<'static>>> {
+    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
+        Ok(found) if found.is_empty() => Err(invalid(file, "no certificate in PEM")),
+        found => found.map_err(|_| invalid(file, "malformed PEM")),
+    }
+}
+
+fn invalid(file: &Path, problem: impl fmt::Display) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{}: {problem}", file.display()))
+}
