@@ -7,9 +7,11 @@ mod deploy;
 mod links;
 mod migrations;
 mod named_tests;
+mod outline;
 mod runbooks;
 mod source;
 mod sources;
+mod structure;
 
 use std::fmt;
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fs;
 
 use super::source::{Source, is_test_path, test_modules};
-use super::{Finding, adapters, book, links, named_tests, runbooks};
+use super::{Finding, adapters, book, links, named_tests, runbooks, structure};
 use crate::Outcome;
 use crate::cargo::{output, root};
 
@@ -55,6 +55,8 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome<usize> {
             check_sql(path, text, findings);
         }
     }
+    let product = files.iter().filter(|(path, _)| !tests.contains(*path) && !is_test_path(path));
+    structure::check(product.map(|(path, text)| (*path, text.as_str())), findings);
     named_tests::check(&files, findings);
     runbooks::check(&files, findings);
     book::check(&files, findings);
