@@ -6,8 +6,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{Connection as _, PgConnection, Row as _};
 
 use crate::SchemaName;
-use crate::db::sequence;
-use crate::db::session;
+use crate::db::{sequence, session};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 
 /// The server versions that are supported, by major number.

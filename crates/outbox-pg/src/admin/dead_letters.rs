@@ -103,10 +103,7 @@ pub async fn show(
 /// What the database said.
 pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventId) -> Result<u64, sqlx::Error> {
     let sql = schema.sql(include_str!("sql/dead_letters_size.sql"));
-    let asking = sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).bind(event_id.as_uuid());
-    let mut looking = session::looking(conn).await?;
-    let bytes: i64 = asking.fetch_one(&mut *looking).await?;
-    looking.commit().await?;
+    let (bytes,): (i64,) = session::fetch_one(conn, sqlx::query(AssertSqlSafe(sql)).bind(event_id.as_uuid())).await?;
     Ok(bytes.unsigned_abs())
 }
 

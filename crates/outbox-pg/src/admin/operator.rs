@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::db::session::{self, Begin};
+use crate::db::sqlstate;
 
 /// The longest time for one statement, waiting for another operator included.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
@@ -201,11 +202,8 @@ impl Selector {
     where
         Row: for<'r> FromRow<'r, PgRow> + Send + Unpin,
     {
-        let listing = sqlx::query_as_with(AssertSqlSafe(schema.sql(sql)), self.arguments(after, most)?);
-        let mut looking = session::looking(conn).await?;
-        let rows: Vec<Row> = listing.persistent(false).fetch_all(&mut *looking).await?;
-        looking.commit().await?;
-        Ok(rows.into_iter().map(read).collect())
+        let query = sqlx::query_with(AssertSqlSafe(schema.sql(sql)), self.arguments(after, most)?);
+        Ok(session::fetch_all(conn, query).await?.into_iter().map(read).collect())
     }
 }
 
@@ -235,7 +233,7 @@ impl Change {
         let mut tries = 1;
         loop {
             match self.once(conn, schema, selector, operator, after).await {
-                Err(error) if tries < TRIES && is_broken_off(&error) => tries += 1,
+                Err(error) if tries < TRIES && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => tries += 1,
                 made => return made,
             }
         }
@@ -317,12 +315,6 @@ pub(crate) async fn audit(
         .bind(operator.reason.as_deref())
         .bind(operator.os_user.as_deref());
     transaction.execute(audit).await.map(|_| ())
-}
-
-/// A deadlock, or a serialization failure: the other side goes on, and it may be tried again.
-fn is_broken_off(error: &sqlx::Error) -> bool {
-    let code = error.as_database_error().and_then(|error| error.code());
-    matches!(code.as_deref(), Some("40P01" | "40001"))
 }
 
 /// Microseconds since 1970; times that no event has are cut off.

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use outbox_core::Condition;
-use sqlx::{AssertSqlSafe, PgConnection};
+use sqlx::{AssertSqlSafe, PgConnection, Row as _};
 use thiserror::Error;
 use uuid::Uuid;
 
 use crate::Role;
 use crate::SchemaName;
-use crate::db::session;
+use crate::db::{session, sqlstate};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 
 /// Up to here is counted, beyond it estimated or cut: a count of a backlog of millions would be load by itself.
@@ -147,11 +147,9 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
 /// # Errors
 /// What the database said; that events is not there is `RowNotFound` or SQLSTATE 42P01.
 pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -> Result<Pending, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/status_pending.sql")))).persistent(false);
-    let (counted, estimated, first, oldest): (i64, i64, Option<i64>, Option<i64>) =
-        query.bind(above).bind(COUNT_LIMIT.cast_signed()).bind(schema.as_str()).fetch_one(&mut *looking).await?;
-    looking.commit().await?;
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_pending.sql"))));
+    let query = query.bind(above).bind(COUNT_LIMIT.cast_signed()).bind(schema.as_str());
+    let (counted, estimated, first, oldest): (i64, i64, _, Option<i64>) = session::fetch_one(conn, query).await?;
     let counted = capped(counted);
     let rows = if counted.exact { counted.rows } else { unsigned(estimated) };
     Ok(Pending { count: Count { rows, exact: counted.exact }, first, oldest_age: oldest.map(micros) })
@@ -169,10 +167,8 @@ pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Co
 
 /// Retrying events, blocked events and blocked aggregates.
 async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<[Count; 3], sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/status_retries.sql")))).persistent(false);
-    let (all, retrying, blocked, aggregates) = query.bind(COUNT_LIMIT.cast_signed()).fetch_one(&mut *looking).await?;
-    looking.commit().await?;
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_retries.sql"))));
+    let (all, retrying, blocked, aggregates) = session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;
     Ok([retrying, blocked, aggregates].map(|rows| Count { rows: capped(rows).rows, exact: capped(all).exact }))
 }
 
@@ -181,10 +177,8 @@ async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<[C
 /// # Errors
 /// What the database said.
 pub async fn dead_letters(conn: &mut PgConnection, schema: &SchemaName) -> Result<Count, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let query = sqlx::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/status_dead.sql")))).persistent(false);
-    let rows = query.bind(COUNT_LIMIT.cast_signed()).fetch_one(&mut *looking).await?;
-    looking.commit().await?;
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_dead.sql"))));
+    let (rows,) = session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;
     Ok(capped(rows))
 }
 
@@ -201,44 +195,27 @@ async fn in_force(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option
     Ok(fingerprint.flatten())
 }
 
-/// Route, owner, name, version, buckets, microseconds left of the lease, deaths; fingerprint, microseconds since it was told,
-/// condition.
-type OwnerRow = (
-    String,
-    Option<Uuid>,
-    Option<String>,
-    Option<String>,
-    i64,
-    Option<i64>,
-    i32,
-    Option<String>,
-    Option<i64>,
-    Option<String>,
-);
-
 async fn owners(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<RouteOwner>, sqlx::Error> {
-    let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/status_owners.sql")))).persistent(false);
-    let rows: Vec<OwnerRow> = query.fetch_all(conn).await?;
-    let owner = |row: OwnerRow| {
-        let (route, owner, name, version, buckets, lease_left, deaths, fingerprint, told_ago, condition) = row;
-        RouteOwner {
-            route,
-            owner,
-            name,
-            version,
-            buckets: unsigned(buckets),
-            lease_left: lease_left.map(micros),
-            deaths: u32::try_from(deaths).unwrap_or(0),
-            fingerprint,
-            condition: condition.as_deref().and_then(Condition::from_json),
-            told_ago: told_ago.map(micros),
-        }
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_owners.sql"))));
+    let owner = |row: &sqlx::postgres::PgRow| {
+        Ok(RouteOwner {
+            route: row.try_get(0)?,
+            owner: row.try_get(1)?,
+            name: row.try_get(2)?,
+            version: row.try_get(3)?,
+            buckets: unsigned(row.try_get(4)?),
+            lease_left: row.try_get::<Option<i64>, _>(5)?.map(micros),
+            deaths: u32::try_from(row.try_get::<i32, _>(6)?).unwrap_or(0),
+            fingerprint: row.try_get(7)?,
+            told_ago: row.try_get::<Option<i64>, _>(8)?.map(micros),
+            condition: row.try_get::<Option<&str>, _>(9)?.and_then(Condition::from_json),
+        })
     };
-    Ok(rows.into_iter().map(owner).collect())
+    query.persistent(false).fetch_all(conn).await?.iter().map(owner).collect()
 }
 
 fn denied(source: sqlx::Error, schema: &SchemaName, object: &'static str) -> StatusError {
-    if source.as_database_error().and_then(|error| error.code()).as_deref() == Some("42501") {
+    if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&source) {
         // tidy: a sentence for the operator, not a statement that is sent
         let (reader, quoted) = (Role::Reader.of(schema), schema.quoted());
         let grant = format!("GRANT {reader} TO it, or USAGE ON SCHEMA {quoted} and SELECT ON {quoted}.{object}");
@@ -248,7 +225,7 @@ fn denied(source: sqlx::Error, schema: &SchemaName, object: &'static str) -> Sta
     }
 }
 
-fn capped(rows: i64) -> Count {
+pub(crate) fn capped(rows: i64) -> Count {
     let rows = unsigned(rows);
     Count { rows: rows.min(COUNT_LIMIT), exact: rows <= COUNT_LIMIT }
 }

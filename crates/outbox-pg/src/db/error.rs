@@ -1,4 +1,4 @@
-//! What a refusal of the database means to a relay. One pure function.
+//! Converts driver errors into store errors.
 
 use std::error::Error;
 use std::fmt;
@@ -27,7 +27,7 @@ impl fmt::Display for Refusal {
 }
 
 impl Error for Refusal {
-    /// None: the text of a refusal's own source is its own.
+    /// A server error has no source, because `Display` already includes its message.
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match &self.0 {
             sqlx::Error::Database(_) => None,
@@ -55,15 +55,19 @@ pub(crate) fn store_error(doing: &str, error: sqlx::Error) -> StoreError {
     StoreError::new(kind, detail).with_source(Refusal(error))
 }
 
-/// Whether a function of somebody's own said it, such as a trigger's.
-pub(crate) fn is_in_function(error: &StoreError) -> bool {
-    let refusal = error.cause_as::<Refusal>().and_then(|refusal| refusal.0.as_database_error());
-    refusal
-        .and_then(|refusal| refusal.try_downcast_ref::<PgDatabaseError>())
-        .is_some_and(|refusal| refusal.r#where().is_some())
+/// Returns the cause of `error` if the server reported it.
+pub(crate) fn server_error(error: &StoreError) -> Option<&sqlx::Error> {
+    error.cause_as::<Refusal>().map(|cause| &cause.0).filter(|cause| cause.as_database_error().is_some())
 }
 
-/// The meaning of an SQLSTATE, with what to do about it where an operator must.
+/// Whether the error was raised inside a function, such as a trigger.
+pub(crate) fn is_in_function(error: &StoreError) -> bool {
+    server_error(error)
+        .and_then(|cause| cause.as_database_error()?.try_downcast_ref::<PgDatabaseError>()?.r#where())
+        .is_some()
+}
+
+/// Maps an SQLSTATE to an error kind and, if an operator must act, a remedy.
 fn classify(state: &str) -> (StoreErrorKind, &'static str) {
     match state {
         "42P01" | "3F000" | "42703" | "42883" => {

@@ -7,3 +7,4 @@ pub(crate) mod row;
 pub(crate) mod schema;
 pub(crate) mod sequence;
 pub(crate) mod session;
+pub(crate) mod sqlstate;

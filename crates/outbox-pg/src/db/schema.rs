@@ -1,6 +1,6 @@
 //! The name of the schema that holds the outbox: checked once, quoted once.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -103,7 +103,7 @@ impl SchemaName {
         format!("E'{}.{table}'", self.quoted.replace('\\', "\\\\").replace('\'', "''"))
     }
 
-    /// Puts the schema into a statement of `src/sql`.
+    /// Puts the schema into a statement from an `sql/` folder.
     ///
     /// One pass over a text of our own: what is put in is not looked at again, and values are bound, never put in. The
     /// comment at the head stays here: it would travel with each call.
@@ -139,6 +139,18 @@ pub(crate) fn filled(statement: &str, places: &[(impl AsRef<str>, &str)]) -> Str
         text.push_str(rest);
     }
     text
+}
+
+/// An array of ids as a literal.
+pub(crate) fn array_literal(ids: &[impl fmt::Display]) -> String {
+    let mut list = String::with_capacity(4 + ids.len() * 37); // a UUID and a comma
+    list.push_str("'{");
+    for (place, id) in ids.iter().enumerate() {
+        let comma = if place > 0 { "," } else { "" };
+        let _ = write!(list, "{comma}{id}"); // writing to a String can't fail
+    }
+    list.push_str("}'");
+    list
 }
 
 impl Default for SchemaName {

@@ -4,7 +4,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 
 use crate::SchemaName;
 use crate::db::schema::filled;
-use crate::db::session;
+use crate::db::{session, sqlstate};
 
 /// Returns a message for each sequence that is behind, among those that this role may read.
 pub(crate) async fn problems(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
@@ -24,7 +24,7 @@ pub(crate) async fn holds(conn: &mut PgConnection, sql: &str) -> Result<bool, sq
     let result = sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(&mut *savepoint).await;
     savepoint.rollback().await?;
     match result {
-        Err(sqlx::Error::Database(error)) if error.code().is_some_and(|code| code.starts_with("42")) => Ok(false),
+        Err(error) if sqlstate::SYNTAX_OR_ACCESS.matches(&error) => Ok(false),
         result => result,
     }
 }

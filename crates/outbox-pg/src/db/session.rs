@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
-use sqlx::postgres::PgConnection;
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, Postgres, Row as _, Transaction};
+use sqlx::postgres::{PgArguments, PgConnection, PgRow};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, FromRow, Postgres, Row as _, Transaction};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout};
 
@@ -28,7 +28,7 @@ pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
 const FRESH: Duration = Duration::from_secs(1);
 
 /// The longest wait for that sign.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(2);
+const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connections that a route has for its reads, settles and write-backs alone, so that another route whose calls hang
 /// costs it nothing. With one, reads and settles would wait for each other.
@@ -45,7 +45,7 @@ pub(crate) const SHARED: u32 = 2;
 #[derive(Debug)]
 pub(crate) struct Pool {
     connector: Connector,
-    idle: Mutex<Vec<Rested>>,
+    idle: Mutex<Vec<Idle>>,
     shared: Semaphore,
     /// A pooler gives one connection several sessions of the server: these keep no plans for us.
     is_pooled: AtomicBool,
@@ -53,7 +53,7 @@ pub(crate) struct Pool {
 
 /// A connection that nobody uses.
 #[derive(Debug)]
-struct Rested {
+struct Idle {
     connection: PgConnection,
     made: Instant,
     since: Instant,
@@ -83,9 +83,9 @@ impl Pool {
     }
 
     /// The connection that has rested shortest, if there is one and it still works.
-    async fn rested(&self) -> Option<Rested> {
+    async fn rested(&self) -> Option<Idle> {
         let mut last = self.lock().pop()?;
-        if last.since.elapsed() < FRESH || matches!(timeout(SIGN_OF_LIFE, last.connection.ping()).await, Ok(Ok(()))) {
+        if last.since.elapsed() < FRESH || matches!(timeout(PING_TIMEOUT, last.connection.ping()).await, Ok(Ok(()))) {
             return Some(last);
         }
         // The others have rested longer.
@@ -93,7 +93,7 @@ impl Pool {
         None
     }
 
-    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Rested>> {
+    fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Idle>> {
         // A panic while the list was locked leaves a list of connections all the same.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -213,7 +213,7 @@ impl Sessions {
         };
         let permit = permit.map_err(closed)?;
         let (connection, made, plans) = match self.pool.rested().await {
-            Some(Rested { connection, made, plans, .. }) => (connection, made, plans),
+            Some(Idle { connection, made, plans, .. }) => (connection, made, plans),
             None => {
                 let connected = timeout(CONNECT_DEADLINE, self.connect()).await;
                 let late = |_| unavailable(format!("no connection to the database within {CONNECT_DEADLINE:?}"));
@@ -273,7 +273,7 @@ impl Session<'_> {
     /// The call has ended well and left nothing open: the connection may serve another.
     pub(crate) fn keep(self) {
         let Self { connection, made, plans, sessions, .. } = self;
-        sessions.pool.lock().push(Rested { connection, made, since: Instant::now(), plans });
+        sessions.pool.lock().push(Idle { connection, made, since: Instant::now(), plans });
     }
 
     /// Whether it was connected before this moment: the server has not crashed since, which ends all sessions.
@@ -303,15 +303,34 @@ impl Session<'_> {
     }
 }
 
-/// A transaction for one question; where the caller has one open, a savepoint. The driver sends a statement with parameters
-/// in two messages. Outside a transaction a pooler may lead the second to another session, which would then run whatever
-/// somebody else has prepared there.
+/// Begins a transaction, or a savepoint inside an open one. The driver sends parse and bind separately; outside a
+/// transaction, a pooler could route them to different sessions.
 pub(crate) async fn looking(conn: &mut PgConnection) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
     if conn.is_in_transaction() { conn.begin().await } else { conn.begin_with(include_str!("sql/look.sql")).await }
 }
 
-/// What a replica says of events, locks and retries may be long past. It heals by a promotion, or by an address that
-/// leads to the primary again.
+/// Runs one query as an unnamed statement inside [`looking`], which makes it safe behind a pooler.
+pub(crate) async fn fetch_all<T: for<'r> FromRow<'r, PgRow>>(
+    conn: &mut PgConnection,
+    query: Query<'_>,
+) -> sqlx::Result<Vec<T>> {
+    let mut transaction = looking(conn).await?;
+    let rows = query.persistent(false).fetch_all(&mut *transaction).await?;
+    transaction.commit().await?;
+    rows.iter().map(|row| T::from_row(row)).collect()
+}
+
+/// Like [`fetch_all`], for a query that returns one row.
+pub(crate) async fn fetch_one<T: for<'r> FromRow<'r, PgRow>>(
+    conn: &mut PgConnection,
+    query: Query<'_>,
+) -> sqlx::Result<T> {
+    fetch_all(conn, query).await?.pop().ok_or(sqlx::Error::RowNotFound)
+}
+
+type Query<'q> = sqlx::query::Query<'q, Postgres, PgArguments>;
+
+/// A replica's view of events and locks is stale. It counts as unavailable, since a failover resolves it.
 pub(crate) fn replica() -> StoreError {
     unavailable("the server is a replica; a relay needs the primary".to_owned())
 }

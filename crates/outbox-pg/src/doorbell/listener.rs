@@ -18,7 +18,7 @@ const RETURNED: &str = "returned";
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
 /// The longest wait for an answer to a statement that never waits for a lock.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a notification to itself may take: without one there is no session, only somebody's connection.
 const ECHO_DEADLINE: Duration = Duration::from_secs(2);
@@ -27,11 +27,11 @@ const ECHO_DEADLINE: Duration = Duration::from_secs(2);
 const LOOKS: usize = 10;
 
 /// An idle session is asked for a sign of life this often: the driver has no keepalive of its own.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Why there is no doorbell.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Silent {
+pub(super) enum ListenError {
     /// The trigger that rings is missing or disabled.
     #[error(
         "the trigger outbox_doorbell on {schema}.events is missing or disabled; run `outbox-relay migrate up --doorbell`"
@@ -66,7 +66,7 @@ pub(super) enum Silent {
 }
 
 #[derive(Debug)]
-pub(super) struct Line {
+pub(super) struct Listener {
     listener: PgListener,
     /// The number of the table `events`, whose trigger rings.
     events: i64,
@@ -75,13 +75,13 @@ pub(super) struct Line {
     answered: Instant,
 }
 
-impl Line {
+impl Listener {
     /// Connects, listens, and proves that a notification reaches this session before anything is held by it.
     pub(super) async fn open(
         listening: &Connector,
         notifying: &Connector,
         schema: &SchemaName,
-    ) -> Result<Self, Silent> {
+    ) -> Result<Self, ListenError> {
         let (second, host) = listening.select_host().await?;
         let connecting = async {
             // Of one connection, which the listener keeps; a lost one is never replaced behind our back.
@@ -96,18 +96,18 @@ impl Line {
         let events = rings_for(&mut listener, schema).await?;
         prove(&mut listener, second, notifying).await?;
         let channel = format!("outbox_{events}");
-        within(ANSWER_DEADLINE, listener.listen(&channel)).await?;
+        within(RESPONSE_TIMEOUT, listener.listen(&channel)).await?;
         let settings = sqlx::raw_sql(include_str!("sql/doorbell_session.sql"));
-        within(ANSWER_DEADLINE, listener.execute(settings)).await?;
+        within(RESPONSE_TIMEOUT, listener.execute(settings)).await?;
         Ok(Self { listener, events, schema: schema.clone(), channel, answered: Instant::now() })
     }
 
     /// Forgets what has rung so far, and then tries to get the key. Never waits for it.
-    pub(super) async fn ask(&mut self) -> Result<Key, Silent> {
+    pub(super) async fn ask(&mut self) -> Result<Key, ListenError> {
         while self.listener.next_buffered().is_some() {}
         // Prepared once: the session is proved to be its own.
         let ask = sqlx::query_as(include_str!("sql/doorbell_ask.sql")).bind(self.events);
-        let answer: (bool, bool) = within(ANSWER_DEADLINE, ask.fetch_one(&mut self.listener)).await?;
+        let answer: (bool, bool) = within(RESPONSE_TIMEOUT, ask.fetch_one(&mut self.listener)).await?;
         self.answered = Instant::now();
         Ok(match answer {
             (true, _) => Key::Got,
@@ -117,25 +117,25 @@ impl Line {
     }
 
     /// Gives the key back, and notifies whom it covered.
-    pub(super) async fn give_back(&mut self) -> Result<(), Silent> {
+    pub(super) async fn give_back(&mut self) -> Result<(), ListenError> {
         let back = sqlx::query(include_str!("sql/doorbell_give_back.sql")).persistent(false);
         let back = back.bind(self.events).bind(&self.channel).bind(RETURNED).execute(&mut self.listener);
-        within(ANSWER_DEADLINE, back).await?;
+        within(RESPONSE_TIMEOUT, back).await?;
         self.answered = Instant::now();
         Ok(())
     }
 
     /// Whether commits that notify wait for each other at this moment.
-    pub(super) async fn is_crowded(&mut self) -> Result<bool, Silent> {
+    pub(super) async fn is_crowded(&mut self) -> Result<bool, ListenError> {
         let crowded = sqlx::query_scalar(include_str!("sql/doorbell_crowd.sql")).fetch_one(&mut self.listener);
-        let crowded = within(ANSWER_DEADLINE, crowded).await?;
+        let crowded = within(RESPONSE_TIMEOUT, crowded).await?;
         self.answered = Instant::now();
         Ok(crowded)
     }
 
     /// Takes what rings, for as long as nobody waits for it: what is not read stays in the server's queue, which is one for
     /// all its databases. Returns when the session is lost.
-    pub(super) async fn ignore(&mut self) -> Silent {
+    pub(super) async fn ignore(&mut self) -> ListenError {
         loop {
             if let Err(why) = self.rung(Cover::Other).await {
                 return why;
@@ -145,14 +145,14 @@ impl Line {
 
     /// Whether the last sign of life is old.
     pub(super) fn is_silent(&self) -> bool {
-        self.answered.elapsed() >= SIGN_OF_LIFE
+        self.answered.elapsed() >= PING_INTERVAL
     }
 
     /// A sign of life, if the last one is old: whether the trigger is there still, and the table.
-    pub(super) async fn check(&mut self) -> Result<(), Silent> {
+    pub(super) async fn check(&mut self) -> Result<(), ListenError> {
         if self.is_silent() {
             if rings_for(&mut self.listener, &self.schema).await? != self.events {
-                return Err(Silent::Replaced { schema: self.schema.quoted().to_owned() });
+                return Err(ListenError::Replaced { schema: self.schema.quoted().to_owned() });
             }
             self.answered = Instant::now();
         }
@@ -162,8 +162,8 @@ impl Line {
     /// Returns who has rung, when somebody has for a relay that is covered so.
     ///
     /// Cancel safe: what has arrived and is not returned is returned by the next call, or forgotten by
-    /// [`Line::ask`].
-    pub(super) async fn rung(&mut self, cover: Cover) -> Result<Ring, Silent> {
+    /// [`Listener::ask`].
+    pub(super) async fn rung(&mut self, cover: Cover) -> Result<Ring, ListenError> {
         loop {
             match self.listener.try_recv().await {
                 Ok(Some(heard)) if heard.channel() == self.channel => {
@@ -175,7 +175,7 @@ impl Line {
                     }
                 }
                 Ok(Some(_)) => {}
-                Ok(None) => return Err(Silent::Closed),
+                Ok(None) => return Err(ListenError::Closed),
                 Err(error) => return Err(error.into()),
             }
         }
@@ -183,7 +183,7 @@ impl Line {
 }
 
 /// The number of the table whose trigger rings.
-async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, Silent> {
+async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, ListenError> {
     let looking = async {
         // In a transaction: at first nothing has proved that this is one session.
         let mut looking = Acquire::begin(listener).await?;
@@ -192,21 +192,21 @@ async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64
         looking.commit().await?;
         Ok(ready)
     };
-    match within(ANSWER_DEADLINE, looking).await? {
+    match within(RESPONSE_TIMEOUT, looking).await? {
         Some((events, true)) => Ok(events),
-        _ => Err(Silent::NoTrigger { schema: schema.quoted().to_owned() }),
+        _ => Err(ListenError::NoTrigger { schema: schema.quoted().to_owned() }),
     }
 }
 
 /// Proves that this session is nobody else's, and that a notification from another connection reaches it.
-async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Connector) -> Result<(), Silent> {
+async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Connector) -> Result<(), ListenError> {
     // First without listening: in a pooler's session that would last, and its next users get what they never asked for.
     if within(CONNECT_DEADLINE, is_shared(listener, second)).await? {
-        return Err(Silent::Shared);
+        return Err(ListenError::Shared);
     }
-    within(ANSWER_DEADLINE, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_forget.sql")))).await?;
+    within(RESPONSE_TIMEOUT, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_forget.sql")))).await?;
     let echo = format!("outbox_echo_{}", Uuid::now_v7().simple());
-    within(ANSWER_DEADLINE, listener.listen(&echo)).await?;
+    within(RESPONSE_TIMEOUT, listener.listen(&echo)).await?;
     let mut other = notifying.connect().await?;
     let sent = async {
         let mut transaction = Connection::begin(&mut other).await?;
@@ -217,7 +217,7 @@ async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Conn
     };
     within(CONNECT_DEADLINE, sent).await?;
     heard(listener, &echo).await?;
-    within(ANSWER_DEADLINE, listener.unlisten(&echo)).await
+    within(RESPONSE_TIMEOUT, listener.unlisten(&echo)).await
 }
 
 /// Whether a pooler in transaction mode stands between: then two connections meet one session of the server sooner or
@@ -246,22 +246,22 @@ async fn which(conn: impl Executor<'_, Database = Postgres>) -> Result<i32, sqlx
     conn.fetch_one(sqlx::raw_sql(include_str!("sql/doorbell_which.sql"))).await?.try_get(0)
 }
 
-async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), Silent> {
+async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), ListenError> {
     let deadline = Instant::now() + ECHO_DEADLINE;
     loop {
         match timeout_at(deadline, listener.try_recv()).await {
             Ok(Ok(Some(heard))) if heard.channel() == channel => return Ok(()),
             Ok(Ok(Some(_))) => {}
-            Ok(Ok(None)) => return Err(Silent::Closed),
+            Ok(Ok(None)) => return Err(ListenError::Closed),
             Ok(Err(error)) => return Err(error.into()),
-            Err(_) => return Err(Silent::NoEcho),
+            Err(_) => return Err(ListenError::NoEcho),
         }
     }
 }
 
-async fn within<T>(deadline: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, Silent> {
+async fn within<T>(deadline: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, ListenError> {
     match timeout(deadline, call).await {
         Ok(result) => Ok(result?),
-        Err(_) => Err(Silent::Late(deadline)),
+        Err(_) => Err(ListenError::Late(deadline)),
     }
 }

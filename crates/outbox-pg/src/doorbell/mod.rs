@@ -18,8 +18,8 @@ use outbox_core::units::format_duration;
 use outbox_core::{Beat, ConfigError, WakeCause, Wakeup};
 use tokio::time::{Instant, sleep};
 
-use self::listener::{Line, Silent};
-use self::notify_rate::Habit;
+use self::listener::{ListenError, Listener};
+use self::notify_rate::NotifyRate;
 use self::routes::{RouteWakeup, Routes};
 use self::state::{Bell, Cover, Key, Seen};
 use crate::db::config::PgConfig;
@@ -69,19 +69,19 @@ impl DoorbellHealth {
 /// Why a doorbell would not hear a commit. The text says what helps, in one line and without secrets.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub struct DoorbellError(Silent);
+pub struct DoorbellError(ListenError);
 
 impl DoorbellError {
     /// Whether the trigger is missing or disabled, so that nobody rings.
     #[must_use]
     pub const fn lacks_trigger(&self) -> bool {
-        matches!(self.0, Silent::NoTrigger { .. })
+        matches!(self.0, ListenError::NoTrigger { .. })
     }
 
     /// Whether notifications don't reach the connection, as behind a pooler in transaction mode.
     #[must_use]
     pub const fn lacks_notifications(&self) -> bool {
-        matches!(self.0, Silent::Shared | Silent::NoEcho)
+        matches!(self.0, ListenError::Shared | ListenError::NoEcho)
     }
 }
 
@@ -120,7 +120,7 @@ impl Doorbell {
     /// # Errors
     /// [`DoorbellError`]: why it would not hear a commit.
     pub async fn check(&self) -> Result<(), DoorbellError> {
-        let opened = Line::open(&self.listening, &self.notifying, &self.schema).await;
+        let opened = Listener::open(&self.listening, &self.notifying, &self.schema).await;
         opened.map(drop).map_err(DoorbellError)
     }
 
@@ -132,7 +132,7 @@ impl Doorbell {
         let _awake = self.routes.awake_at_the_end();
         let mut told = String::new();
         loop {
-            let why = match Line::open(&self.listening, &self.notifying, &self.schema).await {
+            let why = match Listener::open(&self.listening, &self.notifying, &self.schema).await {
                 Ok(mut line) => {
                     tracing::info!("listening for commit notifications; idle routes wake on commit");
                     told.clear();
@@ -157,19 +157,19 @@ impl Doorbell {
     }
 
     /// Goes from state to state until the session is lost.
-    async fn serve(&self, line: &mut Line) -> Silent {
+    async fn serve(&self, line: &mut Listener) -> ListenError {
         let mut bell = Bell::Awake;
         // A ring wakes all relays together: the fallback parts them again.
         let (opened, beat) = (Instant::now(), Beat::new(self.fallback, fastrand::f64()));
-        let mut habit = Habit::default();
+        let mut rate = NotifyRate::default();
         let (mut pause, mut found) = (*BUSY_PAUSES.start(), self.routes.found());
         // A commit has rung, and what it told of is not all read yet.
         let (mut cause, mut is_rung) = (WakeCause::Check, false);
         loop {
             let seen = match bell {
                 Bell::Awake => {
-                    habit.rests();
-                    let linger = if habit.is_rare() { Duration::ZERO } else { LINGER };
+                    rate.rests();
+                    let linger = if rate.is_rare() { Duration::ZERO } else { LINGER };
                     tokio::select! {
                         () = self.routes.until_idle(linger) => Ok(Seen::Nothing),
                         lost = line.ignore() => Err(lost),
@@ -178,7 +178,7 @@ impl Doorbell {
                 Bell::Asking => {
                     let answer = self.while_awake(line.is_silent(), line.ask()).await;
                     if matches!(answer, Ok(Key::Busy)) {
-                        habit.kept_awake();
+                        rate.kept_awake();
                         let is_quiet = std::mem::replace(&mut found, self.routes.found()) == found;
                         pause = if is_quiet { (pause * 2).min(*BUSY_PAUSES.end()) } else { *BUSY_PAUSES.start() };
                         sleep(pause).await;
@@ -186,7 +186,7 @@ impl Doorbell {
                     answer.map(Seen::Answer)
                 }
                 Bell::Verifying(cover) => {
-                    habit.listens(Instant::now());
+                    rate.listens(Instant::now());
                     let verified = self.routes.read_once_more(std::mem::replace(&mut cause, WakeCause::Check));
                     tokio::select! {
                         seen = verified => Ok(seen),
@@ -210,23 +210,23 @@ impl Doorbell {
             };
             match seen {
                 Seen::Rung => {
-                    habit.rang(Instant::now(), self.routes.reading());
+                    rate.rang(Instant::now(), self.routes.reading());
                     (cause, is_rung) = (WakeCause::Doorbell, true);
-                    if habit.may_be_crowded() && bell.holds_key() {
+                    if rate.may_be_crowded() && bell.holds_key() {
                         match line.is_crowded().await {
-                            Ok(true) => habit.crowded(),
+                            Ok(true) => rate.crowded(),
                             Ok(false) => {}
                             Err(why) => return why,
                         }
                     }
                 }
                 // Its holder had a reason, which the other relays need not find out one by one.
-                Seen::Returned => habit.crowded(),
+                Seen::Returned => rate.crowded(),
                 Seen::Nothing => is_rung = false,
                 _ => {}
             }
             // Work that no commit has told of may mean that nobody rings any more. And who owns nothing has no use for the key.
-            let stays = is_rung && habit.is_rare() && self.routes.reading() > 0;
+            let stays = is_rung && rate.is_rare() && self.routes.reading() > 0;
             let next = bell.after(if stays { seen.when_rare() } else { seen });
             if next.is_awake() && !bell.is_awake() {
                 self.routes.wake(WakeCause::Doorbell);
@@ -238,7 +238,7 @@ impl Doorbell {
     }
 
     /// What the fallback finds to do. To ask for the key is a sign of life too.
-    async fn fall_back(&self, line: &mut Line, cover: Cover) -> Result<Seen, Silent> {
+    async fn fall_back(&self, line: &mut Listener, cover: Cover) -> Result<Seen, ListenError> {
         match cover {
             Cover::Other if line.is_silent() => Ok(Seen::Doubtful),
             _ => self.while_awake(line.is_silent(), line.check()).await.map(|()| Seen::Look),

@@ -19,7 +19,7 @@ const PAST: u32 = 3;
 
 /// The average time without a ring while a relay would hear one, the last times counting most.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Habit {
+pub(super) struct NotifyRate {
     average: Duration,
     /// Since when nothing has rung. `None` while no ring would be heard.
     quiet_since: Option<Instant>,
@@ -27,13 +27,13 @@ pub(super) struct Habit {
     rings: u32,
 }
 
-impl Default for Habit {
+impl Default for NotifyRate {
     fn default() -> Self {
         Self { average: LONGEST, quiet_since: None, rings: 0 }
     }
 }
 
-impl Habit {
+impl NotifyRate {
     /// From now on a commit rings, if it did not before.
     pub(super) fn listens(&mut self, now: Instant) {
         self.quiet_since.get_or_insert(now);
@@ -80,13 +80,13 @@ mod tests {
 
     #[test]
     fn a_few_rings_tell_a_busy_time_and_a_few_its_end() {
-        let (mut habit, mut now) = (Habit::default(), Instant::now());
-        habit.listens(now);
+        let (mut rate, mut now) = (NotifyRate::default(), Instant::now());
+        rate.listens(now);
         let mut until = |gap, rare| {
             (1..).find(|_| {
                 now += Duration::from_millis(gap);
-                habit.rang(now, 1);
-                habit.is_rare() == rare
+                rate.rang(now, 1);
+                rate.is_rare() == rare
             })
         };
         assert_eq!(until(60_000, true), Some(1));
@@ -98,10 +98,10 @@ mod tests {
     #[test]
     fn what_many_routes_read_for_is_rare_when_it_is_rarer() {
         let after = |gap, routes| {
-            let (mut habit, begun) = (Habit::default(), Instant::now());
-            habit.listens(begun);
-            (1..=20).for_each(|ring| habit.rang(begun + Duration::from_millis(gap) * ring, routes));
-            habit.is_rare()
+            let (mut rate, begun) = (NotifyRate::default(), Instant::now());
+            rate.listens(begun);
+            (1..=20).for_each(|ring| rate.rang(begun + Duration::from_millis(gap) * ring, routes));
+            rate.is_rare()
         };
         assert_eq!(
             [after(10, 0), after(10, 1), after(10, 2), after(10, 3), after(50, 10)],
@@ -111,25 +111,25 @@ mod tests {
 
     #[test]
     fn commits_that_wait_for_each_other_are_not_rare() {
-        let (mut habit, begun) = (Habit::default(), Instant::now());
-        habit.listens(begun);
-        let ring = |habit: &mut Habit, number| {
-            habit.rang(begun + Duration::from_millis(5) * number, 1);
-            habit.may_be_crowded()
+        let (mut rate, begun) = (NotifyRate::default(), Instant::now());
+        rate.listens(begun);
+        let ring = |rate: &mut NotifyRate, number| {
+            rate.rang(begun + Duration::from_millis(5) * number, 1);
+            rate.may_be_crowded()
         };
-        let asked: Vec<u32> = (0..20).filter(|number| ring(&mut habit, *number)).collect();
+        let asked: Vec<u32> = (0..20).filter(|number| ring(&mut rate, *number)).collect();
         assert_eq!(asked, [0, 8, 16]);
-        habit.crowded();
-        assert!(!habit.is_rare());
-        assert!(!ring(&mut habit, 20) && !habit.is_rare());
+        rate.crowded();
+        assert!(!rate.is_rare());
+        assert!(!ring(&mut rate, 20) && !rate.is_rare());
     }
 
     #[test]
     fn who_never_gets_to_sleep_learns_that_it_is_busy() {
-        let mut habit = Habit::default();
+        let mut rate = NotifyRate::default();
         let tries = (1..).find(|_| {
-            habit.kept_awake();
-            !habit.is_rare()
+            rate.kept_awake();
+            !rate.is_rare()
         });
         assert_eq!(tries, Some(5));
     }

@@ -27,6 +27,7 @@ use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
 use thiserror::Error;
 
 use crate::SchemaName;
+use crate::db::sqlstate;
 
 /// The minimum retention for [`Inbox::purge`]: two weeks.
 ///
@@ -242,13 +243,11 @@ impl Inbox {
         }
     }
 
-    /// Names what happened, by SQLSTATE: <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
     fn error(&self, source: sqlx::Error) -> InboxError {
         let schema = || self.schema.to_string();
-        match source.as_database_error().and_then(|error| error.code()).as_deref() {
-            // undefined_table, invalid_schema_name, undefined_column
-            Some("42P01" | "3F000" | "42703") => InboxError::Missing { schema: schema(), source },
-            Some("42501") => InboxError::Denied { schema: schema(), source },
+        match source {
+            _ if sqlstate::MISSING_OBJECT.matches(&source) => InboxError::Missing { schema: schema(), source },
+            _ if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&source) => InboxError::Denied { schema: schema(), source },
             _ => InboxError::Database(source),
         }
     }

@@ -12,32 +12,32 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::admin::dead_letters;
 use crate::admin::operator::{self, Operator, Selector, micros};
-use crate::admin::status::{COUNT_LIMIT, Count};
+use crate::admin::status::{COUNT_LIMIT, Count, capped};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::schema::SchemaName;
 use crate::db::session::{self, Begin};
 
 /// Between two rounds. Partitions are made three days ahead.
-const LOOK_AGAIN: Duration = Duration::from_secs(3600);
+const INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The first and the longest pause after something stood in the way, such as a long query over the history.
 const TRY_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// So many failures in a row are told: a short query that holds a lock is no trouble.
-const TOLD_FROM: u32 = 3;
+/// So many failures in a row are logged: a short query that holds a lock is no trouble.
+const WARN_AFTER: u32 = 3;
 
 /// The longest time for one step, a few megabytes or a partition.
-const STEP_LIMIT: Duration = Duration::from_secs(20);
+const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The same where a large default partition has to be looked through: a hundred gigabytes.
-const PROOF_LIMIT: Duration = Duration::from_secs(600);
+const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// On top of the limits that the server keeps.
-const WAY: Duration = Duration::from_secs(10);
+const NETWORK_MARGIN: Duration = Duration::from_secs(10);
 
 /// Between two pieces of the default partition or of the dead letters, so that deletions are no burden.
-const PACE: Duration = Duration::from_millis(100);
+const BATCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// Why dead letters went, as the table `audit` tells it.
 const DEAD_LETTERS_REASON: &str = "older than dead_letters.keep";
@@ -66,7 +66,7 @@ pub struct Retention {
     progress: Arc<Progress>,
     begin: Begin,
     failures: u32,
-    told: Option<String>,
+    logged: Option<String>,
 }
 
 #[derive(Debug)]
@@ -119,18 +119,11 @@ pub struct Purged {
     pub next: Option<i64>,
 }
 
-/// Who looks after the partitions at this moment.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    Ours,
-    Anothers,
-}
-
 /// What ended a round.
 #[derive(Debug)]
-enum Trouble {
-    Refused(String),
-    Away(String),
+enum Failure {
+    Rejected(String),
+    Unavailable(String),
 }
 
 impl Retention {
@@ -143,7 +136,7 @@ impl Retention {
         let (published, dead_letters) = (AtomicU64::new(0), AtomicU64::new(0));
         let progress = Arc::new(Progress { done: Mutex::new(Instant::now()), published, dead_letters });
         let begin = Begin::new(&schema);
-        Ok(Self { connector, schema, history: None, dead_letters: None, progress, begin, failures: 0, told: None })
+        Ok(Self { connector, schema, history: None, dead_letters: None, progress, begin, failures: 0, logged: None })
     }
 
     /// Keeps published events for so long, and up to one partition longer. Default: for ever.
@@ -180,10 +173,10 @@ impl Retention {
             match self.round().await {
                 Ok(()) => {
                     *self.progress.done() = Instant::now();
-                    (self.failures, self.told, pause, after_failure) = (0, None, LOOK_AGAIN, first);
+                    (self.failures, self.logged, pause, after_failure) = (0, None, INTERVAL, first);
                 }
-                Err(trouble) => {
-                    self.tell(trouble);
+                Err(failure) => {
+                    self.log_failure(failure);
                     after_failure = (2 * after_failure).min(longest);
                 }
             }
@@ -192,69 +185,69 @@ impl Retention {
         }
     }
 
-    fn tell(&mut self, trouble: Trouble) {
+    fn log_failure(&mut self, failure: Failure) {
         self.failures = self.failures.saturating_add(1);
-        match trouble {
-            Trouble::Refused(error) if self.failures >= TOLD_FROM && self.told.as_ref() != Some(&error) => {
+        match failure {
+            Failure::Rejected(error) if self.failures >= WARN_AFTER && self.logged.as_ref() != Some(&error) => {
                 tracing::warn!(error, "retention cleanup or partition maintenance failed; will retry");
-                self.told = Some(error);
+                self.logged = Some(error);
             }
             // An outage is told by the routes.
-            Trouble::Refused(error) | Trouble::Away(error) => {
+            Failure::Rejected(error) | Failure::Unavailable(error) => {
                 tracing::debug!(error, "what is old is not removed");
             }
         }
     }
 
-    async fn round(&self) -> Result<(), Trouble> {
+    async fn round(&self) -> Result<(), Failure> {
         let mut conn = self.connector.connect().await.map_err(|error| match error.kind() {
-            outbox_core::StoreErrorKind::Unavailable => Trouble::Away(error.to_string()),
-            _ => Trouble::Refused(error.to_string()),
+            outbox_core::StoreErrorKind::Unavailable => Failure::Unavailable(error.to_string()),
+            _ => Failure::Rejected(error.to_string()),
         })?;
-        let now = within(STEP_LIMIT, operator::now(&mut conn)).await?;
+        let now = within(STEP_TIMEOUT, operator::now(&mut conn)).await?;
         // What stands in the way of one holds up the other no longer than a round.
         let letters = match self.dead_letters {
             Some(keep) => self.dead_letters(&mut conn, now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)).await,
             None => Ok(()),
         };
         if let Some((keep, partition)) = self.history {
-            while within(PROOF_LIMIT, self.extend(&mut conn, partition)).await? {}
+            while within(SCAN_TIMEOUT, self.extend(&mut conn, partition)).await? {}
             self.published(&mut conn, now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)).await?;
         }
         // The server notices the closed socket if the goodbye does not arrive.
-        let _ = within(STEP_LIMIT, conn.close()).await;
+        let _ = within(STEP_TIMEOUT, conn.close()).await;
         letters
     }
 
-    async fn dead_letters(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), Trouble> {
+    async fn dead_letters(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), Failure> {
         let selector = Selector { before: Some(before), ..Selector::default() };
         let operator = Operator { os_user: None, reason: Some(DEAD_LETTERS_REASON.to_owned()) };
         let mut next = Some(0);
         while let Some(after) = next {
             let discard = dead_letters::discard(conn, &self.schema, &selector, &operator, after);
-            let changed = within(STEP_LIMIT, discard).await?;
+            let changed = within(STEP_TIMEOUT, discard).await?;
             self.progress.dead_letters.fetch_add(changed.affected, Relaxed);
             if changed.affected > 0 {
                 tracing::info!(events = changed.affected, "deleted expired dead letters");
             }
             next = changed.next;
             if next.is_some() {
-                sleep(PACE).await;
+                sleep(BATCH_PAUSE).await;
             }
         }
         Ok(())
     }
 
-    async fn published(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), Trouble> {
+    async fn published(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), Failure> {
         let mut next = Some(0);
         while let Some(page) = next {
-            let purged = within(STEP_LIMIT, self.purge(conn, before, page)).await?;
+            let purged = within(STEP_TIMEOUT, self.purge(conn, before, page)).await?;
             self.progress.published.fetch_add(purged.events, Relaxed);
             next = purged.next;
             if let Some(partition) = purged.partition {
                 tracing::info!(partition, events = purged.events, "dropped an expired history partition");
             } else if next.is_some() {
-                sleep(PACE).await;
+                sleep(BATCH_PAUSE).await;
             }
         }
         Ok(())
@@ -263,7 +256,7 @@ impl Retention {
     /// Whether there may be more to do.
     async fn extend(&self, conn: &mut PgConnection, partition: Partition) -> Result<bool, sqlx::Error> {
         let mut more = false;
-        if self.begin(conn, PROOF_LIMIT).await? == Turn::Ours {
+        if self.try_lock(conn, SCAN_TIMEOUT).await? {
             let extend = self.schema.sql(include_str!("sql/history_extend.sql"));
             let extend = sqlx::query_scalar(AssertSqlSafe(extend)).persistent(false);
             more = extend.bind(partition == Partition::Month).fetch_one(&mut *conn).await?;
@@ -274,27 +267,27 @@ impl Retention {
 
     async fn purge(&self, conn: &mut PgConnection, before: SystemTime, page: i64) -> Result<Purged, sqlx::Error> {
         let mut purged = Purged { partition: None, events: 0, next: None };
-        if self.begin(conn, STEP_LIMIT).await? == Turn::Ours {
+        if self.try_lock(conn, STEP_TIMEOUT).await? {
             purged = remove(conn, &self.schema, before, page).await?;
         }
         conn.execute(sqlx::raw_sql("COMMIT")).await?;
         Ok(purged)
     }
 
-    async fn begin(&self, conn: &mut PgConnection, limit: Duration) -> Result<Turn, sqlx::Error> {
+    /// Begins a transaction and returns whether it got the maintenance lock.
+    async fn try_lock(&self, conn: &mut PgConnection, limit: Duration) -> Result<bool, sqlx::Error> {
         conn.execute(sqlx::raw_sql(AssertSqlSafe(self.begin.sql(limit)))).await?;
         let turn = sqlx::query_scalar(include_str!("sql/history_turn.sql")).persistent(false);
-        let ours: bool = turn.bind(self.schema.as_str()).fetch_one(conn).await?;
-        Ok(if ours { Turn::Ours } else { Turn::Anothers })
+        turn.bind(self.schema.as_str()).fetch_one(conn).await
     }
 }
 
-async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, Trouble> {
-    match timeout(limit + WAY, call).await {
+async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, Failure> {
+    match timeout(limit + NETWORK_MARGIN, call).await {
         Ok(Ok(answer)) => Ok(answer),
-        Ok(Err(sqlx::Error::Database(error))) => Err(Trouble::Refused(error.message().to_owned())),
-        Ok(Err(error)) => Err(Trouble::Away(error.to_string())),
-        Err(_) => Err(Trouble::Away(format!("no answer within {limit:?}"))),
+        Ok(Err(sqlx::Error::Database(error))) => Err(Failure::Rejected(error.message().to_owned())),
+        Ok(Err(error)) => Err(Failure::Unavailable(error.to_string())),
+        Err(_) => Err(Failure::Unavailable(format!("no answer within {limit:?}"))),
     }
 }
 
@@ -340,12 +333,8 @@ pub async fn purge(
 /// What the database said.
 pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemTime) -> Result<Count, sqlx::Error> {
     let sql = schema.sql(include_str!("sql/history_old.sql"));
-    let counting = sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false);
-    let mut looking = session::looking(conn).await?;
-    let rows: i64 = counting.bind(micros(before)).bind(COUNT_LIMIT.cast_signed() + 1).fetch_one(&mut *looking).await?;
-    looking.commit().await?;
-    let rows = rows.unsigned_abs();
-    Ok(Count { rows: rows.min(COUNT_LIMIT), exact: rows <= COUNT_LIMIT })
+    let query = sqlx::query(AssertSqlSafe(sql)).bind(micros(before)).bind(COUNT_LIMIT.cast_signed() + 1);
+    session::fetch_one(conn, query).await.map(|(rows,)| capped(rows))
 }
 
 /// The statements that give this role what [`Retention::with_history`] needs and it lacks. Reads the catalog only.
@@ -368,9 +357,6 @@ pub async fn missing_rights_to_dead_letters(
 }
 
 async fn missing(conn: &mut PgConnection, schema: &SchemaName, sql: &'static str) -> Result<Vec<String>, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let asking = sqlx::query_scalar(sql).persistent(false).bind(schema.as_str());
-    let missing = asking.fetch_all(&mut *looking).await?;
-    looking.commit().await?;
-    Ok(missing)
+    let rows = session::fetch_all(conn, sqlx::query(sql).bind(schema.as_str())).await?;
+    Ok(rows.into_iter().map(|(grant,)| grant).collect())
 }

@@ -189,19 +189,14 @@ fn answer<T>(asked: Result<T, sqlx::Error>, refused: &mut Option<String>) -> Res
 type Writer = (String, Option<i64>);
 
 async fn writers(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Writer>, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/sample_writers.sql")))).persistent(false);
-    let writers = query.bind(MAX_WRITERS).fetch_all(&mut *looking).await?;
-    looking.commit().await?;
-    Ok(writers)
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_writers.sql"))));
+    session::fetch_all(conn, query.bind(MAX_WRITERS)).await
 }
 
 /// The age of the oldest snapshot, and the dead rows of `events`.
 async fn vacuum(conn: &mut PgConnection, schema: &SchemaName) -> Result<(u64, u64), sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/sample_vacuum.sql")))).persistent(false);
-    let (age, dead): (i64, i64) = query.fetch_one(&mut *looking).await?;
-    looking.commit().await?;
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_vacuum.sql"))));
+    let (age, dead): (i64, i64) = session::fetch_one(conn, query).await?;
     Ok((u64::try_from(age).unwrap_or(0), u64::try_from(dead).unwrap_or(0)))
 }
 

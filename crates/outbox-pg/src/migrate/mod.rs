@@ -20,6 +20,7 @@ pub use self::script::{sql, sql_from};
 use self::steps::{STEPS, Step};
 use crate::SchemaName;
 use crate::db::session;
+use crate::db::sqlstate::LOCK_TIMEOUT;
 
 /// How long a runner waits for other runners: far longer than a migration takes.
 const WAIT_FOR_RUNNERS: Duration = Duration::from_secs(60);
@@ -206,11 +207,11 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
 /// # Cancel safety
 /// As [`up`].
 pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
-    let done = take_back(conn, schema, target).await;
+    let done = revert(conn, schema, target).await;
     name_holders(conn, schema, done).await
 }
 
-async fn take_back(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
+async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
     let mut tx = begin(conn, schema).await?;
     let (mut done, begun) = (Vec::new(), Instant::now());
     if found(&mut tx, schema).await?.1 {
@@ -239,7 +240,7 @@ async fn take_back(conn: &mut PgConnection, schema: &SchemaName, target: i64) ->
 /// # Cancel safety
 /// As [`up`].
 pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
-    let changed = hang_or_take(conn, schema, true).await;
+    let changed = set_doorbell(conn, schema, true).await;
     name_holders(conn, schema, changed).await
 }
 
@@ -253,11 +254,11 @@ pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Resul
 /// # Cancel safety
 /// As [`up`].
 pub async fn remove_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
-    let changed = hang_or_take(conn, schema, false).await;
+    let changed = set_doorbell(conn, schema, false).await;
     name_holders(conn, schema, changed).await
 }
 
-async fn hang_or_take(conn: &mut PgConnection, schema: &SchemaName, wanted: bool) -> Result<bool, MigrateError> {
+async fn set_doorbell(conn: &mut PgConnection, schema: &SchemaName, wanted: bool) -> Result<bool, MigrateError> {
     let mut tx = begin(conn, schema).await?;
     let ready = sqlx::query_as(DOORBELL_READY).persistent(false).bind(schema.as_str());
     let ready: Option<(i64, bool)> = ready.fetch_optional(&mut *tx).await?;
@@ -337,7 +338,9 @@ async fn name_holders<T>(
     done: Result<T, MigrateError>,
 ) -> Result<T, MigrateError> {
     let source = match done {
-        Err(MigrateError::Step { source, .. } | MigrateError::Database(source)) if is_lock_timeout(&source) => source,
+        Err(MigrateError::Step { source, .. } | MigrateError::Database(source)) if LOCK_TIMEOUT.matches(&source) => {
+            source
+        }
         done => return done,
     };
     let query = sqlx::query_scalar(HOLDERS).persistent(false).bind(schema.as_str());
@@ -347,10 +350,6 @@ async fn name_holders<T>(
     };
     let holders = if holders.is_empty() { "who used it has just ended".to_owned() } else { holders.join("; ") };
     Err(MigrateError::InUse { holders, source })
-}
-
-fn is_lock_timeout(error: &sqlx::Error) -> bool {
-    error.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
 }
 
 fn search_path(schema: &SchemaName) -> String {

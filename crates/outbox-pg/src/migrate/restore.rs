@@ -6,6 +6,7 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 
 use super::{CREATE_SCHEMA, MigrateError, WAIT_FOR_TABLES, wait_at_most};
 use crate::SchemaName;
+use crate::db::sqlstate;
 use crate::migrate::steps::{STEPS, Step};
 
 /// Returns the migrations whose objects the schema already has.
@@ -55,7 +56,7 @@ pub(super) async fn config_row(conn: &mut PgConnection, schema: &SchemaName) -> 
     match insert.execute(&mut *savepoint).await {
         Ok(_) => savepoint.commit().await,
         // Services call `up` on a current schema without any privilege on this table.
-        Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42501") => savepoint.rollback().await,
+        Err(error) if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&error) => savepoint.rollback().await,
         Err(error) => Err(error),
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use tokio::time::Instant;
 
-use crate::reader::watermark::{Holder, Notes, Snapshot};
+use crate::reader::watermark::{Holder, Snapshot, Watermark};
 
 /// Ids that one read may leave out, 8 bytes each on their way to the server. Ordinarily there are some thousand: the
 /// relay's window and queues. Events that were dropped above `low` count too, so a writer that holds `low` back for
@@ -19,10 +19,10 @@ const MAX_SPARED: u32 = 4;
 /// The memory of one lane.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
-pub(crate) struct Memory {
+pub(crate) struct Cursor {
     /// Every event at or below it that was visible has been returned; later ones below it are found by the look-back.
     cursor: i64,
-    notes: Notes,
+    notes: Watermark,
     /// Ids that were returned and are somewhere in the relay, or left the table a moment ago.
     known: BTreeSet<i64>,
     /// Ids above `low` that the relay dropped: no forward read returns them again.
@@ -55,7 +55,7 @@ pub(crate) enum End {
     NothingOfOurs,
 }
 
-impl Memory {
+impl Cursor {
     /// Takes in what a request says about earlier ones, before anything can fail.
     pub(crate) fn take_in(&mut self, forget: &[i64], dropped: &[i64]) {
         for id in forget {
@@ -197,7 +197,7 @@ impl Memory {
         self.cursor
     }
 
-    pub(crate) fn notes(&self) -> &Notes {
+    pub(crate) fn notes(&self) -> &Watermark {
         &self.notes
     }
 }

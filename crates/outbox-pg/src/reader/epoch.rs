@@ -1,23 +1,79 @@
-//! Whether ids still mean what they meant at the last read. Pure.
+//! Detects server restarts and sequence resets, which invalidate the cursor.
 
-/// What a note tells about the server and the sequence behind the ids.
+use outbox_core::{StoreError, StoreErrorKind};
+use sqlx::Row as _;
+use sqlx::postgres::PgRow;
+use tokio::time::Instant;
+
+use crate::SchemaName;
+use crate::db::sequence;
+use crate::db::session::{self, CallError};
+
+#[derive(Default)]
+pub(super) struct Epoch {
+    identity: Option<Identity>,
+    verified_at: Option<Instant>,
+    highest_id: i64,
+    lag_logged: bool,
+}
+
+impl Epoch {
+    /// When the server's process list was last requested.
+    pub(super) fn verified_at(&self) -> Option<Instant> {
+        self.verified_at
+    }
+
+    /// Records an id that was read, to detect a sequence that lags behind the table.
+    pub(super) fn record_id(&mut self, id: i64) {
+        self.highest_id = self.highest_id.max(id);
+    }
+
+    /// Compares a row of `note.sql` with the previous one and returns the sequence value.
+    pub(super) fn verify(&mut self, schema: &SchemaName, note: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
+        if note.try_get("is_replica")? {
+            return Err(session::replica().into());
+        }
+        let mut identity = Identity {
+            started: note.try_get("started")?,
+            processes: note.try_get("processes")?,
+            sequence_file: note.try_get("sequence_file")?,
+            value: note.try_get("value")?,
+        };
+        if let Some(detail) = self.identity.as_ref().and_then(|before| before.broken_by(&identity)) {
+            return Err(StoreError::new(StoreErrorKind::Restarted, detail).into());
+        }
+        let value = identity.value;
+        if self.highest_id > value && !std::mem::replace(&mut self.lag_logged, true) {
+            tracing::error!(error = sequence::problem(schema, "events"), "the id sequence is behind");
+        }
+        if !identity.processes.is_empty() {
+            self.verified_at = Some(sent_at);
+        } else if let Some(before) = self.identity.take() {
+            identity.processes = before.processes;
+        }
+        self.identity = Some(identity);
+        Ok(value)
+    }
+}
+
+/// Identifies one run of the server and its id sequence.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Identity {
+struct Identity {
     /// When the server was started.
-    pub(crate) started: String,
+    started: String,
     /// Its own processes. All are new after a crash of one session, which restarts the server in place: sessions are
     /// gone then, virtual transactions are numbered anew, and ids whose transactions never committed may come again.
     /// Empty when they are not shown, which says nothing.
-    pub(crate) processes: Vec<i32>,
+    processes: Vec<i32>,
     /// The file of the sequence: TRUNCATE … RESTART IDENTITY and ALTER SEQUENCE … RESTART make a new one.
-    pub(crate) sequence_file: i64,
+    sequence_file: i64,
     /// The sequence's value.
-    pub(crate) value: i64,
+    value: i64,
 }
 
 impl Identity {
-    /// Why what is known about ids holds no longer, seen from a later note; `None` when it does.
-    pub(crate) fn broken_by(&self, later: &Self) -> Option<String> {
+    /// Returns the reason if `later` belongs to another epoch.
+    fn broken_by(&self, later: &Self) -> Option<String> {
         if self.started != later.started {
             return Some("the database server was restarted or replaced".to_owned());
         }

@@ -1,29 +1,29 @@
 //! A lane: the one reader of a route, with its cursor, its notes and its memory of ids.
 
-mod begin;
-
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Buckets, Claimed, Lane, ReadBatch, ReadRequest, ReadScope, StoreError, SweepPage, Unwanted};
+use outbox_core::{
+    Buckets, Claimed, Lane, ReadBatch, ReadRequest, ReadScope, StoreError, StoreErrorKind, SweepPage, Unwanted,
+};
 use sqlx::postgres::{PgArguments, PgConnection, PgRow};
 use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, Postgres, Row as _};
 use tokio::time::Instant;
 
-use self::begin::Begun;
-use crate::db::session::{CallError, Session, Sessions};
-use crate::reader::cursor::{End, Memory, Start};
-use crate::reader::epoch::Identity;
+use crate::db::error::server_error;
+use crate::db::session::{self, CallError, Session, Sessions};
+use crate::db::sqlstate;
+use crate::reader::cursor::{Cursor, End, Start};
+use crate::reader::epoch::Epoch;
+use crate::reader::limits::{BASE_TIMEOUT, ReadLimit, ScanRange};
 use crate::reader::matching::Matching;
-use crate::reader::pace::{BASE_TIMEOUT, Pace};
 use crate::reader::page::Page;
-use crate::reader::plans::Guess;
-use crate::reader::reach::Reach;
+use crate::reader::plans::{Guess, Opened, Wanted};
 use crate::reader::statements::{ReadSql, Reads};
-use crate::store::settle::sqlstate;
+use crate::reader::watermark::{Holder, Snapshot};
 
 /// The longest time for a page of a sweep, which carries ids and keys only.
 const SWEEP_DEADLINE: Duration = Duration::from_secs(5);
@@ -41,22 +41,30 @@ const TRICKLE: usize = 50;
 /// Rows of one page of a full sweep.
 const SWEEP_PAGE: i64 = 10_000;
 
+/// How a forward read has begun.
+enum Begun {
+    /// There is nothing to read.
+    NothingNew,
+    /// A transaction is open, in this snapshot.
+    Snapshot(Snapshot),
+    /// A read was made in this snapshot, and its transaction has ended.
+    Read(Snapshot, Page),
+}
+
 pub(crate) struct PgLane {
     sessions: Arc<Sessions>,
     sql: Arc<ReadSql>,
     matching: Matching,
     /// Whose events are returned.
     buckets: Buckets,
-    memory: Memory,
-    reach: Reach,
+    memory: Cursor,
+    range: ScanRange,
     /// A read has failed, perhaps for want of time, and none has come to the end since: rows that can't be vacuumed may be in
     /// the way.
     is_slow: bool,
-    sweep_reach: Reach,
-    keys_reach: Reach,
-    pace: Pace,
-    /// The highest id read so far, to compare with the sequence. `None` once a lagging sequence has been logged.
-    highest_id: Option<i64>,
+    sweep_range: ScanRange,
+    keys_range: ScanRange,
+    read_limit: ReadLimit,
     max_payload: i64,
     /// Rows of the last page were too large, or too likely to be compressed, for a limit for each.
     large_rows: bool,
@@ -65,10 +73,7 @@ pub(crate) struct PgLane {
     /// Ids had been handed out when the last read began that followed one without a find, so the next such one is likely to
     /// find something too: events that come one by one are read as they come.
     finds_again: bool,
-    /// As the last note told it.
-    identity: Option<Identity>,
-    /// When the last note was asked for that told the server's processes.
-    identified: Option<Instant>,
+    epoch: Epoch,
 }
 
 impl fmt::Debug for PgLane {
@@ -83,27 +88,22 @@ impl fmt::Debug for PgLane {
 
 impl PgLane {
     pub(crate) fn new(sessions: Arc<Sessions>, sql: Arc<ReadSql>, matching: Matching, buckets: Buckets) -> Self {
-        let (memory, reach, pace) = (Memory::default(), Reach::default(), Pace::default());
-        let (sweep_reach, keys_reach) = (Reach::default(), Reach::default());
-        let (large_rows, trickles, finds_again) = (false, false, false);
         Self {
             sessions,
             sql,
             matching,
             buckets,
-            memory,
-            reach,
+            memory: Cursor::default(),
+            range: ScanRange::default(),
             is_slow: false,
-            sweep_reach,
-            keys_reach,
-            pace,
-            large_rows,
-            trickles,
-            finds_again,
+            sweep_range: ScanRange::default(),
+            keys_range: ScanRange::default(),
+            read_limit: ReadLimit::default(),
+            large_rows: false,
+            trickles: false,
+            finds_again: false,
             max_payload: i64::MAX,
-            highest_id: Some(0),
-            identity: None,
-            identified: None,
+            epoch: Epoch::default(),
         }
     }
 
@@ -123,7 +123,7 @@ impl PgLane {
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
         let (sessions, sql) = (Arc::clone(&self.sessions), Arc::clone(&self.sql));
-        let (max_bytes, timeout, begun) = (self.pace.bytes(max_bytes), self.pace.timeout(), Instant::now());
+        let (max_bytes, timeout, begun) = (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
         let max_row_bytes = max_bytes / max_events.max(1);
         // Where little comes, what is unwanted costs less to read than to pass over.
         let passes_over = !unwanted.keys.is_empty() && !self.trickles;
@@ -135,7 +135,7 @@ impl PgLane {
             let opened = sessions
                 .within("reading events", BASE_TIMEOUT, self.note_and_begin(&mut session, guess.as_ref()))
                 .await?;
-            self.pace.responded();
+            self.read_limit.responded();
             let snapshot = match opened {
                 Begun::NothingNew => {
                     session.keep();
@@ -155,7 +155,7 @@ impl PgLane {
                     self.begin(session.connection()).await?
                 }
             };
-            let start = self.memory.forward(&snapshot, (filtered || self.is_slow).then_some(self.reach.ids()));
+            let start = self.memory.forward(&snapshot, (filtered || self.is_slow).then_some(self.range.ids()));
             let (reads, filter) = if filtered { (&sql.matching, Some(unwanted)) } else { (&sql.all, None) };
             let mut page = Page::default();
             if !self.large_rows {
@@ -180,32 +180,79 @@ impl PgLane {
                 let through = last.map_or(start.through, |last| last.envelope.id);
                 self.passed_over(session.connection(), unwanted, start.after, through).await?
             };
-            commit(session).await?;
+            session.commit().await?;
             Ok(Some((snapshot, page, passed_over)))
         };
         let read = sessions.within("reading events", timeout, read).await;
         self.trickles = false;
         match &read {
-            Ok(Some((_, Page { end: End::Reach(_), .. }, _))) => self.reach.crossed(begun.elapsed()),
+            Ok(Some((_, Page { end: End::Reach(_), .. }, _))) => self.range.crossed(begun.elapsed()),
             Ok(Some((_, Page { end: End::Limit, .. }, _))) => {}
-            _ => self.reach.begin_small(),
+            _ => self.range.reset(),
         }
         let caught_up = matches!(&read, Ok(Some((_, Page { end: End::Nothing | End::NothingOfOurs, .. }, _))));
         self.is_slow = read.is_err() || (self.is_slow && !caught_up);
-        let Some((snapshot, Page { events, end, .. }, passed_over)) = self.paced(read, begun)? else {
+        let Some((snapshot, Page { events, end, .. }, passed_over)) = self.record_outcome(read, begun)? else {
             self.trickles = true;
             return Ok(ReadBatch { complete: true, covered_through: self.memory.cursor(), ..ReadBatch::default() });
         };
-        self.highest_id = self.highest_id.map(|id| events.last().map_or(id, |last| id.max(last.envelope.id)));
+        self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
         let late = self.memory.forward_made(&snapshot, &ids(&events), end);
         let complete = matches!(end, End::Nothing | End::NothingOfOurs);
         self.trickles = complete && events.len() < TRICKLE;
         Ok(ReadBatch { events, complete, late, covered_through: self.memory.cursor(), passed_over })
     }
 
+    /// Makes a note and begins the snapshot, or reads in it at once as was guessed. An idle lane makes a note alone to find out
+    /// whether there may be something: that is a third of a read.
+    async fn note_and_begin(&mut self, session: &mut Session<'_>, guess: Option<&Guess>) -> Result<Begun, CallError> {
+        let follows_nothing = self.memory.may_be_spared();
+        // Another route may have connected this session since, after a crash of which this lane does not know.
+        let knows_server = self.epoch.verified_at().is_some_and(|identified| session.is_older_than(identified));
+        let asked = Instant::now();
+        if follows_nothing && !self.finds_again {
+            let Opened { rows, .. } = self.sql.plans.open(session, knows_server, Wanted::Note).await?;
+            let value = self.epoch.verify(&self.sql.schema, &expected(rows.into_iter().next())?, asked)?;
+            if self.memory.is_nothing_new(value) {
+                self.memory.spared();
+                return Ok(Begun::NothingNew);
+            }
+        }
+        let wanted = guess.map_or(Wanted::Begin, Wanted::Read);
+        let Opened { rows, has_read } = self.sql.plans.open(session, knows_server, wanted).await?;
+        let mut rows = rows.into_iter();
+        let (note, snapshot) = (expected(rows.next())?, expected(rows.next())?);
+        let value = self.epoch.verify(&self.sql.schema, &note, asked)?;
+        if follows_nothing {
+            self.finds_again = !self.memory.is_nothing_new(value);
+        }
+        let holders: Vec<String> = note.try_get("holders")?;
+        let xids: Vec<String> = note.try_get("xids")?;
+        self.memory.note(value, with_xids(holders, &xids), Instant::now());
+        Ok(match guess {
+            Some(guess) if has_read => Begun::Read(parsed(&snapshot)?, Page::of(rows.as_slice(), guess.max_events)?),
+            _ => Begun::Snapshot(self.begun(session.connection(), &snapshot).await?),
+        })
+    }
+
+    async fn begin(&self, connection: &mut PgConnection) -> Result<Snapshot, CallError> {
+        let snapshot = connection.fetch_one(sqlx::raw_sql(AssertSqlSafe(&*self.sql.begin))).await?;
+        self.begun(connection, &snapshot).await
+    }
+
+    /// A transaction has begun, in this snapshot.
+    async fn begun(&self, connection: &mut PgConnection, snapshot: &PgRow) -> Result<Snapshot, CallError> {
+        if self.read_limit.is_slow() {
+            let milliseconds = self.read_limit.timeout().as_millis().to_string();
+            let set_timeout = sqlx::query(AssertSqlSafe(&*self.sql.set_timeout)).persistent(false).bind(milliseconds);
+            connection.execute(set_timeout).await?;
+        }
+        parsed(snapshot)
+    }
+
     /// The next read, if it is likely to find little.
     fn guess(&self, max_events: usize, max_bytes: usize) -> Option<Guess> {
-        let may_guess = self.trickles && !self.pace.is_slow();
+        let may_guess = self.trickles && !self.read_limit.is_slow();
         may_guess.then(|| self.sql.plans.guess(self.memory.likely(), max_events, max_bytes)).flatten()
     }
 
@@ -257,13 +304,13 @@ impl PgLane {
         max_bytes: usize,
     ) -> Result<ReadBatch, StoreError> {
         let sessions = Arc::clone(&self.sessions);
-        let (max_bytes, timeout, begun) = (self.pace.bytes(max_bytes), self.pace.timeout(), Instant::now());
+        let (max_bytes, timeout, begun) = (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
         // The span counts no rows that can't be vacuumed, so ids are a limit too.
-        let end = through.min(after.saturating_add(self.keys_reach.ids()));
+        let end = through.min(after.saturating_add(self.keys_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
             sessions.within("reading events again", BASE_TIMEOUT, self.begin(session.connection())).await?;
-            self.pace.responded();
+            self.read_limit.responded();
             let start = self.memory.keys(after);
             let sql = &self.reads().keys;
             let rows = sqlx::query(AssertSqlSafe(&**sql))
@@ -290,25 +337,27 @@ impl PgLane {
                     span.await?.unwrap_or(end)
                 }
             };
-            commit(session).await?;
+            session.commit().await?;
             Ok((page.events, covered))
         };
         let read = sessions.within("reading events again", timeout, read).await;
         match &read {
-            Ok((_, covered)) => self.keys_reach.looked(*covered, end, through, begun.elapsed()),
-            Err(_) => self.keys_reach.begin_small(),
+            Ok((_, covered)) => self.keys_range.looked(*covered, end, through, begun.elapsed()),
+            Err(_) => self.keys_range.reset(),
         }
-        let (events, covered_through) = self.paced(read, begun)?;
+        let (events, covered_through) = self.record_outcome(read, begun)?;
         self.memory.learn(&ids(&events));
         Ok(ReadBatch { events, complete: covered_through >= through, covered_through, ..ReadBatch::default() })
     }
 
     /// Learns from how a read went.
-    fn paced<T>(&mut self, read: Result<T, StoreError>, begun: Instant) -> Result<T, StoreError> {
+    fn record_outcome<T>(&mut self, read: Result<T, StoreError>, begun: Instant) -> Result<T, StoreError> {
         match &read {
-            Ok(_) => self.pace.succeeded(),
-            // `transaction_timeout`, of PostgreSQL 17 and later.
-            Err(error) => self.pace.failed(begun.elapsed(), sqlstate(error).as_deref() == Some("25P04")),
+            Ok(_) => self.read_limit.succeeded(),
+            Err(error) => {
+                let timed_out = server_error(error).is_some_and(|cause| sqlstate::TRANSACTION_TIMEOUT.matches(cause));
+                self.read_limit.failed(begun.elapsed(), timed_out);
+            }
         }
         read
     }
@@ -330,7 +379,7 @@ impl Lane for PgLane {
         let sessions = Arc::clone(&self.sessions);
         // What is left of rows that can't be vacuumed is no limit to a page either, so ids are.
         let (end, begun) = (self.memory.swept_through(), Instant::now());
-        let through = end.min(after.saturating_add(self.sweep_reach.ids()));
+        let through = end.min(after.saturating_add(self.sweep_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
             self.begin(session.connection()).await?;
@@ -340,16 +389,16 @@ impl Lane for PgLane {
                 .bind(through)
                 .bind(SWEEP_PAGE);
             let rows = session.connection().fetch_all(self.matching(rows)).await?;
-            commit(session).await?;
+            session.commit().await?;
             let filtered = self.is_filtered();
             let row = |row: &PgRow| Ok((row.try_get(0)?, row.try_get(1)?, !filtered || row.try_get(2)?));
             Ok(rows.iter().map(row).collect::<Result<Vec<(i64, i64, bool)>, sqlx::Error>>()?)
         };
         let page = sessions.within("sweeping", SWEEP_DEADLINE, read).await;
-        let page = page.inspect_err(|_| self.sweep_reach.begin_small())?;
+        let page = page.inspect_err(|_| self.sweep_range.reset())?;
         let is_full = i64::try_from(page.len()).is_ok_and(|rows| rows >= SWEEP_PAGE);
         let covered = page.last().filter(|_| is_full).map_or(through, |(id, ..)| *id);
-        self.sweep_reach.looked(covered, through, end, begun.elapsed());
+        self.sweep_range.looked(covered, through, end, begun.elapsed());
         let next = (is_full || through < end).then_some(covered);
         let unknown = page.into_iter().filter(|(id, _, own)| *own && self.memory.is_unknown(*id));
         Ok(SweepPage { unknown: unknown.map(|(id, key, _)| (id, key.cast_unsigned())).collect(), next })
@@ -363,15 +412,9 @@ impl Lane for PgLane {
         self.buckets = buckets;
         if !gained.is_empty() {
             self.memory.rewind();
-            self.reach.begin_small();
+            self.range.reset();
         }
     }
-}
-
-async fn commit(mut session: Session<'_>) -> Result<(), CallError> {
-    session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
-    session.keep();
-    Ok(())
 }
 
 fn limit(count: usize) -> i64 {
@@ -385,4 +428,46 @@ fn signed(keys: &[u64]) -> Vec<i64> {
 
 fn ids(events: &[Claimed]) -> Vec<i64> {
     events.iter().map(|claimed| claimed.envelope.id).collect()
+}
+
+fn expected(row: Option<PgRow>) -> Result<PgRow, StoreError> {
+    row.ok_or_else(|| {
+        StoreError::new(StoreErrorKind::Failed, "a note and a snapshot were expected, and rows are missing")
+    })
+}
+
+fn parsed(snapshot: &PgRow) -> Result<Snapshot, CallError> {
+    if snapshot.try_get(1)? {
+        return Err(session::replica().into());
+    }
+    let text: String = snapshot.try_get(0)?;
+    let unreadable = || StoreError::new(StoreErrorKind::Failed, format!("unreadable snapshot `{text}`"));
+    Ok(Snapshot::parse(&text).ok_or_else(unreadable)?)
+}
+
+/// Joins the holders with their transaction ids. A transaction with savepoints holds several; the top one was assigned
+/// first, so it is the oldest.
+fn with_xids(holders: Vec<String>, xids: &[String]) -> Vec<Holder> {
+    let older = |a: u32, b: u32| if a.wrapping_sub(b) > u32::MAX / 2 { a } else { b };
+    holders
+        .into_iter()
+        .map(|vxid| {
+            let own = xids.iter().filter_map(|entry| entry.split_once(' ')).filter(|(holder, _)| *holder == vxid);
+            let xid = own.filter_map(|(_, xid)| xid.parse().ok()).reduce(older);
+            Holder { vxid, xid }
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_oldest_transaction_id_is_the_top_one() {
+        let xids = ["3/7 4294967295".to_owned(), "3/7 2".to_owned(), "9/1 5".to_owned()];
+        let holders = with_xids(vec!["3/7".into(), "4/4".into()], &xids);
+        assert_eq!(holders[0], Holder { vxid: "3/7".into(), xid: Some(u32::MAX) });
+        assert_eq!(holders[1], Holder { vxid: "4/4".into(), xid: None });
+    }
 }

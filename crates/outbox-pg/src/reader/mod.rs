@@ -3,10 +3,9 @@
 mod cursor;
 mod epoch;
 pub(crate) mod lane;
+mod limits;
 pub(crate) mod matching;
-mod pace;
 mod page;
 mod plans;
-mod reach;
 pub(crate) mod statements;
 mod watermark;

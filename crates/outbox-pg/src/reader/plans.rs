@@ -7,21 +7,20 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
 
-use sqlx::error::DatabaseError;
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 
-use crate::db::schema::{SchemaName, filled};
+use crate::db::schema::{SchemaName, array_literal, filled};
 use crate::db::session::Session;
+use crate::db::sqlstate;
 use crate::reader::cursor::Start;
-use crate::store::settle::list;
 
 /// The most events of a read by a kept plan, and the most bytes: the server holds them all before it sends the first.
-const MOST_EVENTS: usize = 100;
-const MOST_BYTES: usize = 1024 * 1024;
+const MAX_EVENTS: usize = 100;
+const MAX_BYTES: usize = 1024 * 1024;
 
 /// The most ids that such a read may have to leave out: its plan compares them one by one.
-const MOST_LEFT_OUT: usize = 100;
+const MAX_LEFT_OUT: usize = 100;
 
 /// The texts that make a read, with the names of what is prepared.
 #[derive(Debug)]
@@ -110,7 +109,7 @@ impl Plans {
                     undo = "ROLLBACK;\n";
                 }
                 // Another session than the one that has prepared them, or one in which they were prepared before.
-                Err(error) if matches!(code(&error).as_deref(), Some("26000" | "42P05")) => undo = "ROLLBACK;\n",
+                Err(error) if sqlstate::PREPARED_MISMATCH.matches(&error) => undo = "ROLLBACK;\n",
                 Err(error) => return Err(error),
             }
             session.found_pooled();
@@ -138,11 +137,11 @@ impl Plans {
     /// A read by a kept plan, with its bounds written out. `None` where it would be long.
     pub(crate) fn guess(&self, start: Start, max_events: usize, max_bytes: usize) -> Option<Guess> {
         let Start { after, leave_out, through, .. } = &start;
-        if leave_out.len() > MOST_LEFT_OUT {
+        if leave_out.len() > MAX_LEFT_OUT {
             return None;
         }
-        let (name, left_out) = (&self.forward, list(leave_out));
-        let (max_events, bytes) = (max_events.min(MOST_EVENTS), max_bytes.min(MOST_BYTES));
+        let (name, left_out) = (&self.forward, array_literal(leave_out));
+        let (max_events, bytes) = (max_events.min(MAX_EVENTS), max_bytes.min(MAX_BYTES));
         let execute = format!("EXECUTE {name} ({after}, {left_out}, {max_events}, {bytes}, {through})");
         Some(Guess { start, max_events, execute })
     }
@@ -157,10 +156,6 @@ fn name(statement: &str) -> String {
     let mut hasher = DefaultHasher::new();
     statement.hash(&mut hasher);
     format!("outbox_{:016x}", hasher.finish())
-}
-
-fn code(error: &sqlx::Error) -> Option<String> {
-    error.as_database_error().and_then(DatabaseError::code).map(std::borrow::Cow::into_owned)
 }
 
 #[cfg(test)]

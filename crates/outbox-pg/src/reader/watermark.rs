@@ -85,14 +85,14 @@ struct Note {
 /// The notes of one lane.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
-pub(crate) struct Notes {
+pub(crate) struct Watermark {
     low: i64,
     /// The last one belongs to the read that is being made.
     notes: VecDeque<Note>,
     seen: BTreeMap<Vxid, Seen>,
 }
 
-impl Notes {
+impl Watermark {
     /// Takes down a note: made before the read's snapshot, the value before the list.
     pub(crate) fn note(&mut self, value: i64, holders: Vec<Holder>, now: Instant) {
         for holder in &holders {

@@ -4,7 +4,7 @@ mod destination;
 mod locked;
 mod ownership;
 mod promote;
-pub(crate) mod settle;
+mod settle;
 mod write_back;
 
 use std::collections::HashMap;

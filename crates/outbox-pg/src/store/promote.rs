@@ -8,15 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{Promotion, StoreError, StoreErrorKind};
-use sqlx::error::DatabaseError;
 use sqlx::postgres::{PgConnection, PgRow};
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::time::Instant;
 
-use crate::db::error::is_in_function;
+use crate::db::error::{is_in_function, server_error};
 use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Sessions};
-use crate::store::settle::sqlstate;
+use crate::db::sqlstate;
 
 /// The longest time for the question, which the server ends after 5 s, and for moves, of which the last is begun after
 /// [`AT_ONCE`] and ended after 15 s.
@@ -66,9 +65,6 @@ impl Place {
     }
 }
 
-/// What PostgreSQL says when `statement_timeout` ends a statement.
-const QUERY_CANCELED: &str = "57014";
-
 #[derive(Debug)]
 pub(crate) struct PromoteSql {
     due: Arc<str>,
@@ -116,7 +112,7 @@ impl PromoteSql {
         let moved = ask(session, &self.behind(place, most)).await;
         let took = match &moved {
             Ok(_) => Some(begun.elapsed()),
-            Err(error) if ran_out_of_time(error) => None,
+            Err(CallError::Sql(error)) if sqlstate::QUERY_CANCELED.matches(error) => None,
             Err(_) => return moved,
         };
         self.most.store(next_most(self.most(), most, took), Ordering::Relaxed);
@@ -261,7 +257,7 @@ async fn place_of_next(sessions: &Sessions, sql: &PromoteSql, place: Place) -> R
 /// tables and rights that it lacks.
 fn is_about_a_row(error: &StoreError) -> bool {
     match error.kind() {
-        StoreErrorKind::Failed => sqlstate(error).is_some(),
+        StoreErrorKind::Failed => server_error(error).is_some(),
         StoreErrorKind::Unprepared => is_in_function(error),
         _ => false,
     }
@@ -275,11 +271,6 @@ fn next_most(limit: u32, tried: u32, took: Option<Duration>) -> u32 {
         Some(took) if took < QUICK && tried >= limit => limit.saturating_mul(2).min(MOST),
         Some(_) => limit,
     }
-}
-
-fn ran_out_of_time(error: &CallError) -> bool {
-    let CallError::Sql(error) = error else { return false };
-    error.as_database_error().and_then(DatabaseError::code).is_some_and(|state| state == QUERY_CANCELED)
 }
 
 /// The one row that a message returns.

@@ -1,20 +1,18 @@
 //! Confirmed events leave the table. Unfenced: that is right whoever owns their buckets now.
 
-use std::borrow::Cow;
-use std::fmt::{self, Write as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use outbox_core::{Confirmed, EventId, StoreError, StoreErrorKind};
-use sqlx::error::DatabaseError;
 use sqlx::{AssertSqlSafe, Executor as _};
 use uuid::Uuid;
 
-use crate::db::error::Refusal;
-use crate::db::schema::{SchemaName, filled};
+use crate::db::error::server_error;
+use crate::db::schema::{SchemaName, array_literal, filled};
 use crate::db::session::{Begin, Sessions};
-use crate::store::locked::{PATIENCE, is_locked, lock_others};
+use crate::db::sqlstate;
+use crate::store::locked::{SET_LOCK_TIMEOUT, lock_others};
 
 /// The longest time for one statement over some thousand rows, waiting for locks included.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
@@ -54,6 +52,27 @@ impl SettleSql {
             locked: schema.sql(include_str!("sql/locked.sql")),
         }
     }
+
+    /// The usual statement over these events.
+    fn delete(&self, confirmed: &[Confirmed], history: History) -> String {
+        let (retried_ids, retried_event_ids) = retried(confirmed);
+        let kept = history == History::Kept;
+        if retried_ids.is_empty()
+            && let Some((lowest, highest)) = close_together(confirmed)
+        {
+            let statement = if kept { &self.settle_history_range } else { &self.settle_range };
+            return with_values(statement, &[places(confirmed, lowest), lowest.to_string(), highest.to_string()]);
+        }
+        let (ids, event_ids) = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
+        let mut values = vec![array_literal(&ids), array_literal(&event_ids)];
+        let statement = match (kept, retried_ids.is_empty()) {
+            (true, _) => &self.settle_history,
+            (false, false) => &self.settle_retried,
+            (false, true) => return with_values(&self.settle, &values),
+        };
+        values.extend([array_literal(&retried_ids), array_literal(&retried_event_ids)]);
+        with_values(statement, &values)
+    }
 }
 
 /// Deletes them, and returns the ids of those that stay since other sessions have locked their rows.
@@ -75,9 +94,9 @@ pub(crate) async fn settle(
         let mut undo = "";
         if waits {
             let (begin, delete) = (sql.begin.sql(sql.deadline), sql.delete(confirmed, history));
-            let message = format!("{begin};\n{PATIENCE};\n{delete};\nCOMMIT");
+            let message = format!("{begin};\n{SET_LOCK_TIMEOUT};\n{delete};\nCOMMIT");
             match session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await {
-                Err(error) if is_locked(&error) => undo = "ROLLBACK;\n",
+                Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => undo = "ROLLBACK;\n",
                 done => {
                     done?;
                     session.keep();
@@ -93,8 +112,8 @@ pub(crate) async fn settle(
         let locked = lock_others(session.connection(), &sql.locked, retried(confirmed), events).await?;
         copying = history == History::Kept;
         let free: Vec<Confirmed> = confirmed.iter().filter(|event| !locked.contains(&event.id)).copied().collect();
-        let patience = if copies_in_doubt { PATIENCE } else { "" };
-        let message = format!("{patience};\n{};\nCOMMIT", sql.delete(&free, history));
+        let lock_timeout = if copies_in_doubt { SET_LOCK_TIMEOUT } else { "" };
+        let message = format!("{lock_timeout};\n{};\nCOMMIT", sql.delete(&free, history));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await?;
         session.keep();
         Ok(locked.into_iter().collect())
@@ -102,29 +121,6 @@ pub(crate) async fn settle(
     let settled = sessions.within("settling confirmed events", sql.deadline, work).await;
     sql.in_doubt.store(settled.is_err(), Ordering::Relaxed);
     settled.map_err(|error| if copying { of_history(error) } else { error })
-}
-
-impl SettleSql {
-    /// The usual statement over these events.
-    fn delete(&self, confirmed: &[Confirmed], history: History) -> String {
-        let (retried_ids, retried_event_ids) = retried(confirmed);
-        let kept = history == History::Kept;
-        if retried_ids.is_empty()
-            && let Some((lowest, highest)) = close_together(confirmed)
-        {
-            let statement = if kept { &self.settle_history_range } else { &self.settle_range };
-            return with_values(statement, &[places(confirmed, lowest), lowest.to_string(), highest.to_string()]);
-        }
-        let (ids, event_ids) = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
-        let mut values = vec![list(&ids), list(&event_ids)];
-        let statement = match (kept, retried_ids.is_empty()) {
-            (true, _) => &self.settle_history,
-            (false, false) => &self.settle_retried,
-            (false, true) => return with_values(&self.settle, &values),
-        };
-        values.extend([list(&retried_ids), list(&retried_event_ids)]);
-        with_values(statement, &values)
-    }
 }
 
 /// Those that may have a retry row.
@@ -139,34 +135,12 @@ fn with_values(statement: &str, values: &[String]) -> String {
     filled(statement, &places)
 }
 
-/// An array of ids as a literal.
-pub(crate) fn list(ids: &[impl fmt::Display]) -> String {
-    let mut list = String::with_capacity(4 + ids.len() * 37); // a UUID and a comma
-    list.push_str("'{");
-    for (place, id) in ids.iter().enumerate() {
-        let comma = if place > 0 { "," } else { "" };
-        let _ = write!(list, "{comma}{id}"); // writing to a String can't fail
-    }
-    list.push_str("}'");
-    list
-}
-
-/// Whose fault a refusal is can't be told from it: without copies the events are deleted, or refused once more. An outage,
-/// a login that fails and what goes better the next time are no refusals.
+/// Attributes a server error to the history copy, so that the caller can try the delete without it.
 fn of_history(error: StoreError) -> StoreError {
-    let refused = sqlstate(&error).is_some_and(|state| {
-        let passes = ["08", "28", "3D", "40", "57"].iter().any(|class| state.starts_with(class));
-        !passes && !["25006", "53300"].contains(&&*state)
-    });
-    if !refused {
+    if server_error(&error).is_none_or(|cause| sqlstate::UNRELATED_TO_STATEMENT.matches(cause)) {
         return error;
     }
     StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed").with_source(error)
-}
-
-pub(crate) fn sqlstate(error: &StoreError) -> Option<String> {
-    let refusal = error.cause_as::<Refusal>()?;
-    refusal.0.as_database_error().and_then(DatabaseError::code).map(Cow::into_owned)
 }
 
 /// The lowest and the highest id, if at most every second one between them is not to be settled.

@@ -9,11 +9,12 @@ use sqlx::postgres::PgConnection;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use uuid::Uuid;
 
-use crate::db::row;
+use crate::db::error::server_error;
 use crate::db::schema::SchemaName;
 use crate::db::session::{Begin, CallError, Sessions};
-use crate::store::locked::{PATIENCE, is_locked, lock_others};
-use crate::store::settle::{DEADLINE, pairs, sqlstate};
+use crate::db::{row, sqlstate};
+use crate::store::locked::{SET_LOCK_TIMEOUT, lock_others};
+use crate::store::settle::{DEADLINE, pairs};
 
 /// The most bytes that the columns `last_error` and `reason` take.
 const MAX_ERROR_BYTES: usize = 4096;
@@ -57,7 +58,7 @@ pub(crate) async fn write_back(
         return Ok(Vec::new());
     }
     let Written { ours, there, locked } = match write(sessions, sql, ownership, changes).await {
-        Err(error) if is_about_a_value(&error) => {
+        Err(error) if server_error(&error).is_some_and(|cause| sqlstate::REJECTED_TEXT.matches(cause)) => {
             // The errors' texts are the only values that come from elsewhere: a database that is not in UTF-8 may lack
             // their characters, or need more bytes for them. They must not keep an event from being written back.
             let in_ascii: Vec<WriteBack> = changes.iter().map(in_ascii).collect();
@@ -94,10 +95,10 @@ async fn write(
     let work = async {
         let mut session = sessions.open().await?;
         let connection = session.connection();
-        let begin = format!("{};\n{PATIENCE}", sql.begin.sql(sql.deadline));
+        let begin = format!("{};\n{SET_LOCK_TIMEOUT}", sql.begin.sql(sql.deadline));
         connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
         let written = match write_all(connection, sql, ownership, changes, Locked::WaitedFor).await {
-            Err(CallError::Sql(error)) if is_locked(&error) => {
+            Err(CallError::Sql(error)) if sqlstate::LOCK_TIMEOUT.matches(&error) => {
                 let begin = format!("ROLLBACK;\n{}", sql.begin.sql(sql.deadline.saturating_sub(begun.elapsed())));
                 connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
                 write_all(connection, sql, ownership, changes, Locked::LeftOut).await?
@@ -145,11 +146,6 @@ async fn write_all(
     there.extend(acquit(connection, sql, &acquitted).await?);
     there.extend(bury(connection, sql, &dead).await?);
     Ok(Written { ours, there, locked })
-}
-
-/// Whether PostgreSQL refused a value: untranslatable character, character not in repertoire, check violation.
-fn is_about_a_value(error: &StoreError) -> bool {
-    matches!(sqlstate(error).as_deref(), Some("22P05" | "22021" | "23514"))
 }
 
 /// The change with its error in ASCII, other characters as `\u{2026}`.

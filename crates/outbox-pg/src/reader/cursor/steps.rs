@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_full_memory_reads_late_events_only_until_low_has_moved() {
-    let mut memory = Memory::default();
+    let mut memory = Cursor::default();
     let snapshot = Snapshot::parse("10:10:").unwrap();
     let holder = || vec![Holder { vxid: "3/1".into(), xid: None }];
     let ids: Vec<i64> = (1..=i64::try_from(MAX_LEFT_OUT).unwrap() + 1).collect();
@@ -31,7 +31,7 @@ fn held() -> Vec<Holder> {
 
 #[test]
 fn another_routes_backlog_is_passed_once() {
-    let (mut memory, snapshot) = (Memory::default(), Snapshot::parse("10:10:").unwrap());
+    let (mut memory, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let mut reads = Vec::new();
     for _ in 0..5 {
         memory.note(300_000, Vec::new(), Instant::now());
@@ -46,8 +46,8 @@ fn another_routes_backlog_is_passed_once() {
 
 #[test]
 fn a_read_is_spared_only_when_it_could_find_nothing() {
-    let (mut memory, snapshot) = (Memory::default(), Snapshot::parse("10:10:").unwrap());
-    let read = |memory: &mut Memory, value, holders, ids: &[i64], end| {
+    let (mut memory, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
+    let read = |memory: &mut Cursor, value, holders, ids: &[i64], end| {
         memory.note(value, holders, Instant::now());
         memory.forward_made(&snapshot, ids, end);
     };
@@ -75,7 +75,7 @@ fn a_read_is_spared_only_when_it_could_find_nothing() {
 
 #[test]
 fn a_filtered_lane_gets_on_while_low_is_held_back() {
-    let (mut memory, snapshot) = (Memory::default(), Snapshot::parse("10:10:").unwrap());
+    let (mut memory, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     for read in 1..=10 {
         memory.note(1_000_000, held(), Instant::now());
         let start = memory.forward(&snapshot, Some(100_000));
@@ -89,7 +89,7 @@ fn a_filtered_lane_gets_on_while_low_is_held_back() {
 
 #[test]
 fn a_full_memory_of_a_filtered_lane_passes_nothing() {
-    let (mut memory, snapshot) = (Memory::default(), Snapshot::parse("10:10:").unwrap());
+    let (mut memory, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let ids: Vec<i64> = (1..=i64::try_from(MAX_LEFT_OUT).unwrap() + 1).collect();
     memory.note(0, held(), Instant::now());
     memory.forward_made(&snapshot, &ids, End::Limit);

@@ -73,7 +73,7 @@ struct Schedule {
     producers: Vec<Option<Transaction>>,
     unborn: u64,
     aggregates: u64,
-    memory: Memory,
+    memory: Cursor,
     phase: Phase,
     limit: usize,
     /// Of a filtered read; `None` without a filter.
@@ -124,7 +124,7 @@ impl Schedule {
             producers,
             unborn: 6 + random.below(9),
             aggregates: random.pick(&[1, 2, 3]),
-            memory: Memory::default(),
+            memory: Cursor::default(),
             phase: Phase::Idle,
             limit: random.pick(&[1, 2, 5, 100]),
             reach,

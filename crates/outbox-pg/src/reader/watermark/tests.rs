@@ -46,7 +46,7 @@ fn a_short_transaction_id_is_the_one_nearest_to_the_snapshot() {
 
 #[test]
 fn low_waits_for_the_holders_of_a_note_and_for_a_read_after_they_are_gone() {
-    let mut notes = Notes::default();
+    let mut notes = Watermark::default();
     let (now, snapshot) = (Instant::now(), Snapshot::parse("100:100:").unwrap());
     let mut read = |value, holders| {
         notes.note(value, holders, now);
@@ -66,8 +66,8 @@ fn a_long_writer_is_kept_aside_once_it_has_a_transaction_id() {
     let start = Instant::now();
     let writer = |xid| vec![holder("3/1", xid)];
     let open = Snapshot::parse("50:60:50").unwrap();
-    let mut notes = Notes::default();
-    let read = |notes: &mut Notes, value, holders, after, snapshot: &Snapshot| {
+    let mut notes = Watermark::default();
+    let read = |notes: &mut Watermark, value, holders, after, snapshot: &Snapshot| {
         notes.note(value, holders, start + after);
         let back = notes.look_back_to(snapshot);
         notes.read_made(snapshot);
@@ -90,7 +90,7 @@ fn a_long_writer_is_kept_aside_once_it_has_a_transaction_id() {
 
 #[test]
 fn the_number_of_notes_is_bounded() {
-    let mut notes = Notes::default();
+    let mut notes = Watermark::default();
     let snapshot = Snapshot::parse("1:1:").unwrap();
     let now = Instant::now();
     for value in 0..5_000 {

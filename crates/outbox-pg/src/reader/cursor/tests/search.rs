@@ -33,7 +33,7 @@ struct Read {
 struct State {
     server: Server,
     producers: Vec<Option<Transaction>>,
-    memory: Memory,
+    memory: Cursor,
     read: Read,
     /// Reads that may still be made while producers write.
     reads: usize,
@@ -58,7 +58,7 @@ impl State {
     fn new(transactions: &[Vec<Step>], reads: usize, mishaps: usize, now: Instant) -> Self {
         let mut server = Server::new(800);
         let producers = transactions.iter().map(|steps| Some(server.begin(steps.clone()))).collect();
-        let (memory, read) = (Memory::default(), Read::default());
+        let (memory, read) = (Cursor::default(), Read::default());
         let (delivered, unsettled, forget) = (Vec::new(), Vec::new(), Vec::new());
         Self { server, producers, memory, read, reads, mishaps, now, delivered, unsettled, forget }
     }
