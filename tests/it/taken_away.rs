@@ -87,7 +87,7 @@ async fn the_right_to_connect() {
             &db,
             "humble",
             &[&revoke, end],
-            ("lacks a right", "permission denied for database"),
+            ("lacks a privilege", "permission denied for database"),
             back,
         )
         .await;

@@ -1,7 +1,8 @@
-//! Blocked events: given up under `on_dead = "block"`, they stay in their place and hold up their aggregates until an
-//! operator lets them go or skips them.
+//! Blocked events. With `on_dead = "block"`, a permanently failed event holds up its aggregate until an operator retries or
+//! skips it.
 //!
-//! A running relay sees what is done here within its poll interval, or a second where that is longer or much waits.
+//! A running relay notices changes within its poll interval, or within a second if that interval is longer or many events
+//! wait.
 
 use std::time::Duration;
 
@@ -12,28 +13,28 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::admin::operator::{Change, Changed, Operator, Selector};
 
-/// The most events that one transaction changes: it takes below a second, and no lock is held for longer.
+/// The maximum events changed per transaction, which keeps locks under a second.
 pub const MAX_CHANGED: u32 = 10_000;
 
-/// A blocked event: the first one of its aggregate, unless its route keeps no order.
+/// A blocked event. On an ordered route, it is the first of its aggregate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Blocked {
-    /// Its row; pages are in this order.
+    /// The row id, which orders pages.
     pub id: i64,
-    /// Its identity.
+    /// The event id.
     pub event_id: EventId,
-    /// What it is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Which one.
+    /// The aggregate id.
     pub aggregate_id: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
-    /// Charged attempts.
+    /// The number of failed attempts.
     pub attempts: u32,
-    /// Charged crashes.
+    /// The number of crashes attributed to this event.
     pub crashes: u32,
-    /// Name of the last error's kind.
+    /// The kind of the last error.
     pub kind: String,
     /// The last error.
     pub error: String,
@@ -46,7 +47,7 @@ type Row = (i64, Uuid, String, String, String, i32, i32, String, String, i64);
 /// Lists up to `most` blocked events with ids above `after`, in order; from 0 for the first page.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn list(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -57,10 +58,10 @@ pub async fn list(
     selector.page(conn, schema, include_str!("sql/blocked_list.sql"), after, most, Blocked::from_row).await
 }
 
-/// Lets blocked events with ids above `after` go again: no attempts, no crashes, due now. Writes a row of `audit`.
+/// Retries blocked events with ids above `after` immediately, resetting attempts and crashes. Writes an audit record.
 ///
 /// # Errors
-/// What the database said; then nothing was changed, unless the connection was lost.
+/// Returns the database error. Nothing was changed, unless the connection was lost during commit.
 pub async fn retry(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -72,8 +73,7 @@ pub async fn retry(
     blocked("blocked retry", change).make(conn, schema, selector, operator, after).await
 }
 
-/// Moves blocked events with ids above `after` to the dead letters, with the error that blocked them: their aggregates go
-/// on without them. Writes a row of `audit`.
+/// Moves blocked events with ids above `after` to the dead letters, unblocking their aggregates. Writes an audit record.
 ///
 /// # Errors
 /// As [`retry`].

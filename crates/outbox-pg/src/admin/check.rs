@@ -1,4 +1,4 @@
-//! Whether a database is fit to hold an outbox: facts asked from it, and what follows from them.
+//! Checks whether a database is configured correctly for an outbox.
 
 use std::fmt;
 
@@ -12,13 +12,13 @@ use crate::migrate::{self, MigrateError, MigrationStatus};
 /// The server versions that are supported, by major number.
 const SERVER_VERSIONS: std::ops::RangeInclusive<u32> = 14..=18;
 
-/// What the database says about itself.
+/// The database settings and schema state that [`Facts::findings`] evaluates.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Facts {
     /// For example 15.
     pub server_major: u32,
-    /// The server replays another's changes.
+    /// The server is a replica.
     pub in_recovery: bool,
     /// This session's transactions are read only.
     pub read_only: bool,
@@ -28,47 +28,47 @@ pub struct Facts {
     pub encoding: String,
     /// The setting `fsync`.
     pub fsync: bool,
-    /// The role that asked, quoted where needed.
+    /// The current role, quoted where needed.
     pub role: String,
     /// The database.
     pub database: String,
     /// The schema, quoted.
     pub schema: String,
-    /// The version of the tables; `None` when the role may not see it.
+    /// The migration status, or `None` if the role cannot read it.
     pub migrations: Option<MigrationStatus>,
-    /// What is known about the tables; `None` when they are not there.
+    /// The table properties, or `None` if the tables do not exist.
     pub table: Option<TableFacts>,
-    /// Rights that a relay needs and this role lacks.
+    /// Privileges that a relay needs and this role lacks.
     pub missing_rights: Vec<MissingRight>,
     /// Problems with the data that prevent ordered delivery, each with its fix.
     pub data_problems: Vec<String>,
 }
 
-/// What the database says about the table `events` and its neighbours.
+/// Properties of the outbox tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TableFacts {
-    /// Step of the sequence of ids; `None` when there is no such sequence.
+    /// The increment of the id sequence, or `None` if it does not exist.
     pub sequence_increment: Option<i64>,
-    /// How many ids one session takes ahead.
+    /// The number of ids that each session caches.
     pub sequence_cache: Option<i64>,
-    /// The sequence begins anew after its last id.
+    /// The sequence wraps around.
     pub sequence_cycles: bool,
     /// `events` has its primary key.
     pub has_primary_key: bool,
-    /// Rules that do something else instead of an insert into `events` or a delete there, quoted where needed.
+    /// `INSTEAD` rules for inserts or deletes on `events`, quoted where needed.
     pub instead_rules: Vec<String>,
-    /// Triggers before each row that is inserted into `events` or deleted there, quoted where needed.
+    /// Row-level `BEFORE` triggers for inserts or deletes on `events`, quoted where needed.
     pub row_triggers: Vec<String>,
     /// Tables whose row-level security applies to this role.
     pub row_security: Vec<String>,
     /// A logical subscription writes into `events`.
     pub is_subscriber: bool,
-    /// Whether an insert rings for a sleeping relay.
+    /// Whether inserts notify idle relays.
     pub has_doorbell: bool,
     /// Unlogged tables: a crash of the server empties them.
     pub unlogged: Vec<String>,
-    /// Tables that migrations have made and that are there no more.
+    /// Tables that a migration created but that no longer exist.
     pub missing: Vec<String>,
 }
 
@@ -90,34 +90,34 @@ impl TableFacts {
     }
 }
 
-/// A right that a relay needs and the role lacks.
+/// A privilege that a relay needs and the role lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MissingRight {
-    /// The right, for example `SELECT`.
+    /// The privilege, for example `SELECT`.
     pub right: String,
     /// `SCHEMA`, `TABLE` or `SEQUENCE`, and the quoted name.
     pub object: String,
-    /// The statement that gives it.
+    /// The statement that grants it.
     pub grant: String,
 }
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
-    /// It works, with less than is promised.
+    /// A relay can run, with weaker guarantees.
     Warning,
     /// A relay can't or must not run.
     Error,
 }
 
-/// Something that an operator should know.
+/// A configuration problem.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Finding {
-    /// How bad it is.
+    /// The severity.
     pub severity: Severity,
-    /// What it is and what to do, on one line.
+    /// The problem and its fix, on one line.
     pub text: String,
 }
 
@@ -131,10 +131,10 @@ impl fmt::Display for Finding {
     }
 }
 
-/// Asks a database whether it is fit. Needs only the right to connect; checks of tables that the role cannot read are skipped.
+/// Inspects a database. Needs only the `CONNECT` privilege; tables that the role cannot read are skipped.
 ///
 /// # Errors
-/// What the database said, for example that it is not PostgreSQL.
+/// Returns the database error.
 pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts, sqlx::Error> {
     let mut looking = session::looking(conn).await?;
     let conn = &mut *looking;
@@ -182,11 +182,10 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     })
 }
 
-/// Whether two connections lead to one database, whatever their addresses: one marks it, the other looks for the mark. No
-/// connection may be in a transaction.
+/// Tests whether two connections reach the same database. Neither may be in a transaction.
 ///
 /// # Errors
-/// What either database said.
+/// Returns the error of either database.
 pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) -> Result<bool, sqlx::Error> {
     let mark = fastrand::i64(..);
     let mut marking = one.begin().await?;
@@ -202,7 +201,7 @@ pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) 
 type ServerRow = (i32, bool, bool, String, bool, String, String, String);
 
 impl Facts {
-    /// What follows from the facts, the worst first. Empty means fit.
+    /// Returns all problems, most severe first.
     #[must_use]
     pub fn findings(&self) -> Vec<Finding> {
         let mut found = Vec::new();
@@ -247,10 +246,8 @@ impl Facts {
             let events = ["events".to_owned()];
             for name in self.table.as_ref().map_or(&events[..], |table| &table.missing) {
                 let schema = &self.schema;
-                let text = format!(
-                    "the table {schema}.{name} is gone, though a migration has made it: restore it, or make it anew with \
-                     its statements from `migrate sql`"
-                );
+                let text =
+                    format!("the table {schema}.{name} is missing: restore it, or recreate it from `migrate sql`");
                 add(error, text);
             }
         }
@@ -264,13 +261,13 @@ impl Facts {
             add(
                 warning,
                 format!(
-                    "the database's encoding is {encoding}: a text without an equivalent in UTF-8 would stop the relay \
-                     until its row is moved away; use a database with encoding UTF8"
+                    "the database's encoding is {encoding}: text with no UTF-8 equivalent stops the relay \
+                     until its row is removed; use a database with encoding UTF8"
                 ),
             );
         }
         if !self.fsync {
-            add(warning, "fsync is off: a loss of power can lose or damage everything".to_owned());
+            add(warning, "fsync is off: a power failure can corrupt the database".to_owned());
         }
         found.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         found
@@ -292,22 +289,22 @@ impl Facts {
         }
         if !table.has_primary_key {
             let text = format!(
-                "{schema}.events has no primary key, so each read goes through the whole table: ALTER TABLE \
+                "{schema}.events has no primary key, so each read scans the whole table: ALTER TABLE \
                  {schema}.events ADD CONSTRAINT events_pkey PRIMARY KEY (id);"
             );
             add(Severity::Error, text);
         }
         for name in &table.instead_rules {
             let text = format!(
-                "the rule {name} does something else instead of inserts into {schema}.events or deletes there, so events \
-                 are lost or sent for ever: DROP RULE {name} ON {schema}.events;"
+                "the rule {name} replaces inserts or deletes on {schema}.events, so events are lost or \
+                 published repeatedly: DROP RULE {name} ON {schema}.events;"
             );
             add(Severity::Error, text);
         }
         for name in &table.row_triggers {
             let text = format!(
-                "the trigger {name} runs before each row that is inserted into {schema}.events or deleted there: where \
-                 it returns NULL that is silently not done; see to it that it never does, or run it AFTER"
+                "the trigger {name} runs before each row insert or delete on {schema}.events, and returning NULL \
+                 silently skips the row; make sure it never does, or run it AFTER"
             );
             add(Severity::Warning, text);
         }

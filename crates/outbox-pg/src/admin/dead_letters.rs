@@ -1,4 +1,4 @@
-//! Dead letters: events that were given up. An operator looks at them, sends them again or discards them.
+//! Lists, redrives (requeues) and discards dead letters: events that failed permanently.
 
 use std::time::{Duration, SystemTime};
 
@@ -11,34 +11,34 @@ use crate::SchemaName;
 use crate::admin::operator::{Change, Changed, Operator, Selector, system_time};
 use crate::db::session;
 
-/// The most events that one transaction changes. Bodies are moved with them, and may be large.
+/// The maximum events changed per transaction.
 pub const MAX_CHANGED: u32 = 1_000;
 
 /// A dead letter without its body.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DeadLetter {
-    /// Its place in the order when it was an event; pages are in this order.
+    /// The original row id, which orders pages.
     pub id: i64,
-    /// Its identity.
+    /// The event id.
     pub event_id: EventId,
-    /// What it is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Which one.
+    /// The aggregate id.
     pub aggregate_id: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
-    /// Charged attempts.
+    /// The number of failed attempts.
     pub attempts: u32,
-    /// Name of the kind of error that ended it.
+    /// The kind of the final error.
     pub kind: String,
-    /// Why it was given up.
+    /// The final error.
     pub reason: String,
-    /// How long ago, by the database's clock.
+    /// The time since it was dead-lettered, by the database clock.
     pub since: Duration,
 }
 
-/// What a dead letter would bring to a consumer.
+/// The headers and payload of a dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Body {
@@ -54,22 +54,22 @@ pub struct Body {
     pub created_at: SystemTime,
 }
 
-/// The event id under which a dead letter goes again.
+/// The event id to use for a redriven or replayed event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Redriven {
-    /// Its own: consumers that have seen it drop it, and so do NATS and SQS FIFO within their window for copies.
+    /// Keeps the id. Consumers that have seen it drop the event, as do NATS and SQS FIFO within their deduplication window.
     SameId,
-    /// A new one: it arrives in any case, also at a consumer that has seen it.
+    /// Assigns a new id, which bypasses deduplication.
     NewId,
 }
 
 type LetterRow = (i64, Uuid, String, String, String, i32, String, String, i64);
 
-/// Lists dead letters with ids above `after`, in order; from 0 for the first page. `most` of them, and those that share
-/// the last one's id, which a restore can cause.
+/// Lists dead letters with ids above `after` (0 for the first page). Returns up to `most`, plus any that share the last id,
+/// which can happen after a restore.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn list(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -80,10 +80,10 @@ pub async fn list(
     selector.page(conn, schema, include_str!("sql/dead_letters_list.sql"), after, most, DeadLetter::from_row).await
 }
 
-/// Everything about the dead letters with this event id: mostly one; more when an event was given up again.
+/// Returns the dead letters with this event id and their bodies. An event can be dead-lettered more than once.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn show(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -97,21 +97,21 @@ pub async fn show(
     rows.iter().map(|row| Ok((DeadLetter::from_row(LetterRow::from_row(row)?), Body::from_row(row)?))).collect()
 }
 
-/// How many bytes [`show`] would bring, headers and payloads: for who holds them in a memory that others need.
+/// Returns the size in bytes of the headers and payloads that [`show`] would load.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventId) -> Result<u64, sqlx::Error> {
     let sql = schema.sql(include_str!("sql/dead_letters_size.sql"));
     let (bytes,): (i64,) = session::fetch_one(conn, sqlx::query(AssertSqlSafe(sql)).bind(event_id.as_uuid())).await?;
     Ok(bytes.unsigned_abs())
 }
 
-/// Sends dead letters with ids above `after` again, up to `most`, [`MAX_CHANGED`] and 16 MiB: they move back into `events`,
-/// without attempts and in their old order, behind what their aggregates have written since. Writes a row of `audit`.
+/// Moves dead letters with ids above `after` back to the end of `events`, keeping their relative order and resetting
+/// attempts. Limited by `most`, [`MAX_CHANGED`] and 16 MiB. Writes an audit record.
 ///
 /// # Errors
-/// What the database said; then nothing was changed, unless the connection was lost.
+/// Returns the database error. Nothing was changed, unless the connection was lost during commit.
 pub async fn redrive(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -131,7 +131,7 @@ pub async fn redrive(
     change.make(conn, schema, selector, operator, after).await
 }
 
-/// Deletes dead letters with ids above `after` for good, up to [`MAX_CHANGED`]. Writes a row of `audit`.
+/// Permanently deletes up to [`MAX_CHANGED`] dead letters with ids above `after`. Writes an audit record.
 ///
 /// # Errors
 /// As [`redrive`].

@@ -1,7 +1,6 @@
-//! Published events that are kept: an operator sends them again.
+//! Replays published events from the history.
 //!
-//! The history has no index, since a row is written for each published event. So it is read once for many events, and each
-//! is moved from where it was found.
+//! The history has no index, to keep writes cheap. [`find`] scans it once and [`replay`] moves rows by their location.
 
 use std::time::Duration;
 
@@ -13,28 +12,28 @@ use crate::SchemaName;
 use crate::admin::dead_letters::Redriven;
 use crate::admin::operator::{self, Operator, Selector, fitting};
 
-/// The most events that one transaction moves. Their bodies are moved with them, and may be large.
+/// The maximum events moved per transaction.
 pub const MAX_CHANGED: usize = 1_000;
 
-/// A published event, and where it is.
+/// A published event and its location in the history.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Published {
-    /// Its place in the order when it was an event.
+    /// The original row id.
     pub id: i64,
-    /// Its identity.
+    /// The event id.
     pub event_id: EventId,
-    /// Its place in its partition, as PostgreSQL writes it.
+    /// The `ctid` within its partition.
     place: String,
-    /// Those of its body.
+    /// The body size.
     bytes: i64,
 }
 
-/// Finds published events with ids above `after`, in their old order: `most` of them, and those that share the last one's
-/// id. `since` and `before` are about when they were published. Reads all partitions of that time, for `limit` at most.
+/// Finds up to `most` published events with ids above `after`, plus any that share the last id, in id order. `since` and
+/// `before` select by publication time. Scans all partitions in that range, with `limit` as the timeout.
 ///
 /// # Errors
-/// What the database said. Drop the connection then.
+/// Returns the database error. Drop the connection afterwards.
 pub async fn find(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -57,15 +56,13 @@ impl Published {
     }
 }
 
-/// Sends published events again, the first of those that were found, up to [`MAX_CHANGED`] and 16 MiB: they move back into
-/// `events`, in their old order, behind what their aggregates have written since. Writes a row of `audit`, with the selector
-/// that found them. Returns how many they were.
+/// Moves a prefix of `found`, up to [`MAX_CHANGED`] events and 16 MiB, back to the end of `events` in their original order.
+/// Writes an audit record with `selector` and returns the number moved.
 ///
-/// `None` when one of them is no longer where it was found: somebody has removed it, sent it again, or moved its partition's
-/// rows. Nothing was changed then, so that those which are elsewhere can keep their order: find them anew.
+/// Returns `None` and changes nothing if any row was moved or deleted since [`find`]. Call `find` again.
 ///
 /// # Errors
-/// What the database said; then nothing was changed, unless the connection was lost.
+/// Returns the database error. Nothing was changed, unless the connection was lost during commit.
 pub async fn replay(
     conn: &mut PgConnection,
     schema: &SchemaName,

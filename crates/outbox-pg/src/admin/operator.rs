@@ -1,7 +1,6 @@
-//! What operators do to events that they choose: dead letters, blocked, scheduled and published events.
+//! Selection and auditing for changes to dead letters and to blocked, scheduled and published events.
 //!
-//! Each change is one transaction, and leaves a row in the table `audit`. Operators take turns, so that each event is
-//! changed by one of them, and in its old order.
+//! Each change is one transaction with a row in `audit`. Changes are serialized, which preserves event order.
 
 use std::time::{Duration, SystemTime};
 
@@ -25,65 +24,65 @@ const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
 /// near [`STATEMENT_LIMIT`]. As with scheduled events that are due.
 const MAX_BYTES: i64 = 16 * 1024 * 1024;
 
-/// How often a transaction is begun anew that the server broke off in favour of another.
+/// The maximum attempts after deadlocks and serialization failures.
 const TRIES: usize = 5;
 
-/// Which events. All conditions must hold; without any it is all of them.
+/// Selects the events that match all conditions. The default matches every event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Selector {
-    /// One of these.
+    /// Matches any of these event ids.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub event_ids: Vec<EventId>,
-    /// Of aggregates of this type.
+    /// Matches this aggregate type.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aggregate_type: Option<String>,
-    /// Of aggregates with this id.
+    /// Matches this aggregate id.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub aggregate_id: Option<String>,
-    /// Of this event type.
+    /// Matches this event type.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub event_type: Option<String>,
-    /// Given up for an error of this kind, such as `failed`.
+    /// Matches this error kind, such as `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// Given up, scheduled or published at this time or later, by the database's clock.
+    /// Matches events that failed, were scheduled or were published at or after this database time.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub since: Option<SystemTime>,
-    /// Given up, scheduled or published before this time, by the database's clock.
+    /// Matches events that failed, were scheduled or were published before this database time.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub before: Option<SystemTime>,
 }
 
-/// Who acts, and why: for the table `audit`, beside the database's own user.
+/// The actor and reason recorded in `audit`, in addition to the database user.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Operator {
-    /// The user of the operating system.
+    /// The operating system user.
     pub os_user: Option<String>,
-    /// Why.
+    /// The reason for the change.
     pub reason: Option<String>,
 }
 
-/// What a change has done.
+/// The result of one page of a change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Changed {
-    /// So many events.
+    /// The number of events changed.
     pub affected: u64,
-    /// Where to go on, `None` at the end: one transaction changes a bounded number of events.
+    /// The `after` value for the next page, or `None` after the last.
     pub next: Option<i64>,
 }
 
 impl Operator {
-    /// Names the user of the operating system.
+    /// Sets the operating system user.
     #[must_use]
     pub fn with_os_user(mut self, name: impl Into<String>) -> Self {
         self.os_user = Some(name.into());
         self
     }
 
-    /// Says why.
+    /// Sets the reason.
     #[must_use]
     pub fn with_reason(mut self, reason: impl Into<String>) -> Self {
         self.reason = Some(reason.into());
@@ -92,27 +91,26 @@ impl Operator {
 }
 
 impl Changed {
-    /// So many events, and where to go on.
+    /// Creates a result.
     #[must_use]
     pub const fn new(affected: u64, next: Option<i64>) -> Self {
         Self { affected, next }
     }
 }
 
-/// What time it is by the clock that events are dated by.
+/// Returns the current database time.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
     let micros: i64 = conn.fetch_one(sqlx::raw_sql(include_str!("sql/now.sql"))).await?.try_get(0)?;
     Ok(SystemTime::UNIX_EPOCH + Duration::from_micros(u64::try_from(micros).unwrap_or(0)))
 }
 
-/// Begins a transaction that only reads, and in which the server ends each statement after `limit`: for questions that
-/// nobody may wait for any more.
+/// Begins a read-only transaction with `limit` as its statement timeout.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
     // Zero would mean no limit.
     let begin = include_str!("sql/operator_look.sql").replace("{limit_ms}", &limit.as_millis().max(1).to_string());
@@ -120,49 +118,49 @@ pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<T
 }
 
 impl Selector {
-    /// Chooses events by their identity.
+    /// Filters by event id.
     #[must_use]
     pub fn with_event_ids(mut self, ids: impl IntoIterator<Item = EventId>) -> Self {
         self.event_ids = ids.into_iter().collect();
         self
     }
 
-    /// Chooses aggregates of one type.
+    /// Filters by aggregate type.
     #[must_use]
     pub fn with_aggregate_type(mut self, name: impl Into<String>) -> Self {
         self.aggregate_type = Some(name.into());
         self
     }
 
-    /// Chooses aggregates with one id.
+    /// Filters by aggregate id.
     #[must_use]
     pub fn with_aggregate_id(mut self, id: impl Into<String>) -> Self {
         self.aggregate_id = Some(id.into());
         self
     }
 
-    /// Chooses one event type.
+    /// Filters by event type.
     #[must_use]
     pub fn with_event_type(mut self, name: impl Into<String>) -> Self {
         self.event_type = Some(name.into());
         self
     }
 
-    /// Chooses events that were given up for one kind of error.
+    /// Filters by error kind.
     #[must_use]
     pub fn with_kind(mut self, kind: impl Into<String>) -> Self {
         self.kind = Some(kind.into());
         self
     }
 
-    /// Leaves out what was earlier.
+    /// Sets the inclusive start time.
     #[must_use]
     pub const fn with_since(mut self, time: SystemTime) -> Self {
         self.since = Some(time);
         self
     }
 
-    /// Leaves out what was at this time or later.
+    /// Sets the exclusive end time.
     #[must_use]
     pub const fn with_before(mut self, time: SystemTime) -> Self {
         self.before = Some(time);
@@ -189,7 +187,7 @@ impl Selector {
         Ok(arguments)
     }
 
-    /// What a statement that selects finds: up to `most` with ids above `after`, each made of its row by `read`.
+    /// Fetches up to `most` matching rows with ids above `after` and converts them with `read`.
     pub(crate) async fn page<Row, Found>(
         &self,
         conn: &mut PgConnection,

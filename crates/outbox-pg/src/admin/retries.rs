@@ -1,4 +1,4 @@
-//! Events that have failed and wait for their next attempt. Nobody need do anything about them; operators look why.
+//! Lists failed events that are waiting for an automatic retry.
 
 use std::time::Duration;
 
@@ -9,30 +9,29 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::admin::operator::Selector;
 
-/// An event that waits for its next attempt. Later ones of its aggregate wait behind it, unless its route keeps no order.
+/// An event waiting for a retry. On an ordered route, later events of its aggregate wait too.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Waiting {
-    /// Its row; pages are in this order.
+    /// The row id, which orders pages.
     pub id: i64,
-    /// Its identity.
+    /// The event id.
     pub event_id: EventId,
-    /// What it is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Which one.
+    /// The aggregate id.
     pub aggregate_id: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
-    /// Charged attempts.
+    /// The number of failed attempts.
     pub attempts: u32,
-    /// Charged crashes.
+    /// The number of crashes attributed to this event.
     pub crashes: u32,
-    /// Name of the last error's kind.
+    /// The kind of the last error.
     pub kind: String,
     /// The last error.
     pub error: String,
-    /// Time until the next attempt, by the database's clock; zero when it is due, `None` when somebody has put it off for
-    /// ever.
+    /// The time until the next attempt: zero if due, `None` if postponed indefinitely.
     pub due_in: Option<Duration>,
 }
 
@@ -42,7 +41,7 @@ type Row = (i64, Uuid, String, String, String, i32, i32, String, String, Option<
 /// select by the time of the last failure.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn list(
     conn: &mut PgConnection,
     schema: &SchemaName,

@@ -1,4 +1,4 @@
-//! Scheduled events: they wait for the time at which they are due. An operator looks at them, and cancels them until then.
+//! Lists and cancels scheduled events.
 
 use std::time::SystemTime;
 
@@ -9,22 +9,22 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::admin::operator::{Change, Changed, Operator, Selector, system_time};
 
-/// The most events that one transaction cancels: it takes below a second, and no lock is held for longer.
+/// The maximum events cancelled per transaction, which keeps locks under a second.
 pub const MAX_CHANGED: u32 = 10_000;
 
 /// A scheduled event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Scheduled {
-    /// Its row; pages are in this order, which is that of writing.
+    /// The row id, which orders pages by insertion.
     pub id: i64,
-    /// Its identity.
+    /// The event id.
     pub event_id: EventId,
-    /// What it is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Which one.
+    /// The aggregate id.
     pub aggregate_id: String,
-    /// What happens then.
+    /// The event type.
     pub event_type: String,
     /// When it is due, by the database's clock.
     pub due_at: SystemTime,
@@ -32,11 +32,11 @@ pub struct Scheduled {
 
 type Row = (i64, Uuid, String, String, String, i64);
 
-/// Lists up to `most` scheduled events with ids above `after`, in order; from 0 for the first page. They have no kind, and
-/// their times are those at which they were written.
+/// Lists up to `most` scheduled events with ids above `after` (0 for the first page). `since` and `before` select by creation
+/// time. Scheduled events have no error kind.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn list(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -47,10 +47,10 @@ pub async fn list(
     selector.page(conn, schema, include_str!("sql/scheduled_list.sql"), after, most, Scheduled::from_row).await
 }
 
-/// Cancels scheduled events with ids above `after`: they are deleted, and never sent. Writes a row of `audit`.
+/// Deletes scheduled events with ids above `after`. Writes an audit record.
 ///
 /// # Errors
-/// What the database said; then nothing was changed, unless the connection was lost.
+/// Returns the database error. Nothing was changed, unless the connection was lost during commit.
 pub async fn cancel(
     conn: &mut PgConnection,
     schema: &SchemaName,

@@ -1,4 +1,4 @@
-//! What the outbox holds and who works on it: a few cheap queries for people and gauges.
+//! Inexpensive queries for backlog and relay ownership.
 
 use std::time::Duration;
 
@@ -12,13 +12,13 @@ use crate::SchemaName;
 use crate::db::{session, sqlstate};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 
-/// Up to here is counted, beyond it estimated or cut: a count of a backlog of millions would be load by itself.
+/// The limit for exact counts. Larger counts are estimated or capped, to bound database load.
 pub const COUNT_LIMIT: u64 = 10_000;
 
 /// A number of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Count {
-    /// How many.
+    /// The number of rows.
     pub rows: u64,
     /// Counted, not estimated and not cut off at [`COUNT_LIMIT`].
     pub exact: bool,
@@ -28,95 +28,94 @@ pub struct Count {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pending {
-    /// How many; beyond [`COUNT_LIMIT`] the server's estimate.
+    /// The count, estimated above [`COUNT_LIMIT`].
     pub count: Count,
-    /// The row of the first.
+    /// The lowest pending row id.
     pub first: Option<i64>,
-    /// How long ago the transaction that wrote the first of them began, by the database's clock. `None` when there is
-    /// none.
+    /// The time since the first pending event's transaction began, by the database clock.
     pub oldest_age: Option<Duration>,
 }
 
-/// One relay's share of a route, and how the route stands with it.
+/// One relay's share of a route and its reported condition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouteOwner {
     /// The route.
     pub route: String,
-    /// The run of a relay that owns them; `None` for buckets that nobody owns.
+    /// The owning relay instance, or `None` for unowned buckets.
     pub owner: Option<Uuid>,
-    /// The relay's label, while its row is there.
+    /// The relay's name, if it is still registered.
     pub name: Option<String>,
-    /// The relay's version, while its row is there.
+    /// The relay's version, if it is still registered.
     pub version: Option<String>,
     /// How many of the 64 buckets.
     pub buckets: u64,
     /// Time until its lease ends, by the database's clock; zero when it has ended, `None` without a relay.
     pub lease_left: Option<Duration>,
-    /// The most owners in a row that ended without a release.
+    /// The highest number of consecutive unclean exits among these buckets' owners.
     pub deaths: u32,
-    /// The fingerprint of its routes, while its row is there. If it is not the one in force, the relay stands by.
+    /// The fingerprint of the relay's routes, if it is still registered. The relay is on standby unless this is in force.
     pub fingerprint: Option<String>,
-    /// What it has told last; `None` from one of an older version, or of one so new that it can't be read.
+    /// The last reported condition, or `None` if the relay's version reports none that this one can read.
     pub condition: Option<Condition>,
-    /// How long ago it told that.
+    /// The age of that report.
     pub told_ago: Option<Duration>,
 }
 
-/// What the outbox holds and who works on it.
+/// The backlog and relay ownership of an outbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Status {
-    /// The version of the tables.
+    /// The migration status.
     pub migrations: MigrationStatus,
-    /// Who owns which route, and the live relays that own nothing of it.
+    /// The owners of each route, including live relays without buckets.
     pub owners: Vec<RouteOwner>,
     /// The fingerprint of the routes in force: only relays with it may own buckets. `None` before the first relay.
     pub in_force: Option<String>,
     /// Events that are committed and not yet confirmed.
     pub pending: Pending,
-    /// Events for later.
+    /// Scheduled events.
     pub scheduled: Count,
     /// Events that have failed and wait for their next attempt.
     pub retries: Count,
     /// Events that wait for an operator.
     pub blocked: Count,
-    /// Events that were given up.
+    /// Events that failed permanently.
     pub dead_letters: Count,
 }
 
-/// Why the status could not be told.
+/// An error from [`status`].
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StatusError {
-    /// The schema lacks migrations, so the rest can't be asked.
+    /// The schema has pending migrations.
     #[error("schema \"{schema}\" lacks migrations {pending:?}: run the migrations")]
     Unprepared {
         /// The schema.
         schema: String,
-        /// What is missing.
+        /// The pending versions.
         pending: Vec<i64>,
     },
-    /// The schema is another program's.
+    /// The schema belongs to another application.
     #[error(transparent)]
     Foreign(MigrateError),
-    /// The role lacks a right.
+    /// The role lacks a privilege.
     #[error("this role may not read {object}: {grant}")]
     Denied {
         /// The table.
         object: &'static str,
-        /// The statement that would help.
+        /// The grant that fixes it.
         grant: String,
-        /// What the database said.
+        /// The database error.
         #[source]
         source: sqlx::Error,
     },
-    /// The database refused or did not answer.
+    /// Any other database error.
     #[error("the status could not be read")]
     Database(#[from] sqlx::Error),
 }
 
-/// Tells what the outbox holds. Reads at most some 10 000 rows of each table and takes no lock that others notice.
+/// Returns the outbox status. Reads about 10,000 rows per table at most and does not block writers.
 ///
 /// # Errors
 /// [`StatusError`].
@@ -141,11 +140,10 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     Ok(Status { migrations, owners, in_force, pending, scheduled, retries, blocked, dead_letters })
 }
 
-/// Counts the events that are not yet confirmed, above an id: give a relay's `low` for a gauge, so that rows that are
-/// long deleted but not yet vacuumed are not walked over; 0 for all.
+/// Counts pending events with ids greater than `above`. Pass a low watermark to skip dead rows, or 0 to count all.
 ///
 /// # Errors
-/// What the database said; that events is not there is `RowNotFound` or SQLSTATE 42P01.
+/// Returns the database error: `RowNotFound` or SQLSTATE 42P01 if `events` does not exist.
 pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -> Result<Pending, sqlx::Error> {
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_pending.sql"))));
     let query = query.bind(above).bind(COUNT_LIMIT.cast_signed()).bind(schema.as_str());
@@ -158,7 +156,7 @@ pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -
 /// Counts the failed events, including blocked ones, and the blocked aggregates, up to [`COUNT_LIMIT`].
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Count, Count), sqlx::Error> {
     retry_counts(conn, schema).await.map(|[retrying, blocked, aggregates]| {
         (Count { rows: (retrying.rows + blocked.rows).min(COUNT_LIMIT), ..retrying }, aggregates)
@@ -175,7 +173,7 @@ async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<[C
 /// Counts the dead letters, up to [`COUNT_LIMIT`].
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn dead_letters(conn: &mut PgConnection, schema: &SchemaName) -> Result<Count, sqlx::Error> {
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_dead.sql"))));
     let (rows,) = session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;

@@ -44,7 +44,7 @@ pub(crate) fn store_error(doing: &str, error: sqlx::Error) -> StoreError {
             (StoreErrorKind::Unavailable, "")
         }
         sqlx::Error::ColumnDecode { .. } | sqlx::Error::ColumnNotFound(_) => {
-            (StoreErrorKind::Unprepared, "the tables are not those of this version; run `outbox-relay migrate up`")
+            (StoreErrorKind::Unprepared, "the schema does not match this version; run `outbox-relay migrate up`")
         }
         _ => (StoreErrorKind::Failed, ""),
     };
@@ -73,9 +73,10 @@ fn classify(state: &str) -> (StoreErrorKind, &'static str) {
         "42P01" | "3F000" | "42703" | "42883" => {
             (StoreErrorKind::Unprepared, "the outbox's tables are missing or too old; run `outbox-relay migrate up`")
         }
-        "42501" => {
-            (StoreErrorKind::Unprepared, "the relay's role lacks a right; `outbox-relay check --connect` has the GRANT")
-        }
+        "42501" => (
+            StoreErrorKind::Unprepared,
+            "the relay's role lacks a privilege; `outbox-relay check --connect` has the GRANT",
+        ),
         "3D000" => (StoreErrorKind::Unprepared, "the database does not exist"),
         "25006" => (
             StoreErrorKind::Unavailable,

@@ -31,7 +31,7 @@ pub struct SchemaName {
     quoted: String,
 }
 
-/// Why a text can't name the outbox's schema.
+/// An invalid schema name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum InvalidSchemaName {
@@ -50,7 +50,7 @@ pub enum InvalidSchemaName {
         /// The first one.
         character: char,
     },
-    /// PostgreSQL keeps these names for itself.
+    /// PostgreSQL reserves this name.
     #[error("the schema name must not be `information_schema` nor start with `pg_`, got `{name}`")]
     Reserved {
         /// The name.
@@ -86,7 +86,7 @@ impl SchemaName {
         Self { name: "inbox".to_owned(), quoted: "\"inbox\"".to_owned() }
     }
 
-    /// The name as it stands in the catalog.
+    /// Returns the unquoted name.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.name

@@ -182,7 +182,7 @@ impl Sessions {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(CallError::Sql(error))) => store_error(doing, error),
             Ok(Err(CallError::Store(error))) => error,
-            Err(_) => unavailable(format!("{doing}: no answer from the database within {deadline:?}")),
+            Err(_) => unavailable(format!("{doing}: no response from the database within {deadline:?}")),
         };
         if error.kind() == StoreErrorKind::Unavailable {
             // The other connections were made to the same server and are likely to be as dead.

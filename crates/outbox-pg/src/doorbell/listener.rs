@@ -38,7 +38,7 @@ pub(super) enum ListenError {
     )]
     NoTrigger { schema: String },
     /// Producers ring with another table's key.
-    #[error("the table {schema}.events has been replaced by another; the doorbell begins anew")]
+    #[error("the table {schema}.events has been replaced; restarting the listener")]
     Replaced { schema: String },
     /// A pooler hands the session to others between transactions.
     #[error(
@@ -53,12 +53,12 @@ pub(super) enum ListenError {
     )]
     NoEcho,
     /// No answer in time.
-    #[error("no answer from the database within {0:?}")]
+    #[error("no response from the database within {0:?}")]
     Late(Duration),
     /// The connection closed.
     #[error("the connection closed")]
     Closed,
-    /// What the database said.
+    /// The database error.
     #[error(transparent)]
     Sql(#[from] sqlx::Error),
     #[error(transparent)]

@@ -41,8 +41,8 @@ const FALLBACKS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration
 /// together do not come back together.
 const REOPEN_PAUSE: Duration = Duration::from_secs(5);
 
-/// Wakes all routes of a process. [`run`](Self::run) must run beside them: while it does not, or while the database
-/// can't be listened to, routes poll every 2 ms at first and every 50 ms when they keep finding nothing.
+/// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen, routes
+/// poll with a backoff from 2 ms to 50 ms.
 #[derive(Debug)]
 pub struct Doorbell {
     routes: Arc<Routes>,
@@ -52,7 +52,7 @@ pub struct Doorbell {
     fallback: Duration,
 }
 
-/// A handle on a doorbell's state; cheap to clone and to ask, never touches the database.
+/// The state of a [`Doorbell`]. Cheap to clone; never queries the database.
 #[derive(Debug, Clone)]
 pub struct DoorbellHealth {
     routes: Arc<Routes>,
@@ -66,13 +66,13 @@ impl DoorbellHealth {
     }
 }
 
-/// Why a doorbell would not hear a commit. The text says what helps, in one line and without secrets.
+/// The reason that commit notifications are unavailable. The message includes the fix and no secrets.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 pub struct DoorbellError(ListenError);
 
 impl DoorbellError {
-    /// Whether the trigger is missing or disabled, so that nobody rings.
+    /// Whether the trigger is missing or disabled.
     #[must_use]
     pub const fn lacks_trigger(&self) -> bool {
         matches!(self.0, ListenError::NoTrigger { .. })
@@ -86,11 +86,11 @@ impl DoorbellError {
 }
 
 impl Doorbell {
-    /// A doorbell for the database of a config, listening through its `listen_url` if it has one. `fallback` is how often
-    /// a sleeping relay reads without having been rung, from 10 ms to 365 days.
+    /// Creates a doorbell, using `listen_url` if set. `fallback` is the polling interval in the absence of notifications,
+    /// from 10 ms to 365 days.
     ///
     /// # Errors
-    /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
+    /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig, fallback: Duration) -> Result<Self, ConfigError> {
         config.listen_options()?;
         let (listening, notifying) = (config.listen_connector(), config.validated_connector()?);
@@ -103,13 +103,13 @@ impl Doorbell {
         Ok(Self { routes: Routes::new(), listening, notifying, schema, fallback })
     }
 
-    /// The wake-up of one route.
+    /// Returns a wakeup source for one route.
     #[must_use]
     pub fn wakeup(&self) -> Box<dyn Wakeup> {
         Box::new(RouteWakeup::new(&self.routes))
     }
 
-    /// Tells whether it listens.
+    /// Returns a state handle.
     #[must_use]
     pub fn health(&self) -> DoorbellHealth {
         DoorbellHealth { routes: Arc::clone(&self.routes) }
@@ -118,13 +118,13 @@ impl Doorbell {
     /// Opens a listening session, proves that a notification reaches it, and closes it again.
     ///
     /// # Errors
-    /// [`DoorbellError`]: why it would not hear a commit.
+    /// Returns [`DoorbellError`] if notifications would not arrive.
     pub async fn check(&self) -> Result<(), DoorbellError> {
         let opened = Listener::open(&self.listening, &self.notifying, &self.schema).await;
         opened.map(drop).map_err(DoorbellError)
     }
 
-    /// Listens for ever. Outages of the database don't end it.
+    /// Listens until dropped, reconnecting after outages.
     ///
     /// # Cancel safety
     /// Dropping the future closes the listening session; the routes poll from then on.

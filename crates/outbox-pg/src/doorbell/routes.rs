@@ -176,7 +176,7 @@ impl Drop for AwakeAtTheEnd {
     }
 }
 
-/// The wake-up of one route.
+/// Returns a wakeup source for one route.
 #[derive(Debug)]
 pub(super) struct RouteWakeup {
     routes: Arc<Routes>,

@@ -14,7 +14,7 @@
 //!     sqlx::query("UPDATE accounts SET orders = orders + 1").execute(&mut *tx).await?;
 //! }
 //! tx.commit().await?;
-//! // Acknowledge the message only now, a copy too.
+//! // Acknowledge the message only now, even a duplicate.
 //! # Ok(())
 //! # }
 //! ```
@@ -49,9 +49,9 @@ const MAX_RETENTION_MICROS: i64 = 1000 * 365 * 24 * 60 * 60 * 1_000_000;
 /// How long [`Inbox::create`] waits for others who do the same.
 const WAIT_FOR_OTHERS: &str = "60s";
 
-/// Whether an event has come before.
+/// Whether an event is a duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[must_use = "a copy must have no second effect"]
+#[must_use = "a duplicate must be skipped"]
 pub enum Arrival {
     /// This consumer has not processed the event. Apply its effects in this transaction.
     First,
@@ -82,7 +82,7 @@ pub enum InboxError {
     },
     /// The retention is too short to cover redeliveries. Nothing was deleted.
     #[error(
-        "a retention of {} days is too short: copies may come for {} days", given.as_secs() / 86_400, 
+        "a retention of {} days is too short: duplicates may arrive for {} days", given.as_secs() / 86_400, 
         MIN_RETENTION.as_secs() / 86_400
     )]
     ShortRetention {
@@ -90,7 +90,7 @@ pub enum InboxError {
         given: Duration,
     },
     /// The table or its schema could not be created.
-    #[error("no inbox could be made in schema \"{schema}\": let an administrator do it, or grant this role CREATE")]
+    #[error("could not create the inbox in schema \"{schema}\": let an administrator do it, or grant this role CREATE")]
     Create {
         /// The schema.
         schema: String,
@@ -109,8 +109,8 @@ pub enum InboxError {
     },
     /// The role lacks a required privilege.
     #[error(
-        "this role lacks a right to the inbox: USAGE on schema \"{schema}\" and INSERT on its table processed_events; who \
-         purges also needs DELETE and SELECT"
+        "this role lacks a privilege on the inbox: USAGE on schema \"{schema}\" and INSERT on its table processed_events; \
+         purging also needs DELETE and SELECT"
     )]
     Denied {
         /// The schema.
@@ -119,7 +119,7 @@ pub enum InboxError {
         #[source]
         source: sqlx::Error,
     },
-    /// Anything else, for example a lost connection or a serialization failure: roll back, and let the message come again.
+    /// Anything else, for example a lost connection or a serialization failure: roll back, and wait for redelivery.
     #[error("the inbox could not be used")]
     Database(#[from] sqlx::Error),
 }

@@ -1,5 +1,4 @@
-//! How long published events and dead letters are kept. Partitions of the history are made ahead, and dropped when they are
-//! old; dead letters are deleted in small batches.
+//! Retention: creates history partitions in advance, drops expired ones and deletes expired dead letters in batches.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -33,16 +32,16 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The same where a large default partition has to be looked through: a hundred gigabytes.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// On top of the limits that the server keeps.
+/// Added to server-side timeouts.
 const NETWORK_MARGIN: Duration = Duration::from_secs(10);
 
 /// Between two pieces of the default partition or of the dead letters, so that deletions are no burden.
 const BATCH_PAUSE: Duration = Duration::from_millis(100);
 
-/// Why dead letters went, as the table `audit` tells it.
+/// The reason recorded in `audit`.
 const DEAD_LETTERS_REASON: &str = "older than dead_letters.keep";
 
-/// What is dropped at once.
+/// The time span of a history partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Partition {
@@ -53,10 +52,9 @@ pub enum Partition {
     Month,
 }
 
-/// Removes what is older than it is kept, for all relays: one at a time does it.
+/// Deletes expired history and dead letters. Several relays can run it; a lock serializes them.
 ///
-/// A relay keeps copies of published events with [`PgStore::with_history`](crate::PgStore::with_history). Without partitions
-/// they are in the default one, and are deleted from there.
+/// Enable history with [`PgStore::with_history`](crate::PgStore::with_history). Rows in the default partition expire too.
 #[derive(Debug)]
 pub struct Retention {
     connector: Connector,
@@ -76,24 +74,24 @@ struct Progress {
     dead_letters: AtomicU64,
 }
 
-/// A handle on what a [`Retention`] has done; cheap to clone and to ask, never touches the database.
+/// The progress of a [`Retention`]. Cheap to clone; never queries the database.
 #[derive(Debug, Clone)]
 pub struct RetentionHealth(Arc<Progress>);
 
 impl RetentionHealth {
-    /// How long ago its last whole round ended, or it was made. More than some two hours: something stands in the way.
+    /// Returns the time since the last successful run, or since creation. More than two hours indicates a problem.
     #[must_use]
     pub fn age(&self) -> Duration {
         self.0.done().elapsed()
     }
 
-    /// Published events that it has removed; of whole partitions above [`COUNT_LIMIT`] the server's estimate.
+    /// Returns the number of history rows deleted, estimated for partitions above [`COUNT_LIMIT`].
     #[must_use]
     pub fn published(&self) -> u64 {
         self.0.published.load(Relaxed)
     }
 
-    /// Dead letters that it has removed.
+    /// Returns the number of dead letters deleted.
     #[must_use]
     pub fn dead_letters(&self) -> u64 {
         self.0.dead_letters.load(Relaxed)
@@ -107,13 +105,13 @@ impl Progress {
     }
 }
 
-/// What one step has removed.
+/// The result of one [`purge`] step.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Purged {
     /// The partition that was dropped, if it was one.
     pub partition: Option<String>,
-    /// So many events; above [`COUNT_LIMIT`] the server's estimate.
+    /// The number of events deleted, estimated above [`COUNT_LIMIT`].
     pub events: u64,
     /// Where the next step begins, `None` when nothing is left.
     pub next: Option<i64>,
@@ -127,10 +125,10 @@ enum Failure {
 }
 
 impl Retention {
-    /// Removes nothing yet.
+    /// Creates a job with no retention limits.
     ///
     /// # Errors
-    /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
+    /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
         let (connector, schema) = (config.validated_connector()?, config.schema.clone());
         let (published, dead_letters) = (AtomicU64::new(0), AtomicU64::new(0));
@@ -139,29 +137,28 @@ impl Retention {
         Ok(Self { connector, schema, history: None, dead_letters: None, progress, begin, failures: 0, logged: None })
     }
 
-    /// Keeps published events for so long, and up to one partition longer. Default: for ever.
+    /// Keeps published events for `keep`, plus up to one partition. Default: forever.
     #[must_use]
     pub const fn with_history(mut self, keep: Duration, partition: Partition) -> Self {
         self.history = Some((keep, partition));
         self
     }
 
-    /// Keeps dead letters for so long after they were given up. The relay's role needs rights for that which it has not by
-    /// itself: [`missing_rights_to_dead_letters`] tells them. Each batch that is deleted leaves a row in `audit`. Default:
-    /// for ever.
+    /// Keeps dead letters for `keep`. Default: forever. Each deleted batch is audited. The relay's role needs the additional
+    /// privileges listed by [`missing_rights_to_dead_letters`].
     #[must_use]
     pub const fn with_dead_letters(mut self, keep: Duration) -> Self {
         self.dead_letters = Some(keep);
         self
     }
 
-    /// Tells what it has done.
+    /// Returns a progress handle.
     #[must_use]
     pub fn health(&self) -> RetentionHealth {
         RetentionHealth(Arc::clone(&self.progress))
     }
 
-    /// Does a round each hour for ever, over a connection that it closes in between. Outages of the database don't end it.
+    /// Runs hourly on a new connection, and retries after failures.
     ///
     /// # Cancel safety
     /// Dropping the future closes the connection; each step is a transaction.
@@ -192,9 +189,9 @@ impl Retention {
                 tracing::warn!(error, "retention cleanup or partition maintenance failed; will retry");
                 self.logged = Some(error);
             }
-            // An outage is told by the routes.
+            // The routes already log outages.
             Failure::Rejected(error) | Failure::Unavailable(error) => {
-                tracing::debug!(error, "what is old is not removed");
+                tracing::debug!(error, "retention cleanup failed");
             }
         }
     }
@@ -205,7 +202,7 @@ impl Retention {
             _ => Failure::Rejected(error.to_string()),
         })?;
         let now = within(STEP_TIMEOUT, operator::now(&mut conn)).await?;
-        // What stands in the way of one holds up the other no longer than a round.
+        // A dead-letter failure must not prevent history maintenance.
         let letters = match self.dead_letters {
             Some(keep) => self.dead_letters(&mut conn, now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)).await,
             None => Ok(()),
@@ -287,7 +284,7 @@ async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::E
         Ok(Ok(answer)) => Ok(answer),
         Ok(Err(sqlx::Error::Database(error))) => Err(Failure::Rejected(error.message().to_owned())),
         Ok(Err(error)) => Err(Failure::Unavailable(error.to_string())),
-        Err(_) => Err(Failure::Unavailable(format!("no answer within {limit:?}"))),
+        Err(_) => Err(Failure::Unavailable(format!("no response within {limit:?}"))),
     }
 }
 
@@ -305,11 +302,12 @@ async fn remove(
     Ok(Purged { partition, events: events.unsigned_abs(), next })
 }
 
-/// As an operator: removes a piece of what was published before a time, from page 0 on. Of a partition that only began
-/// before it nothing is removed. Writes a row of `audit` if there was something.
+/// Deletes one batch of history published before `before`, starting at `page` (initially 0). A partition that spans the
+/// cutoff is kept. Writes an audit record if anything was deleted.
 ///
 /// # Errors
-/// What the database said; then nothing was changed, unless the connection was lost. SQLSTATE 55P03: somebody reads it.
+/// Returns the database error, with SQLSTATE 55P03 if the history is in use. Nothing was changed, unless the connection was
+/// lost during commit.
 pub async fn purge(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -330,25 +328,25 @@ pub async fn purge(
 /// Counts what [`purge`] would remove, up to [`COUNT_LIMIT`].
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemTime) -> Result<Count, sqlx::Error> {
     let sql = schema.sql(include_str!("sql/history_old.sql"));
     let query = sqlx::query(AssertSqlSafe(sql)).bind(micros(before)).bind(COUNT_LIMIT.cast_signed() + 1);
     session::fetch_one(conn, query).await.map(|(rows,)| capped(rows))
 }
 
-/// The statements that give this role what [`Retention::with_history`] needs and it lacks. Reads the catalog only.
+/// Returns the grants that this role still needs for [`Retention::with_history`]. Reads only the catalog.
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn missing_rights(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
     missing(conn, schema, include_str!("sql/history_rights.sql")).await
 }
 
-/// The same for [`Retention::with_dead_letters`].
+/// Returns the grants that this role still needs for [`Retention::with_dead_letters`].
 ///
 /// # Errors
-/// What the database said.
+/// Returns the database error.
 pub async fn missing_rights_to_dead_letters(
     conn: &mut PgConnection,
     schema: &SchemaName,

@@ -1,5 +1,4 @@
-//! What gauges show of the database: a few cheap questions, asked in the background now and then. Whoever wants to know
-//! reads the last answers from memory.
+//! Samples database gauges in the background, so that scrapes read from memory.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -32,18 +31,18 @@ const FROM_ZERO_EACH: u32 = 4;
 /// Writers that are looked at.
 const MAX_WRITERS: i64 = 1_000;
 
-/// What the database has answered in the last round. What it did not answer is `None`.
+/// The latest sample. A field is `None` if its query failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Figures {
     /// Events that are committed and not yet confirmed, of all routes.
     pub pending: Option<Pending>,
-    /// Events that have failed and wait, and those of them that wait for an operator.
+    /// Failed events, including blocked ones, and blocked aggregates.
     pub retries: Option<(Count, Count)>,
-    /// Events that were given up.
+    /// Events that failed permanently.
     pub dead_letters: Option<Count>,
-    /// How long the oldest transaction that writes to `events` has been open; zero when there is none. A lower bound, for
-    /// sessions of other roles that this one may not ask about: since they were first seen.
+    /// The age of the oldest open transaction writing to `events`, or zero. For sessions that this role cannot inspect, it is
+    /// measured from when they were first seen.
     pub oldest_writer_age: Option<Duration>,
     /// The age, in transactions, of the oldest snapshot that holds vacuum back.
     pub oldest_xmin_age: Option<u64>,
@@ -51,7 +50,7 @@ pub struct Figures {
     pub dead_rows: Option<u64>,
 }
 
-/// Asks every 15 s, over a connection of its own.
+/// Samples database gauges every 15 s on a dedicated connection.
 #[derive(Debug)]
 pub struct Sampler {
     connector: Connector,
@@ -64,13 +63,12 @@ pub struct Sampler {
     told: Option<String>,
 }
 
-/// The answers of the last round; cheap to clone and to ask, never touches the database.
+/// A handle to the latest sample. Cheap to clone; never queries the database.
 #[derive(Debug, Clone)]
 pub struct LatestFigures(watch::Receiver<Figures>);
 
 impl LatestFigures {
-    /// The answers of the last round. None of them is older than 15 s and the time that a round may take,
-    /// about half a minute together: a failed round leaves nothing, and so does a sampler that has ended.
+    /// Returns the latest sample, at most about 30 s old. It is empty if sampling failed or has stopped.
     #[must_use]
     pub fn get(&self) -> Figures {
         if self.0.has_changed().is_err() {
@@ -81,10 +79,10 @@ impl LatestFigures {
 }
 
 impl Sampler {
-    /// A sampler of the database of a config.
+    /// Creates a sampler.
     ///
     /// # Errors
-    /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
+    /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
         Ok(Self {
             connector: config.validated_connector()?,
@@ -97,16 +95,16 @@ impl Sampler {
         })
     }
 
-    /// A handle on the answers.
+    /// Returns a handle to the latest sample.
     #[must_use]
     pub fn latest(&self) -> LatestFigures {
         LatestFigures(self.figures.subscribe())
     }
 
-    /// Asks for ever. Outages of the database don't end it.
+    /// Samples until dropped, reconnecting after outages.
     ///
     /// # Cancel safety
-    /// Dropping the future closes the connection; the handles then tell nothing.
+    /// Dropping the future closes the connection; handles then return empty samples.
     pub async fn run(mut self) -> Infallible {
         let mut ticks = interval(SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -121,13 +119,13 @@ impl Sampler {
                         None
                     }
                     Ok(Err(error)) => Some(error.to_string()),
-                    Err(_) => Some(format!("no answer within {ROUND_DEADLINE:?}")),
+                    Err(_) => Some(format!("no response within {ROUND_DEADLINE:?}")),
                 },
                 Err(error) => Some(error),
             };
             if let Some(error) = failed {
-                // An outage is told by the routes.
-                tracing::debug!(error, "the database's figures could not be asked for");
+                // The routes already log outages.
+                tracing::debug!(error, "database sampling failed");
             }
             self.figures.send_replace(figures);
         }

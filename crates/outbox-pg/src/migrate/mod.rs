@@ -1,9 +1,8 @@
-//! Creates the outbox's tables, keeps them up to date, and takes them away again.
+//! Applies and reverts the outbox schema migrations.
 //!
-//! All that is pending is applied in one transaction: it is there in whole or not at all. Any number of programs may
-//! do it at once, also through a pooler: they queue up on a lock that ends with the transaction.
+//! Pending migrations are applied in one transaction. Concurrent runs are serialized by a lock, also behind a pooler.
 //!
-//! The bookkeeping table `_sqlx_migrations` stands in the outbox's schema and is laid out as that of sqlx.
+//! Versions are recorded in the outbox schema's `_sqlx_migrations` table, in the sqlx format.
 
 mod restore;
 pub(crate) mod roles;
@@ -65,15 +64,14 @@ impl MigrationStatus {
         self.pending.is_empty()
     }
 
-    /// Whether the schema has migrations that no version of this program has made: its table `_sqlx_migrations` is another
-    /// program's, and the outbox needs a schema of its own.
+    /// Whether `_sqlx_migrations` belongs to another application. The outbox then needs a separate schema.
     #[must_use]
     pub fn is_foreign(&self) -> bool {
         self.unknown.iter().any(|version| is_foreign(*version, |step| self.applied.contains(&step)))
     }
 }
 
-/// Why the schema could not be changed. Nothing was changed then.
+/// A migration error. The schema is unchanged.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum MigrateError {
@@ -93,13 +91,13 @@ pub enum MigrateError {
         schema: String,
     },
     /// An applied migration differs from the one that this program has.
-    #[error("migration {version} was applied with another text than this program has")]
+    #[error("migration {version} was applied with a different checksum")]
     Changed {
         /// The version.
         version: i64,
     },
     /// Another tool began this migration and did not finish it.
-    #[error("migration {version} was begun by another tool and not finished: mend it and the table _sqlx_migrations")]
+    #[error("migration {version} was left unfinished by another tool: fix it and the table _sqlx_migrations")]
     Unfinished {
         /// The version.
         version: i64,
@@ -114,16 +112,16 @@ pub enum MigrateError {
     CreateSchema {
         /// The schema.
         schema: String,
-        /// What the database said.
+        /// The database error.
         #[source]
         source: sqlx::Error,
     },
-    /// A table was not to be had within two seconds. Run it again when the transactions that use it have ended.
+    /// A table lock timed out after two seconds. Retry when the blocking transactions have ended.
     #[error("the outbox is in use, and writers would wait behind this; run it again later: {holders}")]
     InUse {
-        /// The oldest transactions that use the outbox's tables: which process, whose, since when.
+        /// The process, user and age of the oldest transactions that use the outbox tables.
         holders: String,
-        /// What the database said.
+        /// The database error.
         #[source]
         source: sqlx::Error,
     },
@@ -132,11 +130,11 @@ pub enum MigrateError {
     Step {
         /// The version.
         version: i64,
-        /// What the database said.
+        /// The database error.
         #[source]
         source: sqlx::Error,
     },
-    /// Something else failed at the database.
+    /// Any other database error.
     #[error("the migrations could not be run")]
     Database(#[from] sqlx::Error),
     /// The schema has outbox tables but no migration records, and does not match a known version.
@@ -154,14 +152,13 @@ pub enum MigrateError {
 /// If the tables exist without their bookkeeping rows, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the schema
 /// and restores the rows.
 ///
-/// Run again it does nothing. The connection must not be inside a transaction.
-/// Services go on writing meanwhile: none of them waits for more than about two seconds, whatever stands in the way.
+/// Idempotent. The connection must not be in a transaction. Producers are blocked for about two seconds at most.
 ///
 /// # Errors
 /// [`MigrateError`]; nothing was changed.
 ///
 /// # Cancel safety
-/// Dropped half way, nothing was changed or, if the commit was already sent, everything. Close the connection then.
+/// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
 pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
     let done = apply(conn, schema).await;
     name_holders(conn, schema, done).await
@@ -197,7 +194,7 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
     Ok(done)
 }
 
-/// Takes back all migrations above `target`, newest first; 0 takes back everything. Returns what it took back.
+/// Reverts all migrations above `target` (0 for all), newest first, and returns their versions.
 ///
 /// **Events that are not delivered yet are deleted with their tables.** The schema itself stays.
 ///
@@ -232,7 +229,7 @@ async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Re
     Ok(done)
 }
 
-/// Brings the trigger of the doorbell back. Tells whether it was missing. [`up`] makes it once, and then leaves it as it is.
+/// Restores the doorbell (commit notification) trigger and returns whether it was missing. [`up`] does not restore it.
 ///
 /// # Errors
 /// [`MigrateError`]; nothing was changed.
@@ -244,9 +241,9 @@ pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Resul
     name_holders(conn, schema, changed).await
 }
 
-/// Takes the trigger of the doorbell away. Tells whether it was there.
+/// Drops the doorbell trigger and returns whether it existed.
 ///
-/// Without it relays that want to be rung poll. A transaction that rings can't be prepared (`PREPARE TRANSACTION`).
+/// Relays then poll. Use this with `PREPARE TRANSACTION`, which rejects transactions that notify.
 ///
 /// # Errors
 /// [`MigrateError`]; nothing was changed.
@@ -271,16 +268,16 @@ async fn set_doorbell(conn: &mut PgConnection, schema: &SchemaName, wanted: bool
     Ok(change)
 }
 
-/// The statement that takes the doorbell away, for administrators who run [`sql`] themselves.
+/// Returns the statement that drops the doorbell trigger, for use with [`sql`].
 #[must_use]
 pub fn no_doorbell_sql(schema: &SchemaName) -> String {
     schema.sql(DOORBELL_OFF).as_ref().to_owned()
 }
 
-/// Tells which migrations the schema has. Changes nothing and takes no lock.
+/// Returns the migration status. Changes nothing and takes no lock.
 ///
 /// # Errors
-/// What the database said, for example that the bookkeeping table may not be read.
+/// Returns the database error, for example if the role cannot read `_sqlx_migrations`.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<MigrationStatus, sqlx::Error> {
     let mut looking = session::looking(conn).await?;
     let (_, has_table) = found(&mut looking, schema).await?;
@@ -295,8 +292,8 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Migr
     })
 }
 
-/// Statements that create the schema's roles, such as `outbox_producer` (see [`Role`](crate::Role)), and give each the rights
-/// that it needs and no more. To be run after the migrations, by an administrator.
+/// Returns a script that creates each [`Role`](crate::Role) with minimal privileges. Run it as an administrator, after the
+/// migrations.
 #[must_use]
 pub fn roles_sql(schema: &SchemaName) -> String {
     roles::sql(schema)
@@ -331,7 +328,7 @@ fn left(begun: Instant) -> Duration {
     WAIT_FOR_TABLES.saturating_sub(begun.elapsed()).max(WAIT_AT_LEAST)
 }
 
-/// Says whose transactions are in the way, where a lock was not to be had.
+/// Adds the blocking transactions to a lock timeout error.
 async fn name_holders<T>(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -348,7 +345,8 @@ async fn name_holders<T>(
     let Ok(holders): Result<Vec<String>, _> = query.fetch_all(conn).await else {
         return Err(MigrateError::Database(source));
     };
-    let holders = if holders.is_empty() { "who used it has just ended".to_owned() } else { holders.join("; ") };
+    let holders =
+        if holders.is_empty() { "the blocking transaction has since ended".to_owned() } else { holders.join("; ") };
     Err(MigrateError::InUse { holders, source })
 }
 

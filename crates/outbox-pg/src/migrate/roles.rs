@@ -13,11 +13,11 @@ const MAX_BYTES: usize = 63;
 pub enum Role {
     /// Writes events.
     Producer,
-    /// Sends them.
+    /// Publishes events.
     Relay,
-    /// Sees everything and decides about events that were given up.
+    /// Reads all tables and manages failed events.
     Operator,
-    /// Sees everything.
+    /// Reads all tables.
     Reader,
     /// Owns the tables, and so may run migrations.
     Migrator,
@@ -28,7 +28,7 @@ impl Role {
 
     /// The role's name in this schema as an identifier in SQL, such as `outbox_producer`, or `"My-Schema_producer"`.
     ///
-    /// Of a schema whose name has more than 54 bytes it begins with 37 of them and a number that is made of all.
+    /// A schema name longer than 54 bytes is shortened to 37 bytes plus a hash.
     #[must_use]
     pub fn of(self, schema: &SchemaName) -> String {
         let name = format!("{}_{}", stem(schema.as_str()), self.duty());

@@ -1,4 +1,4 @@
-//! A lane: the one reader of a route, with its cursor, its notes and its memory of ids.
+//! The reader of one route.
 
 use std::fmt;
 use std::sync::Arc;
@@ -59,8 +59,7 @@ pub(crate) struct PgLane {
     buckets: Buckets,
     memory: Cursor,
     range: ScanRange,
-    /// A read has failed, perhaps for want of time, and none has come to the end since: rows that can't be vacuumed may be in
-    /// the way.
+    /// A read failed and the lane has not caught up since; dead rows may be slowing the scan.
     is_slow: bool,
     sweep_range: ScanRange,
     keys_range: ScanRange,
@@ -68,10 +67,9 @@ pub(crate) struct PgLane {
     max_payload: i64,
     /// Rows of the last page were too large, or too likely to be compressed, for a limit for each.
     large_rows: bool,
-    /// The last read has found all that there was: the next one is likely to find little.
+    /// The last read caught up, so the next one probably returns few events.
     trickles: bool,
-    /// Ids had been handed out when the last read began that followed one without a find, so the next such one is likely to
-    /// find something too: events that come one by one are read as they come.
+    /// The last read after an empty one found new ids, so the idle check is skipped.
     finds_again: bool,
     epoch: Epoch,
 }
@@ -203,8 +201,8 @@ impl PgLane {
         Ok(ReadBatch { events, complete, late, covered_through: self.memory.cursor(), passed_over })
     }
 
-    /// Makes a note and begins the snapshot, or reads in it at once as was guessed. An idle lane makes a note alone to find out
-    /// whether there may be something: that is a third of a read.
+    /// Samples the sequence and its writers, then opens the snapshot or runs the speculative read. An idle lane first takes
+    /// the sample alone, at a third of the cost.
     async fn note_and_begin(&mut self, session: &mut Session<'_>, guess: Option<&Guess>) -> Result<Begun, CallError> {
         let follows_nothing = self.memory.may_be_spared();
         // Another route may have connected this session since, after a crash of which this lane does not know.
@@ -350,7 +348,7 @@ impl PgLane {
         Ok(ReadBatch { events, complete: covered_through >= through, covered_through, ..ReadBatch::default() })
     }
 
-    /// Learns from how a read went.
+    /// Adapts the read limit to the outcome.
     fn record_outcome<T>(&mut self, read: Result<T, StoreError>, begun: Instant) -> Result<T, StoreError> {
         match &read {
             Ok(_) => self.read_limit.succeeded(),

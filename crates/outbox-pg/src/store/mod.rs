@@ -37,14 +37,12 @@ const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 const HIDDEN_ROWS: &str = "row-level security hides events from the relay's role, so it would lose them; give the role \
                            BYPASSRLS or disable row-level security on the table events";
 
-const CACHED_IDS: &str = "the sequence events_id_seq must hand out ids one by one, otherwise late ones would be passed \
-                          over; run ALTER SEQUENCE … CACHE 1 INCREMENT 1 NO CYCLE";
+const CACHED_IDS: &str = "the sequence events_id_seq must allocate ids one at a time, or late commits would be \
+                          skipped; run ALTER SEQUENCE … CACHE 1 INCREMENT 1 NO CYCLE";
 
-/// The outbox of one PostgreSQL database, seen by one relay.
+/// The PostgreSQL [`Store`] of one relay.
 ///
-/// Connections are made when they are needed: the relay starts while the database is down. No session
-/// setting outlives its transaction, and a prepared statement is named by its own text, so a pooler in transaction mode may
-/// stand between.
+/// Connects lazily, so a relay can start while the database is down. Works behind a pooler in transaction mode.
 #[derive(Debug)]
 pub struct PgStore {
     pool: Arc<Pool>,
@@ -67,10 +65,10 @@ pub struct PgStore {
 }
 
 impl PgStore {
-    /// A store for the database of a config; `relay_name` is a label in the table `relays`.
+    /// Creates a store. `relay_name` identifies this relay in the `relays` table.
     ///
     /// # Errors
-    /// [`ConfigError`] when a value can't be used. Nothing is connected yet.
+    /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig, relay_name: impl Into<String>) -> Result<Self, ConfigError> {
         let pool = Pool::new(config.validated_connector()?);
         Ok(Self {
@@ -108,7 +106,7 @@ impl PgStore {
         self
     }
 
-    /// Ends all idle connections in order. Calls made later connect again.
+    /// Closes idle connections. Later calls reconnect.
     pub async fn close(&self) {
         self.pool.close().await;
     }

@@ -296,7 +296,7 @@ pub(crate) async fn retry_states(
         };
         Ok(rows.iter().map(state).collect::<Result<Vec<_>, sqlx::Error>>()?)
     };
-    sessions.within("looking at waiting events", sql.deadline, work).await
+    sessions.within("reading retry state", sql.deadline, work).await
 }
 
 fn numbers(changes: &[&WriteBack], of: impl Fn(&WriteBack) -> u32) -> Vec<i32> {

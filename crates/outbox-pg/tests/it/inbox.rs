@@ -166,7 +166,7 @@ async fn only_events_older_than_the_retention_are_forgotten_and_a_short_one_is_r
     let edge = "INSERT INTO inbox.processed_events SELECT 'billing', gen_random_uuid(), now() - interval '29 days'";
     run(&mut conn, edge).await.unwrap();
     let short = inbox.purge(&mut conn, Duration::from_secs(3600)).await.unwrap_err();
-    assert_eq!(short.to_string(), "a retention of 0 days is too short: copies may come for 14 days");
+    assert_eq!(short.to_string(), "a retention of 0 days is too short: duplicates may arrive for 14 days");
     assert_eq!(inbox.purge(&mut conn, Duration::MAX).await.unwrap(), 0);
     assert_eq!(inbox.purge(&mut conn, DEFAULT_RETENTION).await.unwrap(), 25_000);
     assert_eq!(number(&mut conn, "SELECT count(*) FROM inbox.processed_events").await, 2);
