@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use outbox_core::units::{format_duration, format_size, parse_duration, parse_size};
 use outbox_core::{Pattern, SecretSource};
 
-use super::quantity::{format_duration, format_size, parse_duration, parse_size};
 use crate::RouteConfig;
 
 /// The tables in which a key is allowed.

@@ -5,7 +5,6 @@ pub(crate) mod keys;
 mod layers;
 mod model;
 mod path;
-mod quantity;
 #[cfg(test)]
 mod reference;
 mod registry;
@@ -24,11 +23,11 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+pub(crate) use outbox_core::units::{format_duration, parse_duration};
 use outbox_core::wire::Format;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
 pub(crate) use self::keys::Value;
-pub(crate) use self::quantity::{format_duration, parse_duration};
 pub(crate) use self::registry::compiled_in;
 pub(crate) use self::show::Shown;
 pub(crate) use self::table::Table;

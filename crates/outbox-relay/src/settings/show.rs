@@ -2,11 +2,12 @@
 
 use serde::Serialize;
 
+use outbox_core::units::{format_duration, format_size};
+
 use super::key_table::KEYS;
 use super::keys::{Key, Kind, Place, Value};
 use super::layers::Layers;
 use super::path::Path;
-use super::quantity::{format_duration, format_size};
 use super::resolve::Values;
 use super::secret::SecretUrl;
 use crate::failure::problem::Origin;

@@ -7,12 +7,12 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use outbox_core::units::{format_duration, format_size};
 use outbox_core::{PublishError, Publisher, Redactor};
 use serde::de::DeserializeOwned;
 
 use super::keys::{Key, Kind, parse_table};
 use super::path::Path;
-use super::quantity::{format_duration, format_size};
 use super::{Problem, RouteSettings, Value, secret_file};
 use crate::failure::{Failure, with_causes};
 
