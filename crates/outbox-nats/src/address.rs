@@ -63,10 +63,7 @@ pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Login>), String> {
 }
 
 fn login_of(address: &ServerAddr) -> Result<Option<Login>, String> {
-    let decode = |text: &str| {
-        String::from_utf8(outbox_core::wire::percent_decode(text.as_bytes()))
-            .map_err(|_| "user and password must be UTF-8, percent-encoded")
-    };
+    let decode = |text: &str| decoded(text).ok_or("user and password must be UTF-8, percent-encoded");
     Ok(match (address.username(), address.password()) {
         (None, None) => None,
         (None, Some(_)) => return Err("has a password without a user".to_owned()),
@@ -74,6 +71,10 @@ fn login_of(address: &ServerAddr) -> Result<Option<Login>, String> {
         (Some(token), None) => Some(Login::Token(decode(token)?)),
         (Some(user), Some(password)) => Some(Login::Password { user: decode(user)?, password: decode(password)? }),
     })
+}
+
+fn decoded(text: &str) -> Option<String> {
+    String::from_utf8(outbox_core::wire::percent_decode(text.as_bytes())).ok()
 }
 
 #[cfg(test)]

@@ -23,7 +23,7 @@ const INTERVAL: Duration = Duration::from_secs(3600);
 /// The first and the longest pause after something stood in the way, such as a long query over the history.
 const TRY_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 
-/// So many failures in a row are logged: a short query that holds a lock is no trouble.
+/// Consecutive failures before a warning; a brief lock conflict is normal.
 const WARN_AFTER: u32 = 3;
 
 /// The longest time for one step, a few megabytes or a partition.

@@ -73,7 +73,7 @@ async fn a_fit_database_and_what_makes_it_unfit() {
 
     for table in ["dead_letters", "events"] {
         run(&mut conn, &format!("DROP TABLE outbox.{table} CASCADE")).await.unwrap();
-        only(&findings(&mut conn).await, Severity::Error, &format!("{table} is gone"));
+        only(&findings(&mut conn).await, Severity::Error, &format!("{table} is missing"));
     }
 }
 

@@ -137,6 +137,6 @@ mod tests {
 
     #[test]
     fn any_process_can_make_one() {
-        assert!(tls(false).is_ok());
+        assert!(Collector::new(&TracesConfig::new("http://127.0.0.1:4318")).is_ok());
     }
 }
