@@ -27,6 +27,7 @@ mod publisher;
 mod routes;
 mod secret;
 mod store;
+mod store_error;
 mod timestamp;
 mod topic;
 pub mod units;
@@ -51,9 +52,8 @@ pub use percent::is_percent_encoded;
 pub use publisher::{Capabilities, Outcome, PublishReport, Publisher, Receipt};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};
-pub use store::{
-    Change, Confirmed, Promotion, RetryState, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
-};
+pub use store::{Change, Confirmed, Promotion, RetryState, Store, WriteBack, WriteBackStatus};
+pub use store_error::{StoreError, StoreErrorKind};
 pub use timestamp::{parse_rfc3339, rfc3339_micros};
 pub use topic::{TopicError, TopicSyntax, TopicTemplate};
 pub use wakeup::{Activity, WakeCause, Wakeup};

@@ -150,6 +150,46 @@ impl Format {
             }
         }
     }
+
+    /// Reads one message that a relay wrote in this format. Pure; the payload is not copied, unless it stands in base64.
+    ///
+    /// The format is the one in the relay's config. It is not guessed: an event's own headers may be named as those of
+    /// another format, and would then choose the event's id.
+    ///
+    /// `headers` are decoded from what their protocol does to them ([`percent_decode`]). The content
+    /// type is among them as `content-type`, wherever the protocol keeps it. Names count in any letter case. A header whose
+    /// value is no UTF-8 is somebody else's and is left out, unless it is one of the format's. `attribute_prefix` is that of
+    /// [`render`](Self::render).
+    ///
+    /// ```
+    /// use outbox_core::wire::Format;
+    ///
+    /// let headers = [
+    ///     ("event-id", "0190a6e4-0000-7000-8000-000000000001"),
+    ///     ("event-type", "order.placed"),
+    ///     ("aggregate-type", "order"),
+    ///     ("aggregate-id", "42"),
+    ///     ("created-at", "2024-02-29T23:59:59.999999Z"),
+    ///     ("content-type", "application/json"),
+    ///     ("tenant", "blue"),
+    /// ];
+    /// let event = Format::Plain.read(headers, r#"{"total":110}"#.into(), "")?;
+    /// assert_eq!((event.aggregate_id.as_str(), event.header("Tenant")), ("42", Some("blue")));
+    /// # Ok::<(), outbox_core::wire::Unreadable>(())
+    /// ```
+    ///
+    /// # Errors
+    /// [`Unreadable`] when something is missing or is not what it should be, and always for [`Format::Debezium`]: its
+    /// messages don't say what an event is about.
+    pub fn read<N: Into<String>, V: Into<Vec<u8>>>(
+        &self,
+        headers: impl IntoIterator<Item = (N, V)>,
+        body: Bytes,
+        attribute_prefix: &str,
+    ) -> Result<Received, Unreadable> {
+        let headers = headers.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        read::message(self, headers, body, attribute_prefix)
+    }
 }
 
 impl FromStr for Format {

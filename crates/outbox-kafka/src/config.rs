@@ -9,7 +9,7 @@ use outbox_core::{ConfigError, TopicTemplate, units};
 use serde::Deserialize;
 
 use crate::converter::Converter;
-use crate::{auth, topic};
+use crate::topic;
 
 /// Where a broker listens when nothing is said: this machine, the usual port.
 pub const DEFAULT_BROKER: &str = "localhost:9092";
@@ -402,7 +402,7 @@ impl KafkaConfig {
         }
         let both = self.cert_file.is_some() == self.key_file.is_some();
         need(both, "cert_file", "goes with key_file: set both or none".to_owned());
-        errors.extend(auth::check(self));
+        errors.extend(check_sasl(self));
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 }
@@ -413,6 +413,56 @@ fn is_host_and_port(broker: &str) -> bool {
     let literal = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
     let literal = literal.is_some_and(|host| host.parse::<std::net::Ipv6Addr>().is_ok());
     (named || literal) && port.parse::<u16>().is_ok_and(|port| port > 0)
+}
+
+/// Reports missing credentials and credentials that the mechanism would ignore. Errors never contain their values.
+fn check_sasl(config: &KafkaConfig) -> Vec<ConfigError> {
+    let mut errors = Vec::new();
+    let mut need = |ok: bool, field: &'static str, problem: &str| {
+        if !ok {
+            errors.push(ConfigError::new(field, problem.to_owned()));
+        }
+    };
+    let password =
+        matches!(config.sasl, SaslMechanism::Plain | SaslMechanism::ScramSha256 | SaslMechanism::ScramSha512);
+    let oauth = config.sasl == SaslMechanism::OAuthBearer;
+    let oidc = oauth && config.oauth_token_url.is_some();
+    let iam = config.sasl == SaslMechanism::AwsMskIam;
+    let unused = match config.sasl {
+        SaslMechanism::None => "needs `sasl` to name a mechanism",
+        _ => "is not used by the configured authentication method",
+    };
+    for (field, value, used, missing) in [
+        ("username", &config.username, password, "is needed by `sasl`"),
+        ("password", &config.password, password, "is needed by `sasl`"),
+        ("token", &config.token, oauth && !oidc, "is required unless `oauth_token_url` is set"),
+        ("oauth_client_id", &config.oauth_client_id, oidc, "is required with `oauth_token_url`"),
+        ("oauth_client_secret", &config.oauth_client_secret, oidc, "is required with `oauth_token_url`"),
+        ("aws_region", &config.aws_region, iam, "is required for `aws-msk-iam`"),
+    ] {
+        need(!used || value.as_ref().is_some_and(|value| !value.is_empty()), field, missing);
+        need(used || value.is_none(), field, unused);
+    }
+    if let Some(url) = &config.oauth_token_url {
+        need(oauth, "oauth_token_url", unused);
+        let valid = url.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && !rest.contains('@'));
+        need(valid, "oauth_token_url", "must be an https:// URL without a username or password");
+    }
+    need(oidc || config.oauth_scope.is_none(), "oauth_scope", unused);
+    need(oauth || config.oauth_extensions.is_empty(), "oauth_extensions", unused);
+    let valid = extensions(config).count() == config.oauth_extensions.len();
+    need(valid, "oauth_extensions", "entries must be name=value; a name consists of letters and is not `auth`");
+    need(!iam || config.tls, "tls", "must be true for `aws-msk-iam`");
+    errors
+}
+
+/// The well-formed SASL extensions.
+pub(crate) fn extensions(config: &KafkaConfig) -> impl Iterator<Item = (&str, &str)> {
+    config.oauth_extensions.iter().filter_map(|entry| {
+        let (name, value) = entry.split_once('=')?;
+        let valid = !matches!(name, "" | "auth") && name.chars().all(|c| c.is_ascii_alphabetic()) && !value.is_empty();
+        valid.then_some((name, value))
+    })
 }
 
 #[cfg(test)]

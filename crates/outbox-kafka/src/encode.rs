@@ -2,9 +2,10 @@
 
 use bytes::Bytes;
 use krafka::Record;
-use outbox_core::{Envelope, ErrorKind, PublishError, TopicTemplate};
+use outbox_core::{Envelope, PublishError, TopicTemplate};
 
 use crate::config::KafkaConfig;
+use crate::error::rejected;
 use crate::topic;
 
 /// Stands before the names of CloudEvents attributes, by section 3.2.3.1 of CloudEvents' Kafka binding.
@@ -79,10 +80,6 @@ pub(crate) fn batch_bytes(record: &Record) -> usize {
 fn varint_bytes(length: usize) -> usize {
     let bits = usize::BITS - (length << 1).leading_zeros();
     usize::try_from(bits.div_ceil(7).max(1)).unwrap_or(1)
-}
-
-pub(crate) fn rejected(detail: String) -> PublishError {
-    PublishError::new(ErrorKind::Rejected, detail)
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use krafka::KrafkaError;
 use krafka::error::ErrorCode;
-use outbox_core::ErrorKind;
+use outbox_core::{ErrorKind, PublishError};
 
 /// How far an event, or a request without an event, had come when something went wrong.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -154,6 +154,10 @@ const fn unanswered(stage: Stage) -> ErrorKind {
 fn last_code(message: &str) -> Option<&str> {
     let (_, last) = message.rsplit_once("last error: ")?;
     last.strip_prefix("broker error: ")?.split_once(" - ").map(|(code, _)| code)
+}
+
+pub(crate) fn rejected(detail: String) -> PublishError {
+    PublishError::new(ErrorKind::Rejected, detail)
 }
 
 #[cfg(test)]

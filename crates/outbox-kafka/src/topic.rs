@@ -10,7 +10,7 @@ use std::fmt::Write as _;
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, PublishError, TopicSyntax, TopicTemplate};
 
-use crate::encode::rejected;
+use crate::error::rejected;
 
 /// Kafka keeps a topic's partition in a directory of its name, a dash and a number, hence a file name's 255 bytes less
 /// these. `Topic.MAX_NAME_LENGTH` of Apache Kafka.

@@ -9,7 +9,7 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
-use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
+use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES, MAX_SHORT_STRING_BYTES};
 
 /// Where a broker listens when nothing is said: this machine, the usual port, the virtual host `/`.
 pub const DEFAULT_URL: &str = "amqp://localhost:5672/%2f";
@@ -28,8 +28,6 @@ pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(10);
 /// RabbitMQ 4's own default for `max_message_size`; older brokers take 128 MiB.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 
-/// The longest routing key: AMQP 0-9-1 carries it as a short string.
-pub(crate) const MAX_SHORT_STRING_BYTES: usize = 255;
 const MAX_CHANNELS: u16 = 64;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// RabbitMQ refuses a larger `max_message_size`.

@@ -8,8 +8,8 @@ use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, ErrorKind, PublishError, TopicTemplate};
 
-use crate::config::MAX_SHORT_STRING_BYTES;
-
+/// The longest routing key: AMQP 0-9-1 carries it as a short string.
+pub(crate) const MAX_SHORT_STRING_BYTES: usize = 255;
 /// AMQP 0-9-1: "persistent" in the property `delivery-mode`.
 const PERSISTENT: u8 = 2;
 /// How CloudEvents' AMQP binding 1.0.2 names attributes. The draft after it also allows `cloudEvents_`, for JMS clients,

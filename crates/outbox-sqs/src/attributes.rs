@@ -8,7 +8,7 @@ use outbox_core::PublishError;
 use outbox_core::wire::{Message, encode_header};
 
 use crate::body::{escape_json, is_xml};
-use crate::encode::rejected;
+use crate::error::rejected;
 
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/SQSDeveloperGuide/sqs-message-metadata.html>, as all
 /// limits here.

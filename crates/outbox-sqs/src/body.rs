@@ -4,7 +4,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use outbox_core::PublishError;
 
-use crate::encode::rejected;
+use crate::error::rejected;
 
 /// Whether SQS takes a character, in bodies as in the values of attributes:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessage.html>.

@@ -3,12 +3,13 @@
 use std::fmt::Write as _;
 
 use outbox_core::wire::{self, Format};
-use outbox_core::{Envelope, ErrorKind, Payload, PublishError};
+use outbox_core::{Envelope, Payload, PublishError};
 use sha2::{Digest, Sha256};
 
 use crate::attributes::{self, Attribute};
 use crate::body::{Body, Content, body};
 use crate::config::SqsConfig;
+use crate::error::rejected;
 
 /// Stands before the names of CloudEvents attributes, as in its bindings for HTTP and NATS.
 pub(crate) const CLOUDEVENTS_PREFIX: &str = "ce-";
@@ -95,10 +96,6 @@ fn too_large(body: usize, attributes: usize, max: usize) -> PublishError {
     rejected(format!(
         "the message has {sum} bytes ({body} of body, {attributes} of attributes), max_message_bytes allows {max}"
     ))
-}
-
-pub(crate) fn rejected(detail: String) -> PublishError {
-    PublishError::new(ErrorKind::Rejected, detail)
 }
 
 #[cfg(test)]

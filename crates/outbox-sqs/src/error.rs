@@ -241,6 +241,10 @@ where
     }
 }
 
+pub(crate) fn rejected(detail: String) -> PublishError {
+    PublishError::new(ErrorKind::Rejected, detail)
+}
+
 #[cfg(test)]
 #[path = "error_tests.rs"]
 mod tests;

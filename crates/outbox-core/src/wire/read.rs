@@ -105,82 +105,51 @@ impl Unreadable {
     }
 }
 
-impl Format {
-    /// Reads one message that a relay wrote in this format. Pure; the payload is not copied, unless it stands in base64.
-    ///
-    /// The format is the one in the relay's config. It is not guessed: an event's own headers may be named as those of
-    /// another format, and would then choose the event's id.
-    ///
-    /// `headers` are decoded from what their protocol does to them ([`percent_decode`](super::percent_decode)). The content
-    /// type is among them as `content-type`, wherever the protocol keeps it. Names count in any letter case. A header whose
-    /// value is no UTF-8 is somebody else's and is left out, unless it is one of the format's. `attribute_prefix` is that of
-    /// [`render`](Self::render).
-    ///
-    /// ```
-    /// use outbox_core::wire::Format;
-    ///
-    /// let headers = [
-    ///     ("event-id", "0190a6e4-0000-7000-8000-000000000001"),
-    ///     ("event-type", "order.placed"),
-    ///     ("aggregate-type", "order"),
-    ///     ("aggregate-id", "42"),
-    ///     ("created-at", "2024-02-29T23:59:59.999999Z"),
-    ///     ("content-type", "application/json"),
-    ///     ("tenant", "blue"),
-    /// ];
-    /// let event = Format::Plain.read(headers, r#"{"total":110}"#.into(), "")?;
-    /// assert_eq!((event.aggregate_id.as_str(), event.header("Tenant")), ("42", Some("blue")));
-    /// # Ok::<(), outbox_core::wire::Unreadable>(())
-    /// ```
-    ///
-    /// # Errors
-    /// [`Unreadable`] when something is missing or is not what it should be, and always for [`Format::Debezium`]: its
-    /// messages don't say what an event is about.
-    pub fn read<N: Into<String>, V: Into<Vec<u8>>>(
-        &self,
-        headers: impl IntoIterator<Item = (N, V)>,
-        body: Bytes,
-        attribute_prefix: &str,
-    ) -> Result<Received, Unreadable> {
-        let mut parts = Parts(headers.into_iter().map(|(name, value)| (name.into(), value.into())).collect());
-        let content_type = parts.take("content-type")?.unwrap_or_default();
-        let is_batch = content_type.get(..BATCH.len()).is_some_and(|start| start.eq_ignore_ascii_case(BATCH));
-        match self {
-            Self::Plain => {
-                let [event_id, event_type, aggregate_type, aggregate_id, created_at] = PLAIN;
-                let mut take = |name| parts.take(name).map(|value| (header(name), value));
-                Ok(Received {
-                    event_id: id(take(event_id)?)?,
-                    event_type: required(take(event_type)?)?,
-                    aggregate_type: required(take(aggregate_type)?)?,
-                    aggregate_id: required(take(aggregate_id)?)?,
-                    created_at: Some(time(take(created_at)?)?),
-                    headers: parts.own(),
-                    content_type,
-                    payload: body,
-                })
-            }
-            Self::CloudEvents(_) if is_batch => {
-                Err(Unreadable::new("the body", "is a batch of CloudEvents: the relay writes one in each message"))
-            }
-            Self::CloudEvents(_) if is_structured(&content_type) => {
-                let attributes = serde_json::from_slice::<Attributes<'_>>(&body);
-                let attributes = attributes
-                    .map_err(|error| Unreadable::new("the body", "is no CloudEvent in JSON").with_source(error))?;
-                let (content_type, payload) = attributes.data(&body)?;
-                attributes.event(|name| format!("the attribute `{name}` in the body"), parts, content_type, payload)
-            }
-            Self::CloudEvents(_) => {
-                let attributes = Attributes::from_headers(&mut parts, attribute_prefix)?;
-                let told = attributes.datacontenttype.clone().unwrap_or_default();
-                let content_type = if content_type.is_empty() { told } else { content_type };
-                attributes.event(|name| header(&format!("{attribute_prefix}{name}")), parts, content_type, body)
-            }
-            Self::Debezium => Err(Unreadable::new(
-                "the format `debezium`",
-                "does not say what an event is about: read its headers `id` and `eventType`, and the message's key",
-            )),
+/// Implements [`Format::read`].
+pub(super) fn message(
+    format: &Format,
+    headers: BTreeMap<String, Vec<u8>>,
+    body: Bytes,
+    attribute_prefix: &str,
+) -> Result<Received, Unreadable> {
+    let mut parts = Parts(headers);
+    let content_type = parts.take("content-type")?.unwrap_or_default();
+    let is_batch = content_type.get(..BATCH.len()).is_some_and(|start| start.eq_ignore_ascii_case(BATCH));
+    match format {
+        Format::Plain => {
+            let [event_id, event_type, aggregate_type, aggregate_id, created_at] = PLAIN;
+            let mut take = |name| parts.take(name).map(|value| (header(name), value));
+            Ok(Received {
+                event_id: id(take(event_id)?)?,
+                event_type: required(take(event_type)?)?,
+                aggregate_type: required(take(aggregate_type)?)?,
+                aggregate_id: required(take(aggregate_id)?)?,
+                created_at: Some(time(take(created_at)?)?),
+                headers: parts.own(),
+                content_type,
+                payload: body,
+            })
         }
+        Format::CloudEvents(_) if is_batch => {
+            Err(Unreadable::new("the body", "is a batch of CloudEvents: the relay writes one in each message"))
+        }
+        Format::CloudEvents(_) if is_structured(&content_type) => {
+            let attributes = serde_json::from_slice::<Attributes<'_>>(&body);
+            let attributes = attributes
+                .map_err(|error| Unreadable::new("the body", "is no CloudEvent in JSON").with_source(error))?;
+            let (content_type, payload) = attributes.data(&body)?;
+            attributes.event(|name| format!("the attribute `{name}` in the body"), parts, content_type, payload)
+        }
+        Format::CloudEvents(_) => {
+            let attributes = Attributes::from_headers(&mut parts, attribute_prefix)?;
+            let told = attributes.datacontenttype.clone().unwrap_or_default();
+            let content_type = if content_type.is_empty() { told } else { content_type };
+            attributes.event(|name| header(&format!("{attribute_prefix}{name}")), parts, content_type, body)
+        }
+        Format::Debezium => Err(Unreadable::new(
+            "the format `debezium`",
+            "does not say what an event is about: read its headers `id` and `eventType`, and the message's key",
+        )),
     }
 }
 
