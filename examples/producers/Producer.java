@@ -15,7 +15,7 @@ class Producer {
         SELECT 'order', event ->> 'order', 'order.imported', event
           FROM json_array_elements(?::json) WITH ORDINALITY AS many (event, place) ORDER BY place""";
 
-    /** Runs a statement in the transaction that is open on the connection, and returns the event id if it tells one. */
+    /** Runs a statement in the connection's open transaction and returns the event ID, if any. */
     static String write(Connection conn, String sql, String... values) throws SQLException {
         try (PreparedStatement statement = conn.prepareStatement(sql)) {
             for (int i = 0; i < values.length; i++) statement.setString(i + 1, values[i]);
@@ -29,32 +29,32 @@ class Producer {
     public static void main(String[] args) throws SQLException {
         try (Connection conn = DriverManager.getConnection(System.getenv("JDBC_URL"));
                 Statement statement = conn.createStatement()) {
-            conn.setAutoCommit(false); // else each statement commits by itself
+            conn.setAutoCommit(false); // otherwise each statement commits separately
             statement.execute("INSERT INTO orders (id, state) VALUES (17, 'paid')");
             String paid = "{\"order\": 17, \"customer\": \"Zo\u00eb\"}"; // from a JSON library
             String eventId = write(conn, ENQUEUE, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
             write(conn, SCHEDULE, "17", "order.review", "{\"order\": 17}", "7 days");
 
-            // Many at once are one parameter: a statement takes 65535 of them.
+            // Bind a batch as one value: a statement is limited to 65,535 parameters.
             try (PreparedStatement many = conn.prepareStatement(IMPORT)) {
                 many.setString(1, IntStream.range(0, 20000).mapToObj(n -> "{\"order\": " + n + "}").toList().toString());
                 many.executeUpdate();
             }
 
-            // An event that is refused fails the transaction; with a savepoint only what came after that.
+            // An invalid event aborts the transaction. Use a savepoint to recover.
             Savepoint savepoint = conn.setSavepoint();
             try {
                 write(conn, ENQUEUE, "17", "", "{}", null);
             } catch (PSQLException error) {
                 conn.rollback(savepoint);
-                // events_event_type, for that column
+                // events_event_type
                 System.out.println("refused: " + error.getServerErrorMessage().getConstraint());
             }
             conn.commit();
 
             statement.execute("INSERT INTO orders (id, state) VALUES (18, 'paid')");
             write(conn, ENQUEUE, "18", "order.paid", "{\"order\": 18}", null);
-            conn.rollback(); // neither order nor event
+            conn.rollback(); // discards the order and the event
             System.out.println("enqueued: " + eventId);
         }
     }

@@ -22,7 +22,7 @@ func pay(db *sql.DB) (eventID string, err error) {
 	if err != nil {
 		return "", err
 	}
-	defer tx.Rollback() // does nothing after the commit; without one, neither order nor event
+	defer tx.Rollback() // a no-op after Commit
 
 	if _, err = tx.Exec(`INSERT INTO orders (id, state) VALUES (17, 'paid')`); err != nil {
 		return "", err
@@ -35,13 +35,13 @@ func pay(db *sql.DB) (eventID string, err error) {
 		return "", err
 	}
 
-	// An event that is refused fails the transaction; with a savepoint only what came after that.
+	// An invalid event aborts the transaction. Use a savepoint to recover.
 	if _, err = tx.Exec(`SAVEPOINT event`); err != nil {
 		return "", err
 	}
 	var refused *pq.Error
 	if _, err = tx.Exec(enqueue, "17", "", `{}`, nil); errors.As(err, &refused) {
-		fmt.Println("refused:", refused.Constraint) // events_event_type, for that column
+		fmt.Println("refused:", refused.Constraint) // events_event_type
 		if _, err = tx.Exec(`ROLLBACK TO SAVEPOINT event`); err != nil {
 			return "", err
 		}

@@ -9,7 +9,7 @@ const IMPORT = `INSERT INTO outbox.events (aggregate_type, aggregate_id, event_t
                 SELECT 'order', event ->> 'order', 'order.imported', event
                   FROM json_array_elements($1) WITH ORDINALITY AS many (event, place) ORDER BY place`;
 
-// The work gets the one connection on which the transaction is open: never use pool.query() in it.
+// The callback must use this client: pool.query() would run outside the transaction.
 async function transaction(client, work) {
   await client.query("BEGIN");
   try {
@@ -32,17 +32,18 @@ async function main() {
     const { rows } = await client.query(ENQUEUE, ["17", "order.paid", paid, { tenant: "acme" }]);
     await client.query(SCHEDULE, ["17", "order.review", { order: 17 }, "7 days"]);
 
-    // Many at once are one parameter: a statement takes 65535 of them. As text, or pg makes an SQL array of it.
+    // Bind a batch as one value: a statement is limited to 65,535 parameters.
+    // Pass JSON text, because pg converts JavaScript arrays to SQL arrays.
     const many = Array.from({ length: 20000 }, (_, n) => ({ order: n }));
     await client.query(IMPORT, [JSON.stringify(many)]);
 
-    // An event that is refused fails the transaction; with a savepoint only what came after that.
+    // An invalid event aborts the transaction. Use a savepoint to recover.
     await client.query("SAVEPOINT event");
     try {
       await client.query(ENQUEUE, ["17", "", {}, null]);
     } catch (error) {
       await client.query("ROLLBACK TO SAVEPOINT event");
-      console.log("refused:", error.constraint); // events_event_type, for that column
+      console.log("refused:", error.constraint); // events_event_type
     }
     return rows[0].event_id;
   });
@@ -50,7 +51,7 @@ async function main() {
   await transaction(client, async () => {
     await client.query("INSERT INTO orders (id, state) VALUES (18, 'paid')");
     await client.query(ENQUEUE, ["18", "order.paid", { order: 18 }, null]);
-    throw new Error("the card was refused"); // neither order nor event
+    throw new Error("the card was refused"); // discards the order and the event
   }).catch((error) => console.log("rolled back:", error.message));
 
   console.log("enqueued:", eventId);

@@ -14,24 +14,24 @@ IMPORT = """INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type,
               FROM json_array_elements(%s) WITH ORDINALITY AS many (event, place) ORDER BY place"""
 
 with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
-    with conn.transaction():  # commits at its end
+    with conn.transaction():  # commits when the block exits
         conn.execute("INSERT INTO orders (id, state) VALUES (17, 'paid')")
         paid = {"order": 17, "customer": "Zoë"}
         event_id = conn.execute(ENQUEUE, ["17", "order.paid", Json(paid), Json({"tenant": "acme"})]).fetchone()[0]
         conn.execute(SCHEDULE, ["17", "order.review", Json({"order": 17}), "7 days"])
 
-        # Many at once are one parameter: a statement takes 65535 of them.
+        # Bind a batch as one value: a statement is limited to 65,535 parameters.
         conn.execute(IMPORT, [Json([{"order": n} for n in range(20_000)])])
 
-        # An event that is refused fails the transaction; with a savepoint only what came after that.
+        # An invalid event aborts the transaction. Use a savepoint to recover.
         try:
             with conn.transaction():
                 conn.execute(ENQUEUE, ["17", "", Json({}), None])
         except psycopg.errors.CheckViolation as error:
-            print("refused:", error.diag.constraint_name)  # events_event_type, for that column
+            print("refused:", error.diag.constraint_name)  # events_event_type
 
     try:
-        with conn.transaction():  # an exception rolls it back: neither order nor event
+        with conn.transaction():  # an exception rolls back the order and the event
             conn.execute("INSERT INTO orders (id, state) VALUES (18, 'paid')")
             conn.execute(ENQUEUE, ["18", "order.paid", Json({"order": 18}), None])
             raise RuntimeError("the card was refused")

@@ -30,18 +30,18 @@ pub(crate) async fn pay(client: &mut Client) -> Result<Uuid, Error> {
     let event_id = enqueue(&tx, "17", "order.paid", paid, Some(headers)).await?;
     tx.execute(SCHEDULE, &[&"17", &"order.review", &json!({ "order": 17 }), &7]).await?;
 
-    // Many at once are one parameter: a statement takes 65535 of them.
+    // Bind a batch as one value: a statement is limited to 65,535 parameters.
     let many: Vec<Value> = (0..20_000).map(|n| json!({ "order": n })).collect();
     tx.execute(IMPORT, &[&Value::from(many)]).await?;
 
-    // An event that is refused fails the transaction; with a savepoint only what came after that.
+    // An invalid event aborts the transaction. Use a savepoint to recover.
     let savepoint = tx.savepoint("event").await?;
     match enqueue(&savepoint, "17", "", json!({}), None).await {
         Ok(_) => savepoint.commit().await?,
         Err(error) => {
             savepoint.rollback().await?;
             let constraint = error.as_db_error().and_then(|error| error.constraint());
-            println!("refused: {constraint:?}"); // events_event_type, for that column
+            println!("refused: {constraint:?}"); // events_event_type
         }
     }
     tx.commit().await?;
@@ -49,6 +49,6 @@ pub(crate) async fn pay(client: &mut Client) -> Result<Uuid, Error> {
     let tx = client.transaction().await?;
     tx.execute("INSERT INTO orders (id, state) VALUES (18, 'paid')", &[]).await?;
     enqueue(&tx, "18", "order.paid", json!({ "order": 18 }), None).await?;
-    drop(tx); // without a commit: neither order nor event
+    drop(tx); // without a commit: discards the order and the event
     Ok(event_id)
 }

@@ -7,11 +7,11 @@ SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => '17', event_typ
 INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
 VALUES ('order', '17', 'order.review', '{"order": 17}', now() + interval '7 days');
 
--- Many at once.
+-- Bulk insert.
 INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
 SELECT 'order', n, 'order.imported', json_build_object('order', n) FROM generate_series(0, 19999) AS n ORDER BY n;
 
--- An event that is refused fails the transaction; with a savepoint only what came after that.
+-- An invalid event aborts the transaction. Use a savepoint to recover.
 SAVEPOINT event;
 \set ON_ERROR_STOP off
 SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => '17', event_type => '', payload => '{}');
@@ -23,5 +23,5 @@ COMMIT;
 BEGIN;
 INSERT INTO orders (id, state) VALUES (18, 'paid');
 SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => '18', event_type => 'order.paid', payload => '{}');
-ROLLBACK; -- neither order nor event
+ROLLBACK; -- discards the order and the event
 \echo enqueued: :event_id

@@ -1,7 +1,7 @@
-//! A load of concurrent writers that would show a lost event or a broken order.
+//! Concurrent writers whose workload exposes lost or reordered events.
 //!
-//! Each transaction stays open for a while after its event was written, so that places in the order are taken and
-//! committed in different orders; some are rolled back, a few stay open for seconds.
+//! Each transaction stays open briefly after enqueueing, so commit order differs from row ID order. Some transactions
+//! roll back, and a few stay open for seconds.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,47 +16,47 @@ use tokio::task::JoinSet;
 
 use crate::orders::{OrderError, add_item};
 
-/// How many transactions in a hundred are rolled back.
+/// The percentage of transactions that roll back.
 const ROLLED_BACK_PERCENT: u8 = 5;
 
-/// How many transactions in a hundred stay open for [`LONG_PAUSE_MS`].
+/// The percentage of transactions that stay open for [`LONG_PAUSE_MS`].
 const LONG_PERCENT: u8 = 1;
 
 /// How long a transaction stays open after its event was written.
 const PAUSE_MS: Range<u64> = 0..21;
 
-/// The same for the few long ones.
+/// How long a long-running transaction stays open.
 const LONG_PAUSE_MS: Range<u64> = 1000..2000;
 
-/// What the writers are to do.
+/// The workload parameters.
 #[derive(Debug, Clone, Copy)]
 pub struct Load {
-    /// Events to commit, over all writers.
+    /// The total number of events to commit.
     pub events: usize,
-    /// Writers, each with a connection of its own.
+    /// The number of writers, each with its own connection.
     pub writers: usize,
-    /// Orders that they write to. Few: the writers wait for each other.
+    /// The number of orders. Fewer orders cause more lock contention.
     pub orders: i64,
-    /// Fixes what each writer does in turn. How the writers interleave is left to the machine.
+    /// Seeds each writer's actions. Their interleaving remains nondeterministic.
     pub seed: u64,
 }
 
 /// An event whose transaction was committed.
 #[derive(Debug, Clone, Copy)]
 pub struct Committed {
-    /// The event.
+    /// The event ID.
     pub event: EventId,
-    /// Its order.
+    /// The order ID.
     pub order: i64,
-    /// The order's version with this event: its place among the order's events.
+    /// The order's version, which is the event's sequence number within the order.
     pub version: i64,
     /// When the writer began the transaction.
     pub began_at: Instant,
-    /// When the writer knew that it was committed.
+    /// When the commit returned.
     pub committed_at: Instant,
 }
 
-/// What writers did.
+/// The result of a workload.
 #[derive(Debug, Default)]
 pub struct Journal {
     /// The committed events.
@@ -65,15 +65,15 @@ pub struct Journal {
     pub rolled_back: Vec<EventId>,
 }
 
-/// Runs all writers to their end; `committed` counts along.
+/// Runs all writers to completion, reporting progress in `committed`.
 ///
 /// # Errors
-/// The first failure of a writer; the others are stopped.
+/// Returns the first writer error and stops the other writers.
 ///
 /// # Cancel safety
-/// Dropped, the writers are stopped. Use the pool for nothing else then: it may hold open transactions.
+/// Dropping the future stops the writers. Do not reuse the pool afterwards: it may hold open transactions.
 pub async fn run(pool: PgPool, load: Load, committed: Arc<AtomicUsize>) -> Result<Journal, OrderError> {
-    // Taken one by one: a writer that pauses for seconds leaves its share to the others.
+    // Writers claim one event at a time, so a paused writer does not hold up the remaining work.
     let to_do = Arc::new(AtomicUsize::new(load.events));
     let mut writers = JoinSet::new();
     for number in 0..load.writers {
@@ -86,7 +86,7 @@ pub async fn run(pool: PgPool, load: Load, committed: Arc<AtomicUsize>) -> Resul
         let journal = match ended {
             Ok(journal) => journal?,
             Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
-            Err(_cancelled) => continue, // nobody cancels one writer alone
+            Err(_cancelled) => continue, // writers are only cancelled together
         };
         all.committed.extend(journal.committed);
         all.rolled_back.extend(journal.rolled_back);

@@ -11,14 +11,14 @@ use outbox_core::wire::Format;
 use outbox_pg::inbox::{Arrival, Inbox};
 use sqlx::PgPool;
 
-/// The payload of `order.placed`, as far as it matters here.
+/// The fields of `order.placed` that billing uses.
 #[derive(serde::Deserialize)]
 struct Order {
     order: i64,
     total_cents: i64,
 }
 
-/// The effect and the note that it happened are one transaction: both are there, or neither.
+/// Commits the invoice and the inbox record atomically.
 async fn bill(pool: &PgPool, inbox: &Inbox, event: EventId, order: &Order) -> Result<(), Box<dyn Error>> {
     let mut tx = pool.begin().await?;
     if inbox.accept(&mut tx, "billing", event).await? == Arrival::First {
@@ -44,12 +44,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let delivery = delivery?;
         let event = outbox_rabbitmq::receive(&Format::Plain, &delivery);
         match event.and_then(|event| Ok((event.event_id, event.json()?))) {
-            // When billing fails, the process ends without an acknowledgement, and the message comes again.
+            // If billing fails, the process exits without acknowledging, and RabbitMQ redelivers the message.
             Ok((event, order)) => {
                 bill(&pool, &inbox, event, &order).await?;
                 delivery.ack(BasicAckOptions::default()).await?;
             }
-            // It will be no better when it comes again. It goes to the queue's dead-letter exchange, if there is one.
+            // Redelivery cannot fix a malformed message. Reject it to the queue's dead-letter exchange, if any.
             Err(error) => {
                 eprintln!("refused a message: {error}");
                 delivery.reject(BasicRejectOptions { requeue: false }).await?;

@@ -1,5 +1,5 @@
-//! A saga: an order takes an item from the shelf and asks for money; when that is refused, the item goes back.
-//! Two services, each with a database of its own, over RabbitMQ: `saga (orders | payments) DATABASE_URL AMQP_URL EXCHANGE`
+//! A saga: an order reserves stock and requests payment. If the payment is declined, the stock is released.
+//! Two services with separate databases use RabbitMQ: `saga (orders | payments) DATABASE_URL AMQP_URL EXCHANGE`
 //! Each line that `orders` reads is an order: `ORDER CENTS`
 
 use std::error::Error;
@@ -42,7 +42,7 @@ async fn place(tx: &mut PgConnection, order: &Order) -> Done {
     tell(tx, "order", "placed", order).await
 }
 
-/// The second step, in `payments`: it succeeds or is refused, and says so either way.
+/// The second step, in `payments`. Emits an event whether the payment succeeds or is declined.
 async fn pay(tx: &mut PgConnection, order: &Order) -> Done {
     let sql = "UPDATE purse SET cents = cents - $1 WHERE cents >= $1";
     let paid = sqlx::query(sql).bind(order.cents).execute(&mut *tx).await?.rows_affected() > 0;
@@ -66,8 +66,8 @@ async fn tell(tx: &mut PgConnection, about: &str, what: &str, order: &Order) -> 
     Ok(())
 }
 
-/// What an event leads to, the next event and the note that it was processed are one transaction: a service that dies
-/// anywhere goes on where it was, and a copy changes nothing.
+/// Commits the event's effect, the next event and the inbox record in one transaction. The saga therefore resumes
+/// after a crash, and duplicates have no effect.
 async fn listen(service: &str, pool: &PgPool, mut deliveries: Consumer) -> Done {
     while let Some(delivery) = deliveries.next().await {
         let delivery = delivery?;
@@ -131,7 +131,7 @@ async fn main() -> Done {
     let to_broker = Arc::new(RabbitMqPublisher::connect(RabbitMqConfig::new(broker, exchange))?);
     let store = Arc::new(PgStore::new(&PgConfig::new(database), service)?);
     let mut route = RouteConfig::new(service);
-    route.lease = RouteConfig::MIN_LEASE; // so soon the next process goes on after a kill
+    route.lease = RouteConfig::MIN_LEASE; // speeds up takeover after a crash
     let relay = Relay::builder(store).route(route, to_broker).build()?;
     let shutdown = CancellationToken::new();
     let relay = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));

@@ -9,7 +9,7 @@ use krafka::{ConsumerRecord, Record};
 
 use super::{Arrivals, Destination, Failure, Reading};
 
-/// More than one: the order of an aggregate must not need a single partition.
+/// Several partitions, to show that per-aggregate order does not require a single one.
 const PARTITIONS: i32 = 3;
 
 /// How long an empty poll waits for a record.
@@ -18,7 +18,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// How long a new topic may take to appear in the broker's metadata.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The header of the records by which the reader knows that it has seen everything before them, one in each partition.
+/// The header of the end-of-stream marker, which is sent to every partition.
 const END: &str = "example-end";
 
 /// A topic.
@@ -33,7 +33,7 @@ impl Kafka {
     /// Creates the topic at a broker, `host:port` or `kafka://host:port`.
     ///
     /// # Errors
-    /// When the broker is away or refuses.
+    /// Fails if the broker is unavailable or rejects the request.
     pub async fn create(broker: &str, topic: &str) -> Result<Self, Failure> {
         let broker = broker.trim_start_matches("kafka://");
         let client = krafka::Kafka::builder(broker).connect().await?;

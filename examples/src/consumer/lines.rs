@@ -8,7 +8,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncRead, BufReader};
 
 use super::Arrivals;
 
-/// What a consumer of JSON lines needs of a line; the rest is left alone.
+/// The fields of a line that this consumer uses.
 #[derive(Deserialize)]
 struct Line {
     event_id: EventId,
@@ -17,13 +17,13 @@ struct Line {
 /// Reads the JSON lines of a relay until its output ends.
 ///
 /// # Errors
-/// When reading fails.
+/// Returns the I/O error.
 pub async fn read_lines(output: impl AsyncRead + Unpin, arrivals: Arrivals) -> io::Result<()> {
     let mut output = BufReader::new(output);
     let mut line = Vec::new();
     while output.read_until(b'\n', &mut line).await? > 0 {
         match serde_json::from_slice::<Line>(&line) {
-            // Without its line break the last line of a killed relay is no line, even if it can be parsed.
+            // A line without a newline was truncated by a killed relay, even if it parses.
             Ok(event) if line.ends_with(b"\n") => arrivals.add(event.event_id),
             _ => arrivals.add_unreadable(),
         }

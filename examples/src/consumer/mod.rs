@@ -1,5 +1,4 @@
-//! The other end: who receives the events. One file for each broker, each behind the feature of its name; what arrived is
-//! noted alike.
+//! Consumers that record the events they receive. Each broker has a module, behind the feature of the same name.
 
 #[cfg(feature = "kafka")]
 mod kafka;
@@ -33,50 +32,50 @@ pub use self::sqs::Sqs;
 #[cfg(feature = "webhook")]
 pub use self::webhook::Webhook;
 
-/// Why a broker or its consumer failed.
+/// A broker or consumer error.
 pub type Failure = Box<dyn std::error::Error + Send + Sync>;
 
-/// Receives events until [`Destination::end`] was called and all that had been sent before is read.
+/// Receives events until [`Destination::end`] is called and all earlier messages have been read.
 pub type Reading = BoxFuture<'static, Result<(), Failure>>;
 
-/// A place at a broker that is made for one run, with one consumer.
+/// A temporary queue, stream, topic or endpoint with one consumer.
 #[async_trait]
 pub trait Destination: Send + Sync {
-    /// What was made, for people.
+    /// A human-readable description.
     fn describe(&self) -> String;
 
-    /// What leads a relay here: the keys of its table `[route.<broker>]` and their values.
+    /// The `[route.<broker>]` settings that make a relay publish to this destination.
     fn settings(&self) -> Vec<(&'static str, String)>;
 
-    /// Begins to receive.
+    /// Starts consuming.
     ///
     /// # Errors
-    /// When the broker is away or refuses; from the [`Reading`] when it is lost.
+    /// Fails if the broker is unavailable or rejects the request. The [`Reading`] fails if the connection is lost.
     async fn consume(&self, arrivals: Arrivals) -> Result<Reading, Failure>;
 
-    /// Says that nothing more will be sent, so that the [`Reading`] can end.
+    /// Signals that no more events will be published, so that the [`Reading`] can finish.
     ///
     /// # Errors
-    /// When the broker is away or refuses.
+    /// Fails if the broker is unavailable or rejects the request.
     async fn end(&self) -> Result<(), Failure>;
 
-    /// Removes what was made.
+    /// Deletes the destination.
     ///
     /// # Errors
-    /// When the broker is away or refuses.
+    /// Fails if the broker is unavailable or rejects the request.
     async fn remove(self: Box<Self>) -> Result<(), Failure>;
 }
 
-/// One arrival of an event.
+/// One delivery of an event.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival {
-    /// The event.
+    /// The event ID.
     pub event: EventId,
-    /// When the consumer had it.
+    /// When the consumer received the event.
     pub at: Instant,
 }
 
-/// What arrived, in the order of arrival, copies included. Clones share it.
+/// All deliveries in arrival order, including duplicates. Clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct Arrivals(Arc<Mutex<List>>);
 
@@ -102,7 +101,7 @@ impl Arrivals {
         self.list().unreadable += 1;
     }
 
-    /// Notes a message by the text that should be its event's id.
+    /// Records a delivery, given its unparsed event ID.
     #[cfg_attr(
         not(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "sqs", feature = "webhook")),
         expect(dead_code, reason = "lines hold ids that are read already")
@@ -114,13 +113,13 @@ impl Arrivals {
         }
     }
 
-    /// How many different events have arrived.
+    /// The number of distinct events received.
     #[must_use]
     pub fn distinct(&self) -> usize {
         self.list().distinct.len()
     }
 
-    /// Messages that were no event: lines that broke off because their writer was killed, requests that nobody signed.
+    /// The number of invalid messages, such as lines truncated by a killed relay and unsigned requests.
     #[must_use]
     pub fn unreadable(&self) -> usize {
         self.list().unreadable

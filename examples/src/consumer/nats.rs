@@ -20,13 +20,13 @@ impl Nats {
     /// Creates the stream.
     ///
     /// # Errors
-    /// When the server is away or refuses.
+    /// Fails if the server is unavailable or rejects the request.
     pub async fn create(url: &str, name: &str) -> Result<Self, Failure> {
         let jetstream = jetstream::new(async_nats::connect(url).await?);
         let config = Config {
             name: name.to_owned(),
             subjects: vec![format!("{name}.>")],
-            // What was acknowledged goes: a long run does not fill the server.
+            // Acknowledged messages are deleted, so a long run does not fill the server.
             retention: RetentionPolicy::WorkQueue,
             ..Config::default()
         };
@@ -34,7 +34,7 @@ impl Nats {
         Ok(Self { jetstream, url: url.to_owned(), name: name.to_owned() })
     }
 
-    /// The subject of the message by which the reader knows that it has seen everything before it.
+    /// The subject of the end-of-stream marker.
     fn end_subject(&self) -> String {
         format!("{}.end", self.name)
     }

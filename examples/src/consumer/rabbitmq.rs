@@ -11,16 +11,16 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties, Exchange
 
 use super::{Arrivals, Destination, Failure, Reading};
 
-/// How many messages the broker sends ahead of the acknowledgements.
+/// The maximum number of unacknowledged deliveries.
 const PREFETCH: u16 = 500;
 
-/// The broker removes a queue that nobody has used for so long: what a killed run leaves behind.
+/// The broker deletes a queue that is unused for this long, which cleans up after killed runs.
 const QUEUE_EXPIRES_MS: i32 = 10 * 60 * 1000;
 
-/// The `type` of the message by which the queue's reader knows that it has seen everything before it.
+/// The `type` of the end-of-stream marker.
 const END: &str = "example.end";
 
-/// A topic exchange and a durable queue of the same name that gets all of its messages.
+/// A topic exchange, and a durable queue of the same name that receives all its messages.
 #[derive(Debug)]
 pub struct RabbitMq {
     connection: Connection,
@@ -33,7 +33,7 @@ impl RabbitMq {
     /// Declares exchange and queue.
     ///
     /// # Errors
-    /// When the broker is away or refuses.
+    /// Fails if the broker is unavailable or rejects the request.
     pub async fn create(url: &str, name: &str) -> Result<Self, Failure> {
         let connection = Connection::connect(url, ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
@@ -80,7 +80,7 @@ impl Destination for RabbitMq {
         }))
     }
 
-    /// Puts a last message into the queue, behind everything that is in it.
+    /// Appends the end-of-stream marker to the queue.
     async fn end(&self) -> Result<(), Failure> {
         let properties = BasicProperties::default().with_type(END.into());
         let options = BasicPublishOptions::default();
@@ -90,7 +90,7 @@ impl Destination for RabbitMq {
 
     async fn remove(self: Box<Self>) -> Result<(), Failure> {
         self.channel.queue_delete(self.name.clone(), QueueDeleteOptions::default()).await?;
-        // It went with its last queue; asking again costs nothing.
+        // The exchange is auto-deleted with its last queue; deleting it again is harmless.
         self.channel.exchange_delete(self.name.clone(), ExchangeDeleteOptions::default()).await?;
         Ok(self.connection.close(200, "done".into()).await?)
     }

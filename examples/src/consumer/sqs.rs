@@ -1,4 +1,4 @@
-//! Amazon SQS: a FIFO queue, read by several receivers. It speaks to an emulator, over HTTP and with any credentials.
+//! Amazon SQS: a FIFO queue with several receivers. Connects to an emulator over HTTP with dummy credentials.
 
 use async_trait::async_trait;
 use aws_sdk_sqs::Client;
@@ -13,14 +13,14 @@ const REGION: &str = "us-east-1";
 const ACCESS_KEY_ID: &str = "demo";
 const SECRET_ACCESS_KEY: &str = "demo";
 
-/// Ten messages a call, and no message of a group while another is out: one receiver alone would be the bottleneck.
-/// Order within a group is kept all the same.
+/// One receiver would be the bottleneck, at ten messages per call. SQS withholds a group while one of its messages is
+/// in flight, so concurrent receivers preserve order within a group.
 const RECEIVERS: usize = 8;
 
-/// The most that SQS gives and deletes in one call.
+/// The SQS limit on messages received or deleted per call.
 const BATCH: i32 = 10;
 
-/// How long a call waits for messages. Not zero: only a call that waits has asked all of SQS's servers.
+/// The long-polling wait. Must not be zero, because short polling queries only a subset of SQS servers.
 const WAIT_SECONDS: i32 = 1;
 
 /// A FIFO queue.
@@ -36,7 +36,7 @@ impl Sqs {
     /// Creates the queue.
     ///
     /// # Errors
-    /// When the server is away or refuses.
+    /// Fails if the server is unavailable or rejects the request.
     pub async fn create(endpoint: &str, name: &str) -> Result<Self, Failure> {
         let config = Config::builder()
             .behavior_version(BehaviorVersion::latest())
@@ -85,8 +85,8 @@ impl Destination for Sqs {
     }
 }
 
-/// Receives until a call that began after the end brings nothing. What is out at another receiver then, and what it
-/// holds back in its group, is that receiver's to read.
+/// Receives until a call started after the end signal returns nothing. A group that is in flight at another receiver
+/// is finished by that receiver.
 async fn receive(client: Client, queue: String, arrivals: Arrivals, end: CancellationToken) -> Result<(), Failure> {
     loop {
         let is_last = end.is_cancelled();

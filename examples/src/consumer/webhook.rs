@@ -1,4 +1,4 @@
-//! Webhooks: an HTTP server that believes only what is signed.
+//! Webhooks: an HTTP server that accepts only signed requests.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use super::{Arrivals, Destination, Failure, Reading};
 
 const PATH: &str = "/events";
 
-/// So many characters of base64 are a key of 24 bytes, the shortest that Standard Webhooks allows.
+/// The base64 length of a 24-byte key, the shortest that Standard Webhooks allows.
 const SECRET_CHARACTERS: usize = 32;
 
-/// An endpoint of this process.
+/// An in-process HTTP endpoint.
 pub struct Webhook {
     // Taken by the first consumer.
     listener: std::sync::Mutex<Option<TcpListener>>,
@@ -28,7 +28,7 @@ pub struct Webhook {
     end: CancellationToken,
 }
 
-/// Shows no secret.
+/// Omits the secret.
 impl std::fmt::Debug for Webhook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Webhook").field("address", &self.address).finish_non_exhaustive()
@@ -36,14 +36,14 @@ impl std::fmt::Debug for Webhook {
 }
 
 impl Webhook {
-    /// Opens a port of this machine, for itself only, under a secret of its own.
+    /// Listens on a loopback port with a new signing secret.
     ///
     /// # Errors
-    /// When no port can be opened.
+    /// Fails if no port can be bound.
     pub async fn create() -> Result<Self, Failure> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let address = listener.local_addr()?;
-        // Good enough for an example that ends with its process; a real key comes from a cryptographic source.
+        // Sufficient for a short-lived example. Generate real keys with a cryptographic RNG.
         let secret: String = std::iter::repeat_with(fastrand::alphanumeric).take(SECRET_CHARACTERS).collect();
         let secret = format!("whsec_{secret}");
         Ok(Self { listener: Some(listener).into(), address, secret, end: CancellationToken::new() })
@@ -69,7 +69,7 @@ impl Destination for Webhook {
         let listener = listener.ok_or("there is one consumer only")?;
         let verifier = Arc::new(standardwebhooks::Webhook::new(&self.secret)?);
         let router = Router::new().route(PATH, post(receive)).with_state((verifier, arrivals));
-        // It ends when the requests that are here have been answered and their connections closed.
+        // The server stops once in-flight requests finish and their connections close.
         let server = axum::serve(listener, router).with_graceful_shutdown(self.end.clone().cancelled_owned());
         Ok(Box::pin(async move { Ok(server.await?) }))
     }
@@ -86,7 +86,7 @@ impl Destination for Webhook {
 
 type Receiving = (Arc<standardwebhooks::Webhook>, Arrivals);
 
-/// The answer is the confirmation: what is confirmed has been noted before.
+/// The response is the acknowledgement, so the event is recorded before responding.
 async fn receive(State((verifier, arrivals)): State<Receiving>, headers: HeaderMap, body: Bytes) -> StatusCode {
     if verifier.verify(&body, &headers).is_err() {
         arrivals.add_unreadable();

@@ -1,31 +1,29 @@
-//! What can be asked of the demo.
+//! Command-line arguments.
 
 use clap::Parser;
 
 use crate::broker::BrokerKind;
 
-/// Shows a transactional outbox at work: writers, a relay as a process of its own, a consumer, and the proof that what
-/// was committed arrived, and nothing else, in order.
+/// Run writers, a relay process and a consumer, then verify that exactly the committed events were delivered, in order.
 ///
-/// PostgreSQL and the broker are those of OUTBOX_TEST_PG_URL and OUTBOX_TEST_AMQP_URL (NATS, SQS, KAFKA in place of AMQP),
-/// else started for the demo.
-/// Exits 0 only when everything holds.
+/// Uses the servers in OUTBOX_TEST_<PG|AMQP|NATS|SQS|KAFKA>_URL if set, and otherwise starts them.
+/// Exits with status 0 only if all checks pass.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "demo", max_term_width = 120)]
 pub(crate) struct Args {
-    /// Where the events go
+    /// Destination of the events
     #[arg(long, value_enum, default_value_t = BrokerKind::Stdout)]
     pub(crate) broker: BrokerKind,
 
-    /// How many events are committed
+    /// Number of events to commit
     #[arg(long, default_value_t = 5000, value_parser = clap::value_parser!(u32).range(1..=5_000_000))]
     pub(crate) events: u32,
 
-    /// Fixes what each writer does; how they interleave differs from run to run
+    /// Seed for each writer's actions; their interleaving varies between runs
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
 
-    /// Kills the relay so many times in the middle (SIGKILL) and starts it again; copies are then allowed
+    /// Kill (SIGKILL) and restart the relay this many times; allows duplicates
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(0..=20))]
     pub(crate) kill: u8,
 

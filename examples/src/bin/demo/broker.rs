@@ -1,4 +1,4 @@
-//! Which broker the events go to.
+//! Broker selection.
 
 use clap::ValueEnum;
 use outbox_examples::consumer;
@@ -9,13 +9,13 @@ use outbox_testkit::services as servers;
 pub(crate) enum BrokerKind {
     /// JSON lines on the relay's standard output: needs no broker
     Stdout,
-    /// A durable queue of RabbitMQ
+    /// A durable RabbitMQ queue
     Rabbitmq,
-    /// A stream of NATS JetStream
+    /// A NATS JetStream stream
     Nats,
-    /// A FIFO queue of SQS, at an emulator
+    /// A FIFO queue on an SQS emulator
     Sqs,
-    /// A topic of Kafka
+    /// A Kafka topic
     Kafka,
     /// Signed HTTP requests to an endpoint of the demo
     Webhook,
@@ -34,7 +34,7 @@ impl BrokerKind {
         }
     }
 
-    /// Makes a place at this broker, under a name that no other run has; standard output needs none.
+    /// Creates a uniquely named destination. Standard output needs none.
     #[cfg_attr(
         not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
         expect(clippy::unused_async, reason = "without a broker there is nothing to wait for")
@@ -73,7 +73,7 @@ impl BrokerKind {
     }
 }
 
-/// Where a server is. It may have to be started first, which blocks.
+/// Returns a server's URL, blocking to start the server if necessary.
 #[cfg(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka"))]
 fn url_of(shared: impl FnOnce() -> servers::Result<String>) -> servers::Result<String> {
     tokio::task::block_in_place(shared)

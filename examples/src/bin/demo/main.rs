@@ -24,17 +24,17 @@ use self::args::Args;
 use self::relay::{Relay, Target, WINDOW};
 use self::report::{Seen, report};
 
-/// Enough that several hold the same order's place open at once, few enough for any server's `max_connections`.
+/// Enough for concurrent writes to one order, and well below a default `max_connections`.
 const WRITERS: usize = 40;
 const WRITER_CONNECTIONS: u32 = 40;
 
-/// "A few hundred": the writers meet at some orders and not at most.
+/// Enough orders that writers contend only occasionally.
 const ORDERS: i64 = 400;
 
-/// How often is looked at what has arrived.
+/// How often progress is checked.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
 
-/// The demo gives up when nothing is committed or received for so long.
+/// The demo fails if nothing is committed or received for this long.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
@@ -103,7 +103,7 @@ async fn demo(
     }
 }
 
-/// Runs relay, consumer and writers until everything has arrived, and collects what was seen.
+/// Runs the relay, consumer and writers until all events arrive, and collects the results.
 async fn watch(
     args: &Args,
     database: &str,
@@ -142,14 +142,14 @@ async fn watch(
         arrivals: arrivals.to_vec(),
         unreadable: arrivals.unreadable(),
         left,
-        // A line may break off with its writer; whatever a broker hands out is whole.
+        // A killed relay can truncate a line of output, but not a broker message.
         unreadable_allowed: if destination.is_none() { kills } else { 0 },
         kills,
         copies_allowed: kills * WINDOW,
     })
 }
 
-/// Who works while we look on.
+/// The components being monitored.
 struct Crowd<'a> {
     writers: JoinHandle<Result<Journal, outbox_examples::orders::OrderError>>,
     committed: Arc<AtomicUsize>,
@@ -160,7 +160,7 @@ struct Crowd<'a> {
 }
 
 impl Crowd<'_> {
-    /// Looks on, and kills the relay when it is time, until all that was committed has arrived.
+    /// Monitors progress and performs the scheduled kills until all committed events arrive.
     async fn until_all_arrived(&mut self, events: usize, kills: usize, started: Instant) -> Result<Journal, Failure> {
         let mut journal: Option<Journal> = None;
         let (mut last, mut moved_at, mut said_at) = ((0, 0), Instant::now(), Instant::now());
@@ -211,7 +211,7 @@ impl Drop for Crowd<'_> {
     }
 }
 
-/// What a relay that has stopped leaves: nothing, when all was delivered.
+/// Counts the events left in the outbox after the relay stops.
 async fn left(pool: &PgPool) -> Result<i64, Failure> {
     let sql = "SELECT (SELECT count(*) FROM outbox.events) + (SELECT count(*) FROM outbox.dead_letters)";
     Ok(sqlx::query_scalar(sql).fetch_one(pool).await?)

@@ -1,4 +1,4 @@
-//! The relay as a process of its own: configured, started, killed, stopped.
+//! Configures, starts, kills and stops the relay process.
 
 use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -13,22 +13,22 @@ use tokio::task::JoinHandle;
 
 use crate::broker::BrokerKind;
 
-/// How many events a relay may have handed to the broker and not yet deleted: what may be sent again after a kill.
+/// The relay's in-flight limit, which bounds the duplicates after a kill.
 pub(crate) const WINDOW: usize = 2000;
 
-/// Above the relay's own grace of 20 s.
+/// Longer than the relay's shutdown grace period of 20 s.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
-/// How much of the relay's log is shown when something went wrong.
+/// How much of the relay's log is shown on failure.
 const LOG_LINES: usize = 20;
 
-/// A relay process, or the place for one. Dropped, the process is killed and its directory removed.
+/// A relay that may be running. Dropping it kills the process and removes its directory.
 pub(crate) struct Relay {
     running: Option<Running>,
     launch: Launch,
     arrivals: Arrivals,
     dir: PathBuf,
-    // Ends the process also when this one is killed.
+    // Stops the relay even if the demo is killed.
     guard: Guard,
 }
 
@@ -37,13 +37,13 @@ struct Running {
     reader: Option<JoinHandle<std::io::Result<()>>>,
 }
 
-/// Where the events go: a broker, and what leads to a place at it.
+/// The broker and its route settings.
 pub(crate) struct Target {
     pub(crate) broker: BrokerKind,
     pub(crate) settings: Vec<(&'static str, String)>,
 }
 
-/// What is started.
+/// The relay program to run.
 struct Launch {
     program: PathBuf,
     arguments: Vec<String>,
@@ -61,7 +61,7 @@ impl Relay {
         let dir = private_dir("outbox-demo")?;
         let guard = Guard::new(&dir)?;
         let config = dir.join("outbox.toml");
-        // It may hold passwords.
+        // The file may contain passwords.
         let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&config)?;
         file.write_all(configuration(database, target)?.as_bytes())?;
         let config = config.display().to_string();
@@ -91,7 +91,7 @@ impl Relay {
             .stdin(Stdio::null())
             .stdout(if *reads_stdout { Stdio::piped() } else { Stdio::null() })
             .stderr(log)
-            // A Ctrl-C is for us; we then end the relay.
+            // Only the demo receives Ctrl-C; it then stops the relay.
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
@@ -104,7 +104,7 @@ impl Relay {
         Ok(())
     }
 
-    /// Fails when the process has ended, which it never should by itself.
+    /// Fails if the process has exited unexpectedly.
     pub(crate) fn must_run(&mut self) -> Result<(), Failure> {
         let Some(running) = &mut self.running else { return Err("the relay was not started".into()) };
         match running.child.try_wait()? {
@@ -113,14 +113,14 @@ impl Relay {
         }
     }
 
-    /// Kills the process as the kernel would, and waits until all that it wrote has been read.
+    /// Sends SIGKILL and waits until all output has been read.
     pub(crate) async fn kill(&mut self) -> Result<(), Failure> {
         let Some(mut running) = self.running.take() else { return Ok(()) };
         running.child.kill().await?;
         read_to_end(running).await
     }
 
-    /// Asks the process to stop and waits for it: afterwards everything that it sent can be received.
+    /// Shuts the relay down gracefully and waits for it to exit.
     pub(crate) async fn stop(&mut self) -> Result<(), Failure> {
         let Some(mut running) = self.running.take() else { return Ok(()) };
         if let Some(identity) = running.child.id().and_then(Identity::of) {
@@ -134,7 +134,7 @@ impl Relay {
         read_to_end(running).await
     }
 
-    /// The end of what the relay logged.
+    /// The tail of the relay's log.
     pub(crate) fn log_tail(&self) -> String {
         let text = std::fs::read(self.log()).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -161,8 +161,8 @@ fn configuration(database: &str, target: &Target) -> Result<String, Failure> {
     for (key, value) in &target.settings {
         table.push_str(&format!("{key} = {}\n", quoted(value)?));
     }
-    // A short lease, for the relay that follows a killed one waits for its end; and no full sweep, which would deliver
-    // late what the ordinary reads had passed over.
+    // A short lease speeds up takeover after a kill. The full sweep is disabled because it would mask events that
+    // normal reads missed.
     Ok(format!(
         "[database]\nurl = {}\n\n\
          [relay]\nname = \"demo\"\nwindow = {WINDOW}\nlease = \"3s\"\nfull_sweep_interval = \"1h\"\n\n\
@@ -172,7 +172,7 @@ fn configuration(database: &str, target: &Target) -> Result<String, Failure> {
     ))
 }
 
-/// The relay's binary: `OUTBOX_RELAY_BIN`, else the one built beside this one.
+/// The relay binary: `OUTBOX_RELAY_BIN`, or the one in this executable's directory.
 fn outbox_relay() -> Result<PathBuf, Failure> {
     match std::env::var_os("OUTBOX_RELAY_BIN") {
         Some(path) => Ok(path.into()),

@@ -1,4 +1,4 @@
-//! The table at the end.
+//! The final report.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -8,21 +8,21 @@ use outbox_examples::consumer::Arrival;
 use outbox_examples::writers::Journal;
 use outbox_testkit::history::{History, Verdict};
 
-/// Everything that the demo saw.
+/// The results of a run.
 pub(crate) struct Seen {
     pub(crate) journal: Journal,
     pub(crate) arrivals: Vec<Arrival>,
-    /// Messages that were no event.
+    /// The number of invalid messages.
     pub(crate) unreadable: usize,
     pub(crate) unreadable_allowed: usize,
     /// Events still in the outbox after the relay had stopped, dead letters included.
     pub(crate) left: i64,
     pub(crate) kills: usize,
-    /// How many copies the kills excuse.
+    /// The number of duplicates allowed because of kills.
     pub(crate) copies_allowed: usize,
 }
 
-/// Prints the table and tells whether everything held.
+/// Prints the report and returns whether all checks passed.
 pub(crate) fn report(seen: &Seen) -> bool {
     let verdict = judge(seen);
     let rolled_back = seen.journal.rolled_back.len();
@@ -111,7 +111,7 @@ fn latencies(seen: &Seen) -> (Vec<Duration>, Vec<Duration>) {
         first.entry(arrival.event).or_insert(arrival.at);
     }
     let arrived = seen.journal.committed.iter().filter_map(|written| Some((written, *first.get(&written.event)?)));
-    // An event may be received before its writer has heard of its commit: that counts as no latency.
+    // An event can arrive before its writer's commit returns, which counts as zero latency.
     let since = |(written, at): (&outbox_examples::writers::Committed, Instant)| {
         (at.saturating_duration_since(written.committed_at), at.saturating_duration_since(written.began_at))
     };
