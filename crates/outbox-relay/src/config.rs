@@ -76,6 +76,18 @@ pub struct RouteConfig {
     pub shutdown_grace: Duration,
 }
 
+/// Defines a chainable setter for each field.
+macro_rules! setters {
+    ($($setter:ident($field:ident: $type:ty);)*) => {$(
+        #[doc = concat!("Sets [`Self::", stringify!($field), "`].")]
+        #[must_use]
+        pub const fn $setter(mut self, $field: $type) -> Self {
+            self.$field = $field;
+            self
+        }
+    )*};
+}
+
 impl RouteConfig {
     /// The minimum poll interval, which limits idle database load.
     pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -115,6 +127,26 @@ impl RouteConfig {
     pub fn with_filter(mut self, filter: Filter) -> Self {
         self.filter = filter;
         self
+    }
+
+    setters! {
+        with_ordering(ordering: Ordering);
+        with_on_dead(on_dead: OnDead);
+        with_max_attempts(max_attempts: u32);
+        with_retry_initial(retry_initial: Duration);
+        with_retry_max(retry_max: Duration);
+        with_publish_timeout(publish_timeout: Duration);
+        with_probe_max(probe_max: Duration);
+        with_window(window: usize);
+        with_window_bytes(window_bytes: usize);
+        with_batch_size(batch_size: usize);
+        with_max_batch_bytes(max_batch_bytes: usize);
+        with_queue_events(queue_events: usize);
+        with_queue_bytes(queue_bytes: usize);
+        with_poll_interval(poll_interval: Duration);
+        with_lease(lease: Duration);
+        with_full_sweep_interval(full_sweep_interval: Duration);
+        with_shutdown_grace(shutdown_grace: Duration);
     }
 
     /// Validates the settings individually and in combination.
