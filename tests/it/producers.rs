@@ -5,27 +5,18 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use opentelemetry::Context;
-use opentelemetry::trace::{SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState};
-use outbox_core::{Event as _, EventId, NewEvent, Payload};
+use outbox_core::{EventId, NewEvent, Payload};
 use outbox_pg::Outbox;
 use outbox_testkit::services::postgres::Binaries;
 use outbox_testkit::services::{drivers, require_or_skip};
-use serde_json::{Value, json};
+use serde_json::Value;
 use sqlx::PgConnection;
 use tokio::task::block_in_place;
-use tokio_postgres::NoTls;
 
 use crate::database::{Database, number, run};
 use crate::deadline::{seconds, within};
 use crate::queue::{Queue, broker};
 use crate::relay::RelayConfig;
-
-#[path = "../../examples/producers/producer.rs"]
-mod producer;
-
-#[path = "../../examples/producers/traced.rs"]
-mod traced;
 
 /// What shows the programs.
 const PAGES: [&str; 2] = [include_str!("../../docs/producers.md"), include_str!("../../docs/writing-events.md")];
@@ -154,34 +145,6 @@ async fn psql_writes_what_rust_would() {
         told(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))))
     })
     .await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn tokio_postgres_writes_what_sqlx_would() {
-    writes_the_same("producers_tokio_postgres", async |url| {
-        let (mut client, connection) = tokio_postgres::connect(url, NoTls).await.unwrap();
-        let connection = tokio::spawn(connection);
-        let id = producer::pay(&mut client).await.unwrap();
-        let tx = client.transaction().await.unwrap();
-        let refused = producer::enqueue(&tx, "17", "", json!({}), None).await.unwrap_err();
-        assert_eq!(refused.as_db_error().unwrap().constraint(), Some("events_event_type"));
-        drop(tx);
-        drop(client);
-        connection.await.unwrap().unwrap();
-        EventId::from_uuid(id)
-    })
-    .await;
-}
-
-#[test]
-fn an_event_is_given_the_trace_in_which_it_is_written() {
-    let event = || traced::traced(NewEvent::new("order", "17", "order.paid", Payload::raw_json("{}")));
-    assert!(event().headers().is_empty(), "no trace is running");
-    let (trace, span) = (TraceId::from(0xab << 64), SpanId::from(0xcd));
-    let span = SpanContext::new(trace, span, TraceFlags::SAMPLED, false, TraceState::default());
-    let _running = Context::new().with_remote_span_context(span).attach();
-    let parent = "00-00000000000000ab0000000000000000-00000000000000cd-01".to_owned();
-    assert_eq!(event().headers(), [("traceparent".to_owned(), parent)].into());
 }
 
 #[test]

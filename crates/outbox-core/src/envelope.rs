@@ -75,6 +75,14 @@ impl Envelope {
         find_header(&self.headers, name).map(|(_, value)| value.as_str())
     }
 
+    /// Deserializes the payload as JSON, regardless of its content type.
+    ///
+    /// # Errors
+    /// Fails if the payload is not JSON or does not match `T`. The error may quote values from the payload.
+    pub fn json<'a, T: serde::Deserialize<'a>>(&'a self) -> Result<T, serde_json::Error> {
+        serde_json::from_slice(self.payload.data())
+    }
+
     /// Returns the size in bytes counted against memory and batch limits: names, content type, headers, payload and the
     /// struct itself.
     #[must_use]

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -104,24 +105,24 @@ impl Payload {
     /// Serializes a value to JSON.
     ///
     /// # Errors
-    /// [`PayloadError`] when the value's `Serialize` fails or yields a map with keys that are not strings.
+    /// Fails if the value's `Serialize` implementation fails or produces a map with non-string keys.
     pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<Self, PayloadError> {
         serde_json::to_vec(value).map(|json| Self::Json(json.into())).map_err(PayloadError::new)
     }
 
-    /// Takes bytes that already are the text of one JSON value. PostgreSQL checks the syntax at the insert.
+    /// Wraps serialized JSON. The syntax is validated when the event is enqueued.
     #[must_use]
     pub fn raw_json(json: impl Into<Bytes>) -> Self {
         Self::Json(json.into())
     }
 
-    /// Takes opaque bytes with their content type.
+    /// Wraps opaque bytes and their content type.
     #[must_use]
     pub fn bytes(data: impl Into<Bytes>, content_type: impl Into<String>) -> Self {
         Self::Bytes { data: data.into(), content_type: Some(content_type.into()) }
     }
 
-    /// The bytes that go to the broker.
+    /// Returns the message body.
     #[must_use]
     pub const fn data(&self) -> &Bytes {
         match self {
@@ -129,7 +130,7 @@ impl Payload {
         }
     }
 
-    /// The media type that goes to the broker.
+    /// Returns the media type of the message body.
     #[must_use]
     pub fn content_type(&self) -> &str {
         match self {
@@ -160,8 +161,7 @@ impl PayloadError {
 
 /// A business type that can be written to the outbox.
 ///
-/// Implement it once for each type of event; the call that writes it (`outbox_pg::enqueue`) takes the caller's open
-/// transaction, so the event exists exactly when the transaction commits.
+/// Use `#[derive(Event)]` (feature `derive`) for JSON payloads and fixed names. Otherwise, implement it directly:
 ///
 /// ```
 /// use std::borrow::Cow;
@@ -184,16 +184,16 @@ pub trait Event {
     /// The entity ID. Events with the same aggregate type and ID are delivered in order.
     fn aggregate_id(&self) -> Cow<'_, str>;
 
-    /// What happened, for example `order.placed`.
+    /// The event type, for example `order.placed`.
     fn event_type(&self) -> Cow<'_, str>;
 
     /// The body of the message.
     ///
     /// # Errors
-    /// [`PayloadError`] when it can't be serialized; nothing is written then.
+    /// Fails if the payload cannot be serialized. The event is then not written.
     fn payload(&self) -> Result<Payload, PayloadError>;
 
-    /// Headers that travel with the message, for example `traceparent`. None by default.
+    /// Message headers, for example `traceparent`. None by default.
     fn headers(&self) -> Headers {
         Headers::new()
     }
@@ -203,6 +203,33 @@ pub trait Event {
         None
     }
 }
+
+macro_rules! forward_event {
+    ($($pointer:ty),*) => {$(
+        impl<E: Event + ?Sized> Event for $pointer {
+            fn aggregate_type(&self) -> Cow<'_, str> {
+                E::aggregate_type(self)
+            }
+            fn aggregate_id(&self) -> Cow<'_, str> {
+                E::aggregate_id(self)
+            }
+            fn event_type(&self) -> Cow<'_, str> {
+                E::event_type(self)
+            }
+            fn payload(&self) -> Result<Payload, PayloadError> {
+                E::payload(self)
+            }
+            fn headers(&self) -> Headers {
+                E::headers(self)
+            }
+            fn event_id(&self) -> Option<EventId> {
+                E::event_id(self)
+            }
+        }
+    )*};
+}
+
+forward_event!(&E, Box<E>, Arc<E>);
 
 /// A general-purpose [`Event`], for code without a dedicated event type.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -236,7 +263,7 @@ impl NewEvent {
     /// Copies the fields of any [`Event`].
     ///
     /// # Errors
-    /// [`PayloadError`] when its payload can't be serialized.
+    /// Fails if the payload cannot be serialized.
     pub fn copy_of<E: Event + ?Sized>(event: &E) -> Result<Self, PayloadError> {
         Ok(Self {
             aggregate_type: event.aggregate_type().into_owned(),
@@ -248,7 +275,7 @@ impl NewEvent {
         })
     }
 
-    /// Adds a header; the last value of a name wins.
+    /// Adds a header; an existing header with the same name is replaced.
     #[must_use]
     pub fn with_header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.headers.insert(name.into(), value.into());

@@ -9,8 +9,16 @@ use super::Finding;
 const FILES: [&str; 6] = ["lib.rs", "config.rs", "publisher.rs", "encode.rs", "error.rs", "docs.md"];
 
 /// The crates that publish to no broker. A new one publishes unless it is named here.
-const OTHERS: [&str; 6] =
-    ["outbox-core", "outbox-pg", "outbox-relay", "outbox-services", "outbox-testkit", "outbox-tls"];
+const OTHERS: [&str; 8] = [
+    "outbox-core",
+    "outbox-derive",
+    "outbox-pg",
+    "outbox-producer",
+    "outbox-relay",
+    "outbox-services",
+    "outbox-testkit",
+    "outbox-tls",
+];
 
 pub(super) fn check<'a>(paths: impl Iterator<Item = &'a str>, findings: &mut Vec<Finding>) {
     let paths: BTreeSet<&str> = paths.collect();

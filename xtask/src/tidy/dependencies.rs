@@ -63,6 +63,12 @@ fn rules() -> Vec<Rule> {
             remedy: "business code compiles without any broker: put what needs a client behind the feature of its broker",
         },
         Rule {
+            package: "outbox-producer",
+            features: vec!["--all-features"],
+            forbidden: [others(""), NOWHERE.to_vec()].concat(),
+            remedy: "users of other drivers must not compile sqlx or a broker client: move the code to outbox-pg",
+        },
+        Rule {
             package: "xtask",
             features: vec!["--all-features"],
             forbidden: [others(""), vec!["tokio", "outbox-core"]].concat(),

@@ -51,7 +51,7 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome<usize> {
         if is_rust(path) {
             let is_test = tests.contains(*path) || is_test_path(path);
             check_rust(&Source::new(path, text, is_test), is_test, findings);
-        } else if path.starts_with("crates/outbox-pg/src/") && path.ends_with(".sql") {
+        } else if path.starts_with("crates/") && path.contains("/src/") && path.ends_with(".sql") {
             check_sql(path, text, findings);
         }
     }

@@ -1,5 +1,6 @@
-//! Writes events in the caller's transaction.
+//! Writes events in the caller's sqlx transaction. The statements come from `outbox-producer`.
 
-pub(crate) mod enqueue;
-pub(crate) mod enqueue_later;
-pub(crate) mod enqueued;
+mod driver;
+pub(crate) mod error;
+pub(crate) mod outbox;
+pub(crate) mod writer;

@@ -104,7 +104,7 @@ async fn a_time_that_is_too_far_away_costs_no_transaction() {
     let mut transaction = conn.begin().await.unwrap();
     for far in [Duration::MAX, 2_000_000 * day] {
         let error = outbox.enqueue_in(&mut transaction, far, &event("never")).await.unwrap_err();
-        assert!(error.to_string().contains("three thousand years"), "{error}");
+        assert!(error.to_string().contains("3,000 years"), "{error}");
     }
     outbox.enqueue_in(&mut transaction, 1_000_000 * day, &event("late")).await.unwrap();
     outbox.enqueue_at(&mut transaction, std::time::UNIX_EPOCH - day, &event("at once")).await.unwrap();

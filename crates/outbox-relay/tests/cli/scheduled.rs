@@ -28,7 +28,7 @@ fn scheduled_events_are_written_listed_and_cancelled() {
     for (when, problem) in [
         (&["--at", "soon"][..], "--at: `soon` is not a timestamp like 2026-"),
         (&["--in", "10"], "has no unit"),
-        (&["--in", "2000000d"], "can't be due in more than three thousand years"),
+        (&["--in", "2000000d"], "cannot be scheduled more than 3,000 years ahead"),
         (&["--in", "2h", "--at", "2126-12-24T18:00:00Z"], "cannot be used with"),
     ] {
         let wrong = enqueue(when);

@@ -1,0 +1,79 @@
+//! The code that `#[derive(Event)]` generates.
+
+use std::sync::Arc;
+
+use outbox_core::{self as renamed, Envelope, Event, EventId, Headers, NewEvent, Payload};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+const ID: EventId = EventId::from_uuid(Uuid::from_u128(7));
+
+#[derive(Debug, PartialEq, Serialize, Deserialize, Event)]
+#[event(aggregate_type = "order", event_type = "placed")]
+struct Placed {
+    #[event(aggregate_id)]
+    order: i64,
+}
+
+fn expected(aggregate_type: &str, event_type: &str, json: &'static str) -> NewEvent {
+    NewEvent::new(aggregate_type, "17", event_type, Payload::raw_json(json))
+}
+
+fn copy(event: impl Event) -> NewEvent {
+    NewEvent::copy_of(&event).expect("the payload serializes")
+}
+
+#[test]
+fn struct_round_trips_through_an_envelope() {
+    let event = copy(Placed { order: 17 });
+    assert_eq!(event, expected("order", "placed", r#"{"order":17}"#));
+    let envelope = Envelope::new(1, ID, event);
+    assert_eq!(envelope.json::<Placed>().unwrap(), Placed { order: 17 });
+    assert!(envelope.json::<String>().unwrap_err().is_data());
+}
+
+#[test]
+fn variants_inherit_override_or_forward() {
+    #[derive(Serialize, Event)]
+    #[serde(untagged)]
+    #[event(aggregate_type = "order")]
+    enum Change {
+        #[event(event_type = "paid")]
+        Paid {
+            #[event(aggregate_id)]
+            r#ref: u8,
+        },
+        #[event(aggregate_type = "parcel", event_type = "shipped")]
+        Shipped(bool, #[event(aggregate_id)] u8),
+        #[event(transparent)]
+        Placed(Placed),
+    }
+    assert_eq!(copy(Change::Paid { r#ref: 17 }), expected("order", "paid", r#"{"ref":17}"#));
+    assert_eq!(copy(Change::Shipped(true, 17)), expected("parcel", "shipped", "[true,17]"));
+    assert_eq!(copy(Change::Placed(Placed { order: 17 })), copy(Placed { order: 17 }));
+}
+
+#[test]
+fn id_and_headers_survive_generics_wrappers_and_pointers() {
+    #[derive(Serialize, Event)]
+    #[event(crate = renamed, aggregate_type = "order", event_type = "noted")]
+    struct Noted<'a, K, T> {
+        #[event(aggregate_id)]
+        key: &'a K,
+        note: T,
+        #[event(event_id)]
+        #[serde(skip)]
+        id: Uuid,
+        #[event(headers)]
+        #[serde(skip)]
+        headers: Headers,
+    }
+    #[derive(Event)]
+    #[event(transparent)]
+    struct Wrapper<E>(E);
+
+    let noted = Noted { key: &17, note: [1], id: ID.into(), headers: [("a".into(), "b".into())].into() };
+    let boxed: Box<dyn Event> = Box::new(Arc::new(&noted));
+    let expected = expected("order", "noted", r#"{"key":17,"note":[1]}"#).with_event_id(ID).with_header("a", "b");
+    assert_eq!(copy(Wrapper(boxed)), expected);
+}

@@ -1,0 +1,77 @@
+//! Generates the `Event` implementation.
+
+use proc_macro2::TokenStream;
+use quote::quote;
+use syn::spanned::Spanned as _;
+use syn::{DeriveInput, Path, Result, WherePredicate, parse_quote_spanned};
+
+use crate::input::{self, Case, Field, Input};
+
+pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
+    let Input { core, cases } = input::parse(item)?;
+    let text = quote!(::std::borrow::Cow<'_, str>);
+    let signatures = [
+        (quote!(aggregate_type), text.clone()),
+        (quote!(aggregate_id), text.clone()),
+        (quote!(event_type), text),
+        (quote!(payload), quote!(::std::result::Result<#core::Payload, #core::PayloadError>)),
+        (quote!(headers), quote!(#core::Headers)),
+        (quote!(event_id), quote!(::std::option::Option<#core::EventId>)),
+    ];
+    // For each case, one match arm per method, in the order of `signatures`.
+    let arms = cases.iter().map(|(path, case)| {
+        let plain = |value| quote!(#path { .. } => #value);
+        let from = |Field { member, .. }: &Field, value| quote!(#path { #member: __field, .. } => #value);
+        match case {
+            Case::Transparent(field) => {
+                signatures.each_ref().map(|(method, _)| from(field, quote!(#core::Event::#method(__field))))
+            }
+            Case::Declared { aggregate_type, event_type, aggregate_id, event_id, headers } => {
+                let converted = quote!(::std::convert::Into::into(::std::clone::Clone::clone(__field)));
+                [
+                    plain(quote!(::std::borrow::Cow::Borrowed(#aggregate_type))),
+                    from(aggregate_id, quote!(::std::borrow::Cow::Owned(::std::string::ToString::to_string(__field)))),
+                    plain(quote!(::std::borrow::Cow::Borrowed(#event_type))),
+                    plain(quote!(#core::Payload::json(self))),
+                    match headers {
+                        Some(field) => from(field, converted.clone()),
+                        None => plain(quote!(#core::Headers::new())),
+                    },
+                    match event_id {
+                        Some(field) => from(field, quote!(::std::option::Option::Some(#converted))),
+                        None => plain(quote!(::std::option::Option::None)),
+                    },
+                ]
+            }
+        }
+    });
+    let arms: Vec<_> = arms.collect();
+    let methods = signatures.iter().enumerate().map(|(index, (method, output))| {
+        let arms = arms.iter().map(|case| &case[index]);
+        quote!(fn #method(&self) -> #output { match self { #(#arms,)* } })
+    });
+
+    let (name, mut generics) = (&item.ident, item.generics.clone());
+    generics.make_where_clause().predicates.extend(cases.iter().flat_map(|(_, case)| bounds(item, case, &core)));
+    let (impl_generics, type_generics, where_clause) = generics.split_for_impl();
+    Ok(quote! {
+        #[automatically_derived]
+        impl #impl_generics #core::Event for #name #type_generics #where_clause { #(#methods)* }
+    })
+}
+
+/// The trait bounds that the generated code for a case needs.
+fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
+    let bound = |Field { ty, .. }: &Field, traits| -> WherePredicate { parse_quote_spanned!(ty.span()=> #ty: #traits) };
+    let into = |target| quote!(::std::clone::Clone + ::std::convert::Into<#core::#target>);
+    match case {
+        Case::Transparent(field) => vec![bound(field, quote!(#core::Event))],
+        Case::Declared { aggregate_id, event_id, headers, .. } => {
+            let serialize = parse_quote_spanned!(item.ident.span()=> Self: #core::__Serialize);
+            let mut bounds = vec![serialize, bound(aggregate_id, quote!(::std::fmt::Display))];
+            bounds.extend(event_id.iter().map(|field| bound(field, into(quote!(EventId)))));
+            bounds.extend(headers.iter().map(|field| bound(field, into(quote!(Headers)))));
+            bounds
+        }
+    }
+}

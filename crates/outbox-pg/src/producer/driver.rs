@@ -1,0 +1,28 @@
+//! The sqlx driver.
+
+use async_trait::async_trait;
+use outbox_producer::{Driver, Parameter, Statement};
+use sqlx::{AssertSqlSafe, PgConnection};
+
+pub(super) enum Sqlx {}
+
+#[async_trait]
+impl Driver for Sqlx {
+    /// The connection, and whether it may keep named prepared statements.
+    type Transaction<'t> = (&'t mut PgConnection, bool);
+    type Error = sqlx::Error;
+
+    async fn execute<'t>(tx: &mut Self::Transaction<'t>, statement: Statement<'_>) -> sqlx::Result<u64> {
+        let (conn, named) = tx;
+        let mut query = sqlx::query(AssertSqlSafe(statement.sql)).persistent(*named);
+        for parameter in statement.parameters {
+            query = match parameter {
+                Parameter::Text(value) => query.bind(value),
+                Parameter::Bytes(value) => query.bind(value),
+                Parameter::TextArray(values) => query.bind(values),
+                Parameter::BytesArray(values) => query.bind(values),
+            };
+        }
+        Ok(query.execute(&mut **conn).await?.rows_affected())
+    }
+}

@@ -1,0 +1,185 @@
+//! The entry point for sqlx producers.
+
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{Envelope, Event, EventId};
+use outbox_producer::Producer;
+use sqlx::{AssertSqlSafe, PgConnection, Postgres, Transaction};
+
+use super::driver::Sqlx;
+use super::error::EnqueueError;
+use super::writer::{Cancellation, Writer};
+use crate::SchemaName;
+use crate::db::row;
+
+/// The maximum number of events that [`Outbox::enqueued`] and [`Outbox::pending`] return.
+pub const MAX_ENQUEUED: i64 = 10_000;
+
+/// Writes events to the outbox of one schema. Cheap to clone; holds no connection.
+///
+/// Enqueue **after** the statement that locks the aggregate (its `INSERT`, `UPDATE` or `SELECT … FOR UPDATE`). Order is
+/// assigned at enqueue time, and only the lock makes it match commit order.
+///
+/// ```no_run
+/// use outbox_core::{NewEvent, Payload};
+/// use outbox_pg::Outbox;
+///
+/// # async fn shows(pool: sqlx::PgPool) -> Result<(), Box<dyn std::error::Error>> {
+/// let outbox = Outbox::default();
+/// let mut tx = pool.begin().await?;
+/// sqlx::query("UPDATE orders SET state = 'paid' WHERE id = 17").execute(&mut *tx).await?;
+/// let paid = NewEvent::new("order", "17", "order.paid", Payload::raw_json(r#"{"order":17}"#));
+/// outbox.in_transaction(&mut tx).enqueue(&paid).await?;
+/// tx.commit().await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug, Clone)]
+pub struct Outbox {
+    schema: SchemaName,
+    named: bool,
+    producer: Producer<Sqlx>,
+}
+
+impl Outbox {
+    /// Creates a writer for `schema`. [`Outbox::default`] uses the schema `outbox`.
+    #[must_use]
+    pub fn new(schema: SchemaName) -> Self {
+        // Every `SchemaName` is a valid identifier.
+        let producer = Producer::new(schema.as_str()).expect("the schema name was validated");
+        Self { schema, named: true, producer }
+    }
+
+    /// Disables named prepared statements, at the cost of one round trip per statement. Use this with transaction-mode
+    /// poolers that do not track them, such as PgBouncer before 1.21. All calls must then run inside a transaction.
+    #[must_use]
+    pub const fn without_named_statements(mut self) -> Self {
+        self.named = false;
+        self
+    }
+
+    /// Returns the outbox schema.
+    #[must_use]
+    pub const fn schema(&self) -> &SchemaName {
+        &self.schema
+    }
+
+    /// Returns a writer whose events commit or roll back with `tx`. A pool or bare connection does not compile:
+    ///
+    /// ```compile_fail,E0308
+    /// # fn example(mut conn: sqlx::pool::PoolConnection<sqlx::Postgres>) {
+    /// outbox_pg::Outbox::default().in_transaction(&mut conn);
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn in_transaction<'a>(&'a self, tx: &'a mut Transaction<'_, Postgres>) -> Writer<'a> {
+        self.writer(tx)
+    }
+
+    const fn writer<'a>(&'a self, conn: &'a mut PgConnection) -> Writer<'a> {
+        Writer { producer: &self.producer, schema: &self.schema, conn, named: self.named }
+    }
+
+    /// Like [`Writer::enqueue`], on any connection. Outside a transaction, each statement **autocommits**.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue`].
+    pub async fn enqueue<E: Event + ?Sized>(
+        &self,
+        conn: &mut PgConnection,
+        event: &E,
+    ) -> Result<EventId, EnqueueError> {
+        self.writer(conn).enqueue(event).await
+    }
+
+    /// Like [`Writer::enqueue_many`], on any connection. Outside a transaction, each statement **autocommits**.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue_many`].
+    pub async fn enqueue_many<'e, E: Event + ?Sized + 'e>(
+        &self,
+        conn: &mut PgConnection,
+        events: impl IntoIterator<Item = &'e E>,
+    ) -> Result<Vec<EventId>, EnqueueError> {
+        self.writer(conn).enqueue_many(events).await
+    }
+
+    /// Like [`Writer::enqueue_at`], on any connection. Outside a transaction, each statement **autocommits**.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue_at`].
+    pub async fn enqueue_at<E: Event + ?Sized>(
+        &self,
+        conn: &mut PgConnection,
+        due: SystemTime,
+        event: &E,
+    ) -> Result<EventId, EnqueueError> {
+        self.writer(conn).enqueue_at(due, event).await
+    }
+
+    /// Like [`Writer::enqueue_in`], on any connection. Outside a transaction, each statement **autocommits**.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue_in`].
+    pub async fn enqueue_in<E: Event + ?Sized>(
+        &self,
+        conn: &mut PgConnection,
+        delay: Duration,
+        event: &E,
+    ) -> Result<EventId, EnqueueError> {
+        self.writer(conn).enqueue_in(delay, event).await
+    }
+
+    /// Like [`Writer::cancel`], on any connection. Outside a transaction, each statement **autocommits**.
+    ///
+    /// # Errors
+    /// See [`Writer::cancel`].
+    pub async fn cancel(&self, conn: &mut PgConnection, event_id: EventId) -> Result<Cancellation, EnqueueError> {
+        self.writer(conn).cancel(event_id).await
+    }
+
+    /// Returns up to [`MAX_ENQUEUED`] events enqueued by the current transaction, in order, excluding scheduled events.
+    ///
+    /// Intended for tests: it scans the whole table and requires `SELECT`, which the producer role lacks.
+    ///
+    /// ```no_run
+    /// # async fn shows(pool: sqlx::PgPool, event: outbox_core::NewEvent) -> Result<(), Box<dyn std::error::Error>> {
+    /// # let outbox = outbox_pg::Outbox::default();
+    /// let mut tx = pool.begin().await?;
+    /// outbox.in_transaction(&mut tx).enqueue(&event).await?;
+    /// assert_eq!(outbox.enqueued(&mut tx).await?.len(), 1);
+    /// tx.rollback().await?; // the test leaves nothing behind
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Database errors abort the transaction.
+    pub async fn enqueued(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, sqlx::Error> {
+        self.written(conn, true).await
+    }
+
+    /// Returns up to [`MAX_ENQUEUED`] unpublished events visible to this connection, in order, excluding scheduled
+    /// events and dead letters.
+    ///
+    /// Intended for tests, like [`Outbox::enqueued`], but also works after commit.
+    ///
+    /// # Errors
+    /// The database error.
+    pub async fn pending(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, sqlx::Error> {
+        self.written(conn, false).await
+    }
+
+    async fn written(&self, conn: &mut PgConnection, own_only: bool) -> Result<Vec<Envelope>, sqlx::Error> {
+        let sql = self.schema().sql(include_str!("sql/enqueued.sql"));
+        let rows =
+            sqlx::query(AssertSqlSafe(sql)).persistent(false).bind(own_only).bind(MAX_ENQUEUED).fetch_all(conn).await?;
+        rows.iter().map(|row| Ok(row::claimed(row)?.envelope)).collect()
+    }
+}
+
+impl Default for Outbox {
+    fn default() -> Self {
+        Self::new(SchemaName::default())
+    }
+}

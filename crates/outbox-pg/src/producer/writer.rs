@@ -1,0 +1,92 @@
+//! Producer operations on one transaction.
+
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{Event, EventId};
+use outbox_producer::Producer;
+use sqlx::PgConnection;
+
+use super::driver::Sqlx;
+use super::error::EnqueueError;
+use crate::SchemaName;
+
+/// The result of [`Writer::cancel`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Cancellation {
+    /// The event was scheduled, and will not be sent if the transaction commits.
+    Cancelled,
+    /// The event was already released, already cancelled or is unknown.
+    NotScheduled,
+}
+
+/// Writes events in an open transaction. Created by [`Outbox::in_transaction`](crate::Outbox::in_transaction).
+///
+/// # Cancel safety
+/// If a method's future is dropped, some or all of its changes may be in the transaction. Roll the transaction back.
+#[derive(Debug)]
+pub struct Writer<'a> {
+    pub(super) producer: &'a Producer<Sqlx>,
+    pub(super) schema: &'a SchemaName,
+    pub(super) conn: &'a mut PgConnection,
+    pub(super) named: bool,
+}
+
+impl Writer<'_> {
+    /// Writes one event and returns its ID.
+    ///
+    /// # Errors
+    /// Returns [`EnqueueError::Invalid`] before sending any SQL. Any other error aborts the transaction; roll back
+    /// fully or to a savepoint.
+    pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, EnqueueError> {
+        let result = self.producer.enqueue((&mut *self.conn, self.named), event).await;
+        result.map_err(|error| EnqueueError::classify(error, self.schema))
+    }
+
+    /// Writes owned, borrowed or boxed events and returns their IDs. Both follow input order.
+    ///
+    /// All events are validated and serialized first. Each statement then inserts up to 2,000 events or 8 MiB.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue`].
+    pub async fn enqueue_many(&mut self, events: impl IntoIterator<Item: Event>) -> Result<Vec<EventId>, EnqueueError> {
+        let result = self.producer.enqueue_many((&mut *self.conn, self.named), events).await;
+        result.map_err(|error| EnqueueError::classify(error, self.schema))
+    }
+
+    /// Schedules an event for `due`. The returned event ID can be used to cancel it until then.
+    ///
+    /// When due, the event is ordered after all existing events of its aggregate. An aggregate's scheduled events are
+    /// ordered by due time, then by insertion. A past time is treated as now. Consumers see the due time as the
+    /// creation time.
+    ///
+    /// `due` is compared with the database clock. Use [`Writer::enqueue_in`] to avoid clock skew.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue`] and [`EnqueueError::TooLate`].
+    pub async fn enqueue_at<E: Event + ?Sized>(&mut self, due: SystemTime, event: &E) -> Result<EventId, EnqueueError> {
+        let result = self.producer.enqueue_at((&mut *self.conn, self.named), due, event).await;
+        result.map_err(|error| EnqueueError::classify(error, self.schema))
+    }
+
+    /// Schedules an event for `delay` after the current database time.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue_at`].
+    pub async fn enqueue_in<E: Event + ?Sized>(&mut self, delay: Duration, event: &E) -> Result<EventId, EnqueueError> {
+        let result = self.producer.enqueue_in((&mut *self.conn, self.named), delay, event).await;
+        result.map_err(|error| EnqueueError::classify(error, self.schema))
+    }
+
+    /// Cancels a scheduled event.
+    ///
+    /// If a relay is already releasing the event, this waits for it and returns [`Cancellation::NotScheduled`].
+    ///
+    /// # Errors
+    /// Database errors abort the transaction. Under `REPEATABLE READ` and `SERIALIZABLE`, a concurrent release causes
+    /// such an error.
+    pub async fn cancel(&mut self, event_id: EventId) -> Result<Cancellation, EnqueueError> {
+        let result = self.producer.cancel((&mut *self.conn, self.named), event_id).await;
+        let cancelled = result.map_err(|error| EnqueueError::classify(error, self.schema))?;
+        Ok(if cancelled { Cancellation::Cancelled } else { Cancellation::NotScheduled })
+    }
+}

@@ -1,0 +1,191 @@
+//! Enqueues, schedules and cancels events through a driver.
+
+use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{ConfigError, Event, EventId};
+
+use crate::driver::{Driver, Parameter, Statement};
+use crate::error::EnqueueError;
+use crate::row::{self, Row};
+
+/// PostgreSQL silently truncates longer identifiers (`NAMEDATALEN` - 1).
+const MAX_IDENTIFIER_BYTES: usize = 63;
+
+/// The largest offset of a due time: about 3,000 years, well within PostgreSQL's timestamp range.
+const MAX_OFFSET: Duration = Duration::from_secs(100_000_000_000);
+
+/// Writes events to the outbox of one schema, using the driver `D`. Cheap to clone; holds no connection.
+///
+/// Enqueue **after** the statement that locks the aggregate's row. Order is assigned at enqueue time, and only the lock
+/// makes it match commit order.
+///
+/// # Cancel safety
+/// If a method's future is dropped, some or all of its changes may be in the transaction. Roll the transaction back.
+pub struct Producer<D> {
+    sql: Arc<Sql>,
+    driver: PhantomData<fn() -> D>,
+}
+
+struct Sql {
+    schema: String,
+    enqueue: Arc<str>,
+    enqueue_many: Arc<str>,
+    schedule: Arc<str>,
+    cancel: Arc<str>,
+}
+
+impl<D: Driver> Producer<D> {
+    /// Creates a producer for `schema`, which is case-sensitive. [`Producer::default`] uses `outbox`.
+    ///
+    /// # Errors
+    /// Fails if `schema` cannot be a PostgreSQL identifier.
+    pub fn new(schema: &str) -> Result<Self, ConfigError> {
+        if schema.is_empty() || schema.len() > MAX_IDENTIFIER_BYTES || schema.contains('\0') {
+            let problem = format!("must be 1 to {MAX_IDENTIFIER_BYTES} bytes without U+0000, got {schema:?}");
+            return Err(ConfigError::new("schema", problem));
+        }
+        Ok(Self::for_identifier(schema))
+    }
+
+    fn for_identifier(schema: &str) -> Self {
+        let quoted = format!("\"{}\"", schema.replace('"', "\"\""));
+        let render = |template: &str| {
+            let statement: String = template.split_inclusive('\n').skip_while(|line| line.starts_with("--")).collect();
+            statement.replace("{schema}", &quoted).into()
+        };
+        let sql = Sql {
+            schema: schema.to_owned(),
+            enqueue: render(include_str!("sql/enqueue.sql")),
+            enqueue_many: render(include_str!("sql/enqueue_many.sql")),
+            schedule: render(include_str!("sql/schedule.sql")),
+            cancel: render(include_str!("sql/cancel.sql")),
+        };
+        Self { sql: Arc::new(sql), driver: PhantomData }
+    }
+
+    /// Writes one event and returns its ID.
+    ///
+    /// # Errors
+    /// [`EnqueueError::Invalid`] leaves the transaction usable. Roll back after [`EnqueueError::Database`].
+    pub async fn enqueue<E: Event + ?Sized>(
+        &self,
+        mut tx: D::Transaction<'_>,
+        event: &E,
+    ) -> Result<EventId, EnqueueError<D::Error>> {
+        let row = Self::encode(0, event)?;
+        Self::execute(&mut tx, &self.sql.enqueue, row.parameters()).await?;
+        Ok(row.id())
+    }
+
+    /// Writes owned, borrowed or boxed events and returns their IDs. Both follow input order.
+    ///
+    /// All events are validated and serialized first. Each statement then inserts up to 2,000 events or 8 MiB.
+    ///
+    /// # Errors
+    /// See [`Producer::enqueue`].
+    pub async fn enqueue_many(
+        &self,
+        mut tx: D::Transaction<'_>,
+        events: impl IntoIterator<Item: Event>,
+    ) -> Result<Vec<EventId>, EnqueueError<D::Error>> {
+        let rows = Self::encode_all(events)?;
+        let mut remaining = rows.as_slice();
+        while !remaining.is_empty() {
+            let (chunk, rest) = remaining.split_at(row::chunk_len(remaining));
+            Self::execute(&mut tx, &self.sql.enqueue_many, row::arrays(chunk)).await?;
+            remaining = rest;
+        }
+        Ok(rows.iter().map(Row::id).collect())
+    }
+
+    /// Schedules an event for `due` by the database clock, and returns its ID. A past time is treated as now.
+    ///
+    /// # Errors
+    /// See [`Producer::enqueue`] and [`EnqueueError::TooLate`].
+    pub async fn enqueue_at<E: Event + ?Sized>(
+        &self,
+        tx: D::Transaction<'_>,
+        due: SystemTime,
+        event: &E,
+    ) -> Result<EventId, EnqueueError<D::Error>> {
+        self.schedule(tx, "epoch", due.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default(), event).await
+    }
+
+    /// Schedules an event for `delay` after the current database time, and returns its ID.
+    ///
+    /// # Errors
+    /// See [`Producer::enqueue_at`].
+    pub async fn enqueue_in<E: Event + ?Sized>(
+        &self,
+        tx: D::Transaction<'_>,
+        delay: Duration,
+        event: &E,
+    ) -> Result<EventId, EnqueueError<D::Error>> {
+        self.schedule(tx, "now", delay, event).await
+    }
+
+    /// Cancels a scheduled event. Returns `false` if it was already released, already cancelled or is unknown.
+    ///
+    /// # Errors
+    /// Roll back after any error. Under `REPEATABLE READ` and `SERIALIZABLE`, a concurrent release causes one.
+    pub async fn cancel(&self, mut tx: D::Transaction<'_>, event_id: EventId) -> Result<bool, EnqueueError<D::Error>> {
+        let id = event_id.to_string();
+        Ok(Self::execute(&mut tx, &self.sql.cancel, vec![Parameter::Text(&id)]).await? > 0)
+    }
+
+    async fn schedule<E: Event + ?Sized>(
+        &self,
+        mut tx: D::Transaction<'_>,
+        origin: &str,
+        offset: Duration,
+        event: &E,
+    ) -> Result<EventId, EnqueueError<D::Error>> {
+        let row = Self::encode(0, event)?;
+        if offset > MAX_OFFSET {
+            return Err(EnqueueError::TooLate);
+        }
+        let micros = offset.as_micros().to_string();
+        let mut parameters = row.parameters();
+        parameters.extend([Parameter::Text(origin), Parameter::Text(&micros)]);
+        Self::execute(&mut tx, &self.sql.schedule, parameters).await?;
+        Ok(row.id())
+    }
+
+    fn encode(index: usize, event: impl Event) -> Result<Row, EnqueueError<D::Error>> {
+        Row::encode(&event).map_err(|source| EnqueueError::Invalid { index, source })
+    }
+
+    fn encode_all(events: impl IntoIterator<Item: Event>) -> Result<Vec<Row>, EnqueueError<D::Error>> {
+        events.into_iter().enumerate().map(|(index, event)| Self::encode(index, event)).collect()
+    }
+
+    async fn execute(
+        tx: &mut D::Transaction<'_>,
+        sql: &Arc<str>,
+        parameters: Vec<Parameter<'_>>,
+    ) -> Result<u64, EnqueueError<D::Error>> {
+        let result = D::execute(tx, Statement { sql: Arc::clone(sql), parameters }).await;
+        result.map_err(|source| EnqueueError::Database { message: D::describe(&source), source })
+    }
+}
+
+impl<D: Driver> Default for Producer<D> {
+    fn default() -> Self {
+        Self::for_identifier("outbox")
+    }
+}
+
+impl<D> Clone for Producer<D> {
+    fn clone(&self) -> Self {
+        Self { sql: Arc::clone(&self.sql), driver: PhantomData }
+    }
+}
+
+impl<D> fmt::Debug for Producer<D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Producer").field("schema", &self.sql.schema).finish_non_exhaustive()
+    }
+}

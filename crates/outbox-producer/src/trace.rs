@@ -1,0 +1,56 @@
+//! Propagates the current span as [W3C Trace Context](https://www.w3.org/TR/trace-context/) headers.
+
+use opentelemetry::Context;
+use opentelemetry::trace::TraceContextExt as _;
+use outbox_core::Headers;
+
+/// Adds `traceparent` and `tracestate`, unless no span is active or the event has its own `traceparent`.
+pub(crate) fn with_current_context(mut headers: Headers) -> Headers {
+    let span = Context::map_current(|context| context.span().span_context().clone());
+    if !span.is_valid() || headers.keys().any(|name| name.eq_ignore_ascii_case("traceparent")) {
+        return headers;
+    }
+    let parent = format!("00-{}-{}-{:02x}", span.trace_id(), span.span_id(), u8::from(span.is_sampled()));
+    headers.insert("traceparent".to_owned(), parent);
+    // A `tracestate` is only meaningful with the `traceparent` it came from.
+    headers.retain(|name, _| !name.eq_ignore_ascii_case("tracestate"));
+    let state = span.trace_state().header();
+    if !state.is_empty() {
+        headers.insert("tracestate".to_owned(), state);
+    }
+    headers
+}
+
+#[cfg(test)]
+mod tests {
+    use opentelemetry::trace::{SpanContext, TraceFlags, TracerProvider as _};
+    use outbox_core::{NewEvent, Payload};
+    use tracing_opentelemetry::OpenTelemetrySpanExt as _;
+    use tracing_subscriber::layer::SubscriberExt as _;
+
+    use super::*;
+
+    #[test]
+    fn active_context_is_used_unless_the_event_has_its_own() {
+        assert_eq!(with_current_context(Headers::new()), Headers::new());
+        let span = SpanContext::new(0xab.into(), 0xcd.into(), TraceFlags::default(), true, "a=b".parse().unwrap());
+        let _active = Context::new().with_remote_span_context(span).attach();
+        let headers = with_current_context([("TraceState".into(), "stale=1".into())].into());
+        let values: Vec<_> = headers.values().collect();
+        assert_eq!(values, ["00-000000000000000000000000000000ab-00000000000000cd-00", "a=b"]);
+        let own = Headers::from([("TraceParent".into(), "own".into())]);
+        assert_eq!(with_current_context(own.clone()), own);
+    }
+
+    #[test]
+    fn entered_tracing_span_reaches_the_headers_column() {
+        let tracer = opentelemetry_sdk::trace::SdkTracerProvider::builder().build().tracer("test");
+        let subscriber = tracing_subscriber::registry().with(tracing_opentelemetry::layer().with_tracer(tracer));
+        let _default = tracing::subscriber::set_default(subscriber);
+        let entered = tracing::info_span!("request").entered();
+        let row = crate::row::Row::encode(&NewEvent::new("a", "b", "c", Payload::raw_json("{}"))).unwrap();
+        let span = entered.context().span().span_context().clone();
+        let expected = format!(r#"{{"traceparent":"00-{}-{}-01"}}"#, span.trace_id(), span.span_id());
+        assert!(matches!(row.parameters()[6], crate::Parameter::Text(headers) if headers == expected));
+    }
+}
