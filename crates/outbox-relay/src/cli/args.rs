@@ -50,6 +50,15 @@ pub(crate) struct Args {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Invocation {
+    /// Create a starter configuration file
+    ///
+    /// Writes outbox.toml, or the file given by --config. An existing file is never overwritten.
+    #[command(after_help = "Example:\n  outbox-relay init --broker rabbitmq")]
+    Init {
+        /// Destination: stdout, rabbitmq, nats, sqs, kafka or webhook
+        #[arg(long, value_name = "NAME")]
+        broker: String,
+    },
     #[command(flatten)]
     Command(Box<Command>),
     #[command(flatten)]

@@ -14,6 +14,7 @@ mod filter;
 pub mod fuzzing;
 mod generate;
 mod history;
+mod init;
 mod list;
 mod logging;
 mod migrate;
@@ -75,6 +76,10 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     let command = match args.invocation {
         Invocation::Command(command) => *command,
         Invocation::Generate(artifact) => return generate::run(artifact, Args::command()),
+        Invocation::Init { .. } if !args.set.is_empty() => {
+            return Err(Failure::Usage("init does not accept --set; edit the file that it creates".to_owned()));
+        }
+        Invocation::Init { broker } => return init::init(&broker, args.config.as_deref(), args.output),
     };
     let needs = match &command {
         Command::Run | Command::Check { .. } => Needs { database: true, route: true },

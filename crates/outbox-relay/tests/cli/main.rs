@@ -14,6 +14,7 @@ mod config_mistakes;
 mod deploy;
 mod help;
 mod history;
+mod init;
 mod kubernetes;
 mod lifecycle;
 mod released;

@@ -1,0 +1,69 @@
+//! `init`: creates a starter configuration file.
+
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write as _};
+use std::path::Path;
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use uuid::Uuid;
+
+use super::output::{Output, print};
+use crate::brokers;
+use crate::failure::Failure;
+use crate::settings::compiled_in;
+
+pub(super) fn init(broker: &str, path: Option<&Path>, output: Output) -> Result<(), Failure> {
+    let path = path.unwrap_or(Path::new("outbox.toml"));
+    create(path, &render(broker, &compiled_in(brokers::ALL))?).map_err(|error| {
+        Failure::Failed(match error.kind() {
+            io::ErrorKind::AlreadyExists => format!("{path:?} already exists; choose another file with --config"),
+            _ => format!("cannot create {path:?}: {error}"),
+        })
+    })?;
+    let text = format!("created {path:?}; edit the addresses in it, then run `outbox-relay migrate up`");
+    print(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": broker }))
+}
+
+fn render(broker: &str, available: &[&str]) -> Result<String, Failure> {
+    let route = match broker {
+        "stdout" => include_str!("stdout.toml"),
+        "rabbitmq" => include_str!("rabbitmq.toml"),
+        "nats" => include_str!("nats.toml"),
+        "kafka" => include_str!("kafka.toml"),
+        "sqs" => include_str!("sqs.toml"),
+        "webhook" => &include_str!("webhook.toml").replace("{secret}", &signing_secret()),
+        _ => return Err(Failure::Usage(format!("unknown broker {broker:?}; available: {}", available.join(", ")))),
+    };
+    if !available.contains(&broker) {
+        return Err(Failure::Usage(format!("this binary lacks {broker}; reinstall it with --features cli,{broker}")));
+    }
+    Ok([include_str!("header.toml"), route].concat())
+}
+
+/// Two version 4 UUIDs provide 244 bits from the operating system's secure random source.
+fn signing_secret() -> String {
+    format!("whsec_{}", BASE64_STANDARD.encode([Uuid::new_v4().into_bytes(), Uuid::new_v4().into_bytes()].concat()))
+}
+
+/// Creates a file that only its owner can read, since it may hold credentials.
+fn create(path: &Path, text: &str) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    let written = options.write(true).create_new(true).open(path)?.write_all(text.as_bytes());
+    // A partial file would block the next attempt.
+    written.inspect_err(|_| drop(fs::remove_file(path)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_broker_has_a_template_that_requires_its_feature() {
+        for name in brokers::ALL.iter().map(|broker| broker.name) {
+            assert!(render(name, &[name]).unwrap().contains(&format!("[route.{name}]")));
+            assert!(matches!(render(name, &[]), Err(Failure::Usage(text)) if text.ends_with(&format!("cli,{name}"))));
+        }
+    }
+}
