@@ -5,7 +5,7 @@
 //!
 //! | Feature | Enables | Default |
 //! |---|---|---|
-//! | `postgres` | re-export of `outbox-pg` | yes |
+//! | `postgres` | `PgRelay`, the starting point for embedding; re-export of `outbox-pg` | yes |
 //! | `rabbitmq`, `nats`, `sqs`, `kafka`, `webhook` | re-export of `outbox-rabbitmq` and so on | no |
 //! | `traces` | spans to an OpenTelemetry collector | no |
 //! | `cli` | the binary: config file, commands, probes | no |
@@ -16,6 +16,8 @@ mod handler;
 mod health;
 pub mod metrics;
 mod observer;
+#[cfg(feature = "postgres")]
+mod pg_relay;
 mod stdout;
 #[cfg(feature = "traces")]
 pub mod traces;
@@ -44,6 +46,8 @@ pub use handler::{HandlerError, HandlerPublisher};
 pub use health::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
+#[cfg(feature = "postgres")]
+pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
 pub use stdout::StdoutPublisher;
 pub use wakeup::PollWakeup;
 

@@ -5,7 +5,6 @@ mod listener;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::Json;
 use axum::extract::State;
@@ -14,33 +13,15 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use outbox_core::rfc3339_micros;
-use outbox_pg::{DoorbellHealth, LatestFigures, RetentionHealth};
 use serde::Serialize;
 use tokio::net::TcpListener;
-use tokio_util::sync::CancellationToken;
 
 use self::listener::{Bounded, Deadline};
 use crate::failure::Failure;
-use crate::metrics::{self, Outside, RetentionFigures};
+use crate::metrics;
+use crate::pg_relay::health::is_route_live;
 use crate::settings::Settings;
-use crate::{RelayHealth, RouteHealth, Unrouted};
-
-/// A route whose loop has not run for this long is not live. It runs every few seconds, or waits up to 20 s for a
-/// database call while acquiring leases.
-const STUCK: Duration = Duration::from_secs(30);
-
-/// The state that probes and metrics report.
-#[derive(Debug)]
-pub(crate) struct Probes {
-    pub(crate) relay: RelayHealth,
-    pub(crate) shutdown: CancellationToken,
-    /// `None` when the wake-up is polling.
-    pub(crate) doorbell: Option<DoorbellHealth>,
-    /// Database gauges, sampled in the background.
-    pub(crate) figures: LatestFigures,
-    /// `None` when retention is off.
-    pub(crate) retention: Option<RetentionHealth>,
-}
+use crate::{PgRelayHealth, RouteHealth, Unrouted};
 
 #[derive(Debug, Serialize)]
 struct Live {
@@ -109,7 +90,11 @@ pub(crate) async fn bind(address: SocketAddr) -> Result<TcpListener, Failure> {
 }
 
 /// Serves until the process exits.
-pub(crate) async fn serve(listener: TcpListener, probes: Probes, settings: Arc<Settings>) -> std::io::Result<()> {
+pub(crate) async fn serve(
+    listener: TcpListener,
+    probes: PgRelayHealth,
+    settings: Arc<Settings>,
+) -> std::io::Result<()> {
     let is_loopback = listener.local_addr()?.ip().is_loopback();
     let app = axum::Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
     let app = app.route("/metrics", get(scrape)).with_state(Arc::new(probes));
@@ -117,18 +102,17 @@ pub(crate) async fn serve(listener: TcpListener, probes: Probes, settings: Arc<S
     axum::serve(Bounded::new(listener), app.into_make_service_with_connect_info::<Deadline>()).await
 }
 
-async fn livez(State(probes): State<Arc<Probes>>) -> (StatusCode, Json<Live>) {
+async fn livez(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<Live>) {
     let live = |route: &RouteHealth| {
-        let live = !route.status().ended && !route.is_stuck(STUCK);
+        let live = is_route_live(route);
         RouteLive { route: route.name().to_owned(), live }
     };
     let routes: Vec<RouteLive> = probes.relay.routes().iter().map(live).collect();
-    // Stay live during a graceful shutdown.
-    let live = probes.shutdown.is_cancelled() || routes.iter().all(|route| route.live);
+    let live = probes.is_live();
     (code(live), Json(Live { live, routes }))
 }
 
-async fn readyz(State(probes): State<Arc<Probes>>) -> (StatusCode, Json<Ready>) {
+async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<Ready>) {
     let ready = |route: &RouteHealth| {
         let status = route.status();
         let reason = status.not_ready();
@@ -143,13 +127,8 @@ async fn readyz(State(probes): State<Arc<Probes>>) -> (StatusCode, Json<Ready>) 
     (code(ready), Json(Ready { ready, reason: stopping.then_some("shutting down"), routes, unrouted }))
 }
 
-async fn scrape(State(probes): State<Arc<Probes>>) -> impl IntoResponse {
-    let outside = Outside {
-        listener_up: probes.doorbell.as_ref().map(DoorbellHealth::is_listening),
-        database: probes.figures.get().into(),
-        retention: probes.retention.as_ref().map(RetentionFigures::from),
-    };
-    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], metrics::render(&probes.relay, &outside))
+async fn scrape(State(probes): State<Arc<PgRelayHealth>>) -> impl IntoResponse {
+    ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], probes.metrics())
 }
 
 const fn code(good: bool) -> StatusCode {
@@ -158,9 +137,13 @@ const fn code(good: bool) -> StatusCode {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore};
+    use tokio_util::sync::CancellationToken;
 
     use super::*;
+    use crate::pg_relay::health::STUCK;
     use crate::{Relay, RouteConfig};
 
     #[tokio::test(start_paused = true)]
@@ -173,7 +156,7 @@ mod tests {
         let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
         let sampler = outbox_pg::Sampler::new(&outbox_pg::PgConfig::new("postgres://127.0.0.1/a")).expect("valid");
         let (doorbell, figures, retention) = (None, sampler.latest(), None);
-        let probes = Probes { relay: relay.health(), shutdown: shutdown.clone(), doorbell, figures, retention };
+        let probes = PgRelayHealth { relay: relay.health(), shutdown: shutdown.clone(), doorbell, figures, retention };
         let probes = Arc::new(probes);
         let ask = async || livez(State(Arc::clone(&probes))).await;
         let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));

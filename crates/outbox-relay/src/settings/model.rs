@@ -1,7 +1,6 @@
 //! Builds the typed settings and validates across keys.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
@@ -22,13 +21,8 @@ use super::{
 };
 use crate::failure::Failure;
 use crate::failure::problem::{Origin, Problem, joined, list};
+use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
 use crate::{OnDead, Ordering, RouteConfig};
-
-/// Default polling interval when the doorbell is in use.
-const FALLBACK: Duration = Duration::from_secs(2);
-
-/// Retention runs hourly, and the cutoff must be a valid PostgreSQL timestamp.
-const RETENTION: RangeInclusive<Duration> = Duration::from_secs(3_600)..=Duration::from_secs(36_500 * 24 * 3_600);
 
 /// The Debezium format defaults to the topics of Debezium's router, where existing consumers subscribe.
 pub(super) fn choose_topics(values: &mut Values, layers: &Layers) {
@@ -66,7 +60,7 @@ impl Reader<'_> {
                 _ => Wakeup::Doorbell {
                     fallback: match self.value(&relay("poll_interval")) {
                         Some(Value::Duration(fallback)) => fallback,
-                        _ => FALLBACK,
+                        _ => DOORBELL_FALLBACK,
                     },
                 },
             },
@@ -121,7 +115,7 @@ impl Reader<'_> {
     fn retention(&self, key: &str, problems: &mut Vec<Problem>) -> Option<Duration> {
         let path = Path::new(None, key.to_owned());
         let Value::OptionalDuration(Some(keep)) = self.value(&path)? else { return None };
-        if !RETENTION.contains(&keep) {
+        if !RETENTION_PERIODS.contains(&keep) {
             let problem = format!("must be 1h to 36500d, or `off`, got {}", format_duration(keep));
             problems.push(self.problem(&path, problem));
         }

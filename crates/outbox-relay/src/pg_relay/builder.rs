@@ -1,0 +1,178 @@
+//! Configures and assembles a [`PgRelay`].
+
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::units::format_duration;
+use outbox_core::{ConfigError, Errors, Publisher, Routes};
+use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler};
+use tokio_util::sync::CancellationToken;
+
+use super::PgRelay;
+use super::health::PgRelayHealth;
+use crate::{Relay, RouteConfig, RouteError};
+
+/// The default polling interval while the doorbell is listening.
+pub(crate) const DOORBELL_FALLBACK: Duration = Duration::from_secs(2);
+
+/// Valid retention periods. Retention runs hourly, and its cutoff must be a valid PostgreSQL timestamp.
+pub(crate) const RETENTION_PERIODS: RangeInclusive<Duration> =
+    Duration::from_secs(3_600)..=Duration::from_secs(36_500 * 86_400);
+
+/// Builds a [`PgRelay`].
+#[derive(Debug)]
+pub struct PgRelayBuilder {
+    database: PgConfig,
+    name: String,
+    routes: Vec<(RouteConfig, Arc<dyn Publisher>)>,
+    destinations: Vec<(String, String)>,
+    doorbell_fallback: Option<Duration>,
+    history: Option<(Duration, Partition)>,
+    dead_letters: Option<Duration>,
+    database_metrics: bool,
+}
+
+impl PgRelayBuilder {
+    pub(super) fn new(database: PgConfig) -> Self {
+        Self {
+            database,
+            name: "outbox-relay".to_owned(),
+            routes: Vec::new(),
+            destinations: Vec::new(),
+            doorbell_fallback: Some(DOORBELL_FALLBACK),
+            history: None,
+            dead_letters: None,
+            database_metrics: true,
+        }
+    }
+
+    /// Appends a route. Each event goes to the first route whose filter matches.
+    #[must_use]
+    pub fn route(mut self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
+        self.routes.push((config, publisher));
+        self
+    }
+
+    /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.
+    #[must_use]
+    pub fn with_name(mut self, name: impl Into<String>) -> Self {
+        self.name = name.into();
+        self
+    }
+
+    /// Describes a route's destination, without credentials. See [`PgStore::with_destination`].
+    #[must_use]
+    pub fn with_destination(mut self, route: impl Into<String>, description: impl Into<String>) -> Self {
+        self.destinations.push((route.into(), description.into()));
+        self
+    }
+
+    /// Wakes idle routes with `LISTEN`/`NOTIFY` (the doorbell), and polls for missed and scheduled events every
+    /// `fallback`, from 10 ms to 365 days. This is the default, with 2 s.
+    #[must_use]
+    pub const fn with_doorbell(mut self, fallback: Duration) -> Self {
+        self.doorbell_fallback = Some(fallback);
+        self
+    }
+
+    /// Polls every [`RouteConfig::poll_interval`] instead. Scheduled events use the first route's interval.
+    #[must_use]
+    pub const fn without_doorbell(mut self) -> Self {
+        self.doorbell_fallback = None;
+        self
+    }
+
+    /// Retains published events for `keep`, from 1 hour to 36,500 days. By default they are deleted immediately.
+    #[must_use]
+    pub const fn with_history(mut self, keep: Duration, partition: Partition) -> Self {
+        self.history = Some((keep, partition));
+        self
+    }
+
+    /// Deletes dead letters after `keep`, from 1 hour to 36,500 days. By default they are kept indefinitely.
+    /// Requires [extra privileges](Retention::with_dead_letters).
+    #[must_use]
+    pub const fn with_dead_letter_retention(mut self, keep: Duration) -> Self {
+        self.dead_letters = Some(keep);
+        self
+    }
+
+    /// Sets whether backlog and vacuum gauges are sampled, which uses one more connection. Default `true`.
+    #[must_use]
+    pub const fn with_database_metrics(mut self, enabled: bool) -> Self {
+        self.database_metrics = enabled;
+        self
+    }
+
+    /// Builds the relay without connecting.
+    ///
+    /// # Errors
+    /// Names the invalid setting, or every invalid route setting.
+    pub fn build(self) -> Result<PgRelay, Errors<ConfigError>> {
+        let single = |error| vec![error];
+        let store = Arc::new(self.store().map_err(single)?);
+        let retention = self.retention().map_err(single)?;
+        let sampler = Sampler::new(&self.database).map_err(single)?;
+        let doorbell = self.doorbell_fallback.map(|fallback| Doorbell::new(&self.database, fallback));
+        let doorbell = doorbell.transpose().map_err(single)?;
+
+        let mut relay = Relay::builder(Arc::<PgStore>::clone(&store));
+        if let Some(interval) = self.doorbell_fallback.or(self.routes.first().map(|(route, _)| route.poll_interval)) {
+            relay = relay.promoting_every(interval);
+        }
+        for (config, publisher) in self.routes {
+            relay = match &doorbell {
+                Some(doorbell) => relay.route_with_wakeup(config, publisher, doorbell.wakeup()),
+                None => relay.route(config, publisher),
+            };
+        }
+        let relay = relay.build().map_err(|errors| errors.into_iter().map(route_error).collect::<Vec<_>>())?;
+        let health = PgRelayHealth {
+            relay: relay.health(),
+            shutdown: CancellationToken::new(),
+            doorbell: doorbell.as_ref().map(Doorbell::health),
+            figures: sampler.latest(),
+            retention: retention.as_ref().map(Retention::health),
+        };
+        Ok(PgRelay { relay, store, doorbell, sampler: self.database_metrics.then_some(sampler), retention, health })
+    }
+
+    fn store(&self) -> Result<PgStore, ConfigError> {
+        // The engine's builder reports invalid routes.
+        if let Ok(routes) = Routes::new(self.routes.iter().map(|(route, _)| (&route.name, route.filter.clone()))) {
+            self.database.check_routes(&routes)?;
+        }
+        let mut store = PgStore::new(&self.database, &self.name)?;
+        for (route, description) in &self.destinations {
+            store = store.with_destination(route, description);
+        }
+        Ok(if self.history.is_some() { store.with_history() } else { store })
+    }
+
+    fn retention(&self) -> Result<Option<Retention>, ConfigError> {
+        if self.history.is_none() && self.dead_letters.is_none() {
+            return Ok(None);
+        }
+        let mut retention = Retention::new(&self.database)?;
+        if let Some((keep, partition)) = self.history {
+            retention = retention.with_history(valid_period("history.keep", keep)?, partition);
+        }
+        if let Some(keep) = self.dead_letters {
+            retention = retention.with_dead_letters(valid_period("dead_letters.keep", keep)?);
+        }
+        Ok(Some(retention))
+    }
+}
+
+fn valid_period(field: &'static str, keep: Duration) -> Result<Duration, ConfigError> {
+    if RETENTION_PERIODS.contains(&keep) {
+        return Ok(keep);
+    }
+    Err(ConfigError::new(field, format!("must be 1h to 36500d, got {}", format_duration(keep))))
+}
+
+fn route_error(RouteError { route, error }: RouteError) -> ConfigError {
+    let field = route.map_or_else(|| "route".to_owned(), |index| format!("route[{index}].{}", error.field));
+    ConfigError::new(field, error.problem)
+}

@@ -1,0 +1,59 @@
+//! Health checks and metrics of a running relay.
+
+use std::time::Duration;
+
+use outbox_pg::{DoorbellHealth, LatestFigures, RetentionHealth};
+use tokio_util::sync::CancellationToken;
+
+use crate::metrics::{self, Outside, RetentionFigures};
+use crate::{RelayHealth, RouteHealth};
+
+/// A route is stuck if its loop has not run for this long. Exceeds the 20 s limit on database calls during a takeover.
+pub(crate) const STUCK: Duration = Duration::from_secs(30);
+
+/// The health and metrics of a [`PgRelay`](crate::PgRelay). Cheap to clone; never accesses the database or a broker.
+#[derive(Debug, Clone)]
+pub struct PgRelayHealth {
+    pub(crate) relay: RelayHealth,
+    pub(crate) shutdown: CancellationToken,
+    /// `None` when polling.
+    pub(crate) doorbell: Option<DoorbellHealth>,
+    pub(crate) figures: LatestFigures,
+    /// `None` if no retention period is set.
+    pub(crate) retention: Option<RetentionHealth>,
+}
+
+impl PgRelayHealth {
+    /// Returns `false` if a route has failed or is stuck, like `/livez`. Outages and shutdown do not affect liveness.
+    #[must_use]
+    pub fn is_live(&self) -> bool {
+        self.shutdown.is_cancelled() || self.relay.routes().iter().all(is_route_live)
+    }
+
+    /// Returns whether every route is ready and shutdown has not begun, like `/readyz`.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        !self.shutdown.is_cancelled() && self.relay.routes().iter().all(|route| route.status().not_ready().is_none())
+    }
+
+    /// Returns the detailed status of each route.
+    #[must_use]
+    pub const fn relay(&self) -> &RelayHealth {
+        &self.relay
+    }
+
+    /// Renders all metrics in the Prometheus text format ([`metrics::CONTENT_TYPE`]), like `/metrics`.
+    #[must_use]
+    pub fn metrics(&self) -> String {
+        let outside = Outside {
+            listener_up: self.doorbell.as_ref().map(DoorbellHealth::is_listening),
+            database: self.figures.get().into(),
+            retention: self.retention.as_ref().map(RetentionFigures::from),
+        };
+        metrics::render(&self.relay, &outside)
+    }
+}
+
+pub(crate) fn is_route_live(route: &RouteHealth) -> bool {
+    !route.status().ended && !route.is_stuck(STUCK)
+}

@@ -1,0 +1,135 @@
+//! A complete relay for PostgreSQL: the engine, its store and the background jobs. The binary runs this too.
+
+pub(crate) mod builder;
+pub(crate) mod health;
+
+use std::convert::Infallible;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_pg::{Doorbell, PgConfig, PgStore, Retention, Sampler};
+use tokio::task::JoinSet;
+use tokio_util::task::AbortOnDropHandle;
+
+use self::builder::PgRelayBuilder;
+use self::health::PgRelayHealth;
+use crate::{Observer, Relay, RunError};
+
+/// How long shutdown waits for idle database connections to close.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// A [`Relay`] for PostgreSQL, with wake-up on commit, scheduled events, retention, metrics and health checks.
+///
+/// The schema must be created separately, with [`outbox_pg::migrate::up`] or `outbox-relay migrate up`.
+///
+/// ```no_run
+/// use std::sync::Arc;
+///
+/// use outbox_relay::{PgRelay, RouteConfig, StdoutPublisher, postgres::PgConfig};
+///
+/// # async fn example(shutdown: impl Future<Output = ()>) -> Result<(), Box<dyn std::error::Error>> {
+/// let relay = PgRelay::builder(PgConfig::new("postgres://localhost/app"))
+///     .route(RouteConfig::new("orders"), Arc::new(StdoutPublisher::new()?))
+///     .build()?;
+/// relay.run(shutdown).await?;
+/// # Ok(())
+/// # }
+/// ```
+#[derive(Debug)]
+pub struct PgRelay {
+    relay: Relay,
+    store: Arc<PgStore>,
+    doorbell: Option<Doorbell>,
+    sampler: Option<Sampler>,
+    retention: Option<Retention>,
+    health: PgRelayHealth,
+}
+
+impl PgRelay {
+    /// Creates a builder with no routes and the binary's defaults.
+    #[must_use]
+    pub fn builder(database: PgConfig) -> PgRelayBuilder {
+        PgRelayBuilder::new(database)
+    }
+
+    /// Returns a handle for health checks and metrics.
+    #[must_use]
+    pub fn health(&self) -> PgRelayHealth {
+        self.health.clone()
+    }
+
+    /// Creates an independent observer of event outcomes on all routes.
+    #[must_use]
+    pub fn observe(&mut self) -> Observer {
+        self.relay.observe()
+    }
+
+    /// Runs until `shutdown` completes, then waits for in-flight events, releases the leases and returns the output of
+    /// `shutdown`. Pass a signal, or a server that the relay should outlive.
+    ///
+    /// Database and broker outages are retried, including at startup.
+    ///
+    /// # Errors
+    /// Fails if a route's task panics or is aborted. `shutdown` is then dropped.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops all tasks immediately. No event is lost, but in-flight events are published again.
+    pub fn run<T>(self, shutdown: impl IntoFuture<Output = T>) -> impl Future<Output = Result<T, RunError>> {
+        // Boxed to keep the caller's future small.
+        Box::pin(self.run_until(shutdown.into_future()))
+    }
+
+    async fn run_until<T>(self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
+        let mut jobs = JoinSet::new();
+        if let Some(doorbell) = self.doorbell {
+            jobs.spawn(supervised(doorbell.run(), "the doorbell panicked; idle routes poll until a restart"));
+        }
+        if let Some(sampler) = self.sampler {
+            jobs.spawn(supervised(sampler.run(), "the sampler panicked; database gauges are missing until a restart"));
+        }
+        if let Some(retention) = self.retention {
+            jobs.spawn(supervised(
+                retention.run(),
+                "retention panicked; nothing is purged or partitioned until a restart",
+            ));
+        }
+        let mut running = pin!(self.relay.run(self.health.shutdown.cancelled()));
+        let result = tokio::select! {
+            // The engine returns `Ok` only after the token is cancelled, which the other branch does.
+            Err(error) = &mut running => Err(error),
+            output = shutdown => {
+                self.health.shutdown.cancel();
+                running.await.map(|()| output)
+            }
+        };
+        jobs.shutdown().await;
+        if tokio::time::timeout(CLOSE_TIMEOUT, self.store.close()).await.is_err() {
+            tracing::warn!("database connections did not close within {CLOSE_TIMEOUT:?}");
+        }
+        result
+    }
+}
+
+/// Runs a job that delivery does not depend on. A panic is logged with its consequence and affects no other task.
+async fn supervised(job: impl Future<Output = Infallible> + Send + 'static, consequence: &'static str) {
+    let Err(error) = AbortOnDropHandle::new(tokio::spawn(job)).await;
+    if error.is_panic() {
+        tracing::error!(error = error.to_string(), "{consequence}");
+    }
+}
+
+#[cfg(feature = "cli")]
+#[cfg(test)]
+mod tests {
+    #[tokio::test]
+    async fn every_background_panic_is_logged() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let _guard =
+            tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish());
+        let tasks = ["first", "second"].map(|name| super::supervised(async { panic!("a defect") }, name));
+        tokio::task::JoinSet::from_iter(tasks).join_all().await;
+        let log = std::fs::read_to_string(log).unwrap();
+        assert!(log.contains("first") && log.contains("second"), "{log}");
+    }
+}
