@@ -1,14 +1,15 @@
-//! Examples: an order service that writes events, a load of concurrent writers on it, and consumers.
+//! Example producers, embedded relays and consumers.
 //!
-//! | file | shows |
+//! | File | Shows |
 //! |---|---|
-//! | `src/orders.rs` | business code: an event written in the transaction of the data that it tells about |
-//! | `src/bin/custom-relay.rs` | a relay of one's own, made of the parts, for any broker |
-//! | `src/bin/idempotent-consumer.rs` | the other end: an effect for each event, however often it is delivered |
-//! | `src/bin/modular-monolith.rs` | one program without a broker: a function handles the events of its other part |
-//! | `src/bin/saga.rs` | two services and a compensation: a payment is refused, the order is cancelled |
-//! | `src/consumer/` | JSON lines, and a consumer for each broker, behind the feature of its name |
-//! | `src/bin/demo/` | all of it together; run it with `cargo xtask demo` |
+//! | `src/bin/axum-service.rs` | A web service with a derived event and an embedded relay |
+//! | `src/orders.rs` | Business code that writes data and its event in one transaction |
+//! | `src/bin/custom-relay.rs` | A custom relay binary for any broker |
+//! | `src/bin/idempotent-consumer.rs` | A consumer that ignores duplicate deliveries |
+//! | `src/bin/modular-monolith.rs` | In-process event handling without a broker |
+//! | `src/bin/saga.rs` | Two services and a compensating action |
+//! | `src/consumer/` | A consumer for JSON Lines and for each broker |
+//! | `src/bin/demo/` | The end-to-end demo: `cargo xtask demo` |
 
 #[cfg(doctest)]
 #[doc = include_str!("../../README.md")]
@@ -22,9 +23,13 @@ mod consuming {}
 #[doc = include_str!("../../docs/testing.md")]
 mod testing {}
 
-#[cfg(doctest)]
+#[cfg(all(doctest, feature = "rabbitmq"))]
 #[doc = include_str!("../../docs/embedding.md")]
 mod embedding {}
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/writing-events.md")]
+mod writing_events {}
 
 pub mod consumer;
 pub mod orders;

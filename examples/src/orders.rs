@@ -1,11 +1,11 @@
-//! The business code of an order service. It knows a table and the outbox, and nothing of relays and brokers.
+//! The business code of an order service. It depends on no relay or broker.
 
 use std::borrow::Cow;
 
 use outbox_core::{Event, EventId, Payload, PayloadError};
 use outbox_pg::{EnqueueError, Outbox};
 use serde::Serialize;
-use sqlx::PgConnection;
+use sqlx::{PgConnection, PgTransaction};
 
 /// An item was added to an order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -14,10 +14,11 @@ pub struct ItemAdded {
     pub order: i64,
     /// Its version after this change: 1 for the first item, then one more each time.
     pub version: i64,
-    /// What the order costs now.
+    /// The new order total.
     pub total_cents: i64,
 }
 
+// Not derived, because the event type depends on the value.
 impl Event for ItemAdded {
     fn aggregate_type(&self) -> Cow<'_, str> {
         "order".into()
@@ -36,7 +37,7 @@ impl Event for ItemAdded {
 /// Why an order could not be changed.
 #[derive(Debug, thiserror::Error)]
 pub enum OrderError {
-    /// The database refused or was lost.
+    /// A database operation failed.
     #[error("the order could not be written")]
     Database(#[from] sqlx::Error),
     /// The event could not be written.
@@ -44,10 +45,10 @@ pub enum OrderError {
     Event(#[from] EnqueueError),
 }
 
-/// Creates the table of the orders.
+/// Creates the `orders` table.
 ///
 /// # Errors
-/// When the database refuses.
+/// Returns the database error.
 pub async fn create_table(conn: &mut PgConnection) -> Result<(), OrderError> {
     let sql = "CREATE TABLE IF NOT EXISTS orders (
                    id bigint PRIMARY KEY,
@@ -58,15 +59,14 @@ pub async fn create_table(conn: &mut PgConnection) -> Result<(), OrderError> {
     Ok(())
 }
 
-/// Adds an item to an order and tells the world, both or neither: in the transaction that is open on `conn`.
+/// Adds an item to an order and enqueues the event in the same transaction.
 ///
-/// First the statement that locks the order's row, then the event: so the events of one order get their places in the
-/// order of its commits.
+/// The order's row is locked before the event is enqueued, so its events are delivered in commit order.
 ///
 /// # Errors
-/// [`OrderError`]; roll the transaction back then.
+/// Roll back the transaction after any error.
 pub async fn add_item(
-    conn: &mut PgConnection,
+    tx: &mut PgTransaction<'_>,
     outbox: &Outbox,
     order: i64,
     cents: i64,
@@ -75,8 +75,8 @@ pub async fn add_item(
                ON CONFLICT (id) DO UPDATE
                SET version = orders.version + 1, total_cents = orders.total_cents + excluded.total_cents
                RETURNING version, total_cents";
-    let (version, total_cents) = sqlx::query_as(sql).bind(order).bind(cents).fetch_one(&mut *conn).await?;
+    let (version, total_cents) = sqlx::query_as(sql).bind(order).bind(cents).fetch_one(&mut **tx).await?;
     let added = ItemAdded { order, version, total_cents };
-    let event = outbox.enqueue(conn, &added).await?;
+    let event = outbox.in_transaction(tx).enqueue(&added).await?;
     Ok((event, added))
 }

@@ -1,4 +1,4 @@
-//! A relay of one's own, made of the parts. The business code does not change with the broker: one arm of a `match` does.
+//! A custom relay binary. Only the publisher differs between brokers.
 //! `custom-relay DATABASE_URL BROKER SETTINGS…`: `custom-relay postgres://… rabbitmq amqp://localhost orders`
 
 use std::{error::Error, sync::Arc};
@@ -6,9 +6,9 @@ use std::{error::Error, sync::Arc};
 use outbox_core::Publisher;
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
-use outbox_pg::{PgConfig, PgStore};
+use outbox_pg::PgConfig;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
-use outbox_relay::{Relay, RouteConfig, StdoutPublisher};
+use outbox_relay::{PgRelay, RouteConfig, StdoutPublisher};
 use outbox_sqs::{SqsConfig, SqsPublisher};
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tokio::signal::unix::{SignalKind, signal};
@@ -36,8 +36,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
     let (database, broker) = arguments.split_first().ok_or("the first argument is the database's URL")?;
-    let store = Arc::new(PgStore::new(&PgConfig::new(*database), "custom-relay")?);
-    let relay = Relay::builder(store).route(RouteConfig::new("orders"), publisher(broker)?).build()?;
+    let relay =
+        PgRelay::builder(PgConfig::new(*database)).route(RouteConfig::new("orders"), publisher(broker)?).build()?;
 
     let mut terminate = signal(SignalKind::terminate())?;
     let shutdown = async {

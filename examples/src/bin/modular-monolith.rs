@@ -1,4 +1,4 @@
-//! One program without a broker: one part takes orders, another bills them, each in transactions of its own.
+//! A program without a broker: one module takes orders and another bills them, in separate transactions.
 //! `modular-monolith DATABASE_URL`; each line of standard input is an item for an order: `ORDER CENTS`
 
 use std::error::Error;
@@ -8,26 +8,26 @@ use std::time::Duration;
 use outbox_core::{Envelope, ErrorKind, PublishError};
 use outbox_examples::orders;
 use outbox_pg::inbox::{Arrival, Inbox};
-use outbox_pg::{Outbox, PgConfig, PgStore, SchemaName, migrate};
-use outbox_relay::{HandlerError, HandlerPublisher, Relay, RouteConfig};
+use outbox_pg::{Outbox, PgConfig, SchemaName, migrate};
+use outbox_relay::{HandlerError, HandlerPublisher, PgRelay, RouteConfig};
 use sqlx::PgPool;
 use sqlx::postgres::PgPoolOptions;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio_util::sync::CancellationToken;
 
-/// The payload of an order's events, as far as it matters to who bills.
+/// The payload fields that billing uses.
 #[derive(serde::Deserialize)]
 struct Order {
     order: i64,
     total_cents: i64,
 }
 
-/// Bills an order as it is after this event. An event that comes again changes nothing.
+/// Updates the order's invoice. Duplicate deliveries have no effect.
 async fn bill(pool: PgPool, inbox: Inbox, event: Envelope) -> Result<(), HandlerError> {
-    let order: Order = serde_json::from_slice(event.payload.data())?;
-    // Without a database no event is to blame: all wait, and none is given up.
-    let away = |error| PublishError::new(ErrorKind::Unavailable, "billing has no database").with_source(error);
-    let mut tx = pool.begin().await.map_err(away)?;
+    let order: Order = event.json()?;
+    // `Unavailable` pauses the route without counting a failed attempt.
+    let unavailable = |error| PublishError::new(ErrorKind::Unavailable, "billing has no database").with_source(error);
+    let mut tx = pool.begin().await.map_err(unavailable)?;
     if inbox.accept(&mut tx, "billing", event.event_id).await? == Arrival::First {
         let sql = "INSERT INTO invoices (order_id, cents) VALUES ($1, $2)
                    ON CONFLICT (order_id) DO UPDATE SET cents = excluded.cents, changes = invoices.changes + 1";
@@ -40,7 +40,7 @@ async fn bill(pool: PgPool, inbox: Inbox, event: Envelope) -> Result<(), Handler
 async fn main() -> Result<(), Box<dyn Error>> {
     tracing_subscriber::fmt().with_writer(std::io::stderr).init();
     let database = std::env::args().nth(1).ok_or("the first argument is the database's URL")?;
-    // Shorter than a handler's time-out: it must be able to say that the database is away.
+    // Shorter than the handler timeout, so that the handler can report an outage.
     let pool = PgPoolOptions::new().acquire_timeout(Duration::from_secs(5)).connect(&database).await?;
     let (outbox, inbox) = (Outbox::default(), Inbox::default());
     let mut conn = pool.acquire().await?;
@@ -52,14 +52,14 @@ async fn main() -> Result<(), Box<dyn Error>> {
     sqlx::query(invoices).execute(&mut *conn).await?;
     drop(conn);
 
-    let its_pool = pool.clone();
-    let billing = HandlerPublisher::new(move |event| bill(its_pool.clone(), inbox.clone(), event));
-    let store = Arc::new(PgStore::new(&PgConfig::new(database), "shop")?);
-    let relay = Relay::builder(store).route(RouteConfig::new("billing"), Arc::new(billing)).build()?;
+    let billing_pool = pool.clone();
+    let billing = HandlerPublisher::new(move |event| bill(billing_pool.clone(), inbox.clone(), event));
+    let relay =
+        PgRelay::builder(PgConfig::new(database)).route(RouteConfig::new("billing"), Arc::new(billing)).build()?;
     let shutdown = CancellationToken::new();
     let relay = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
 
-    // Where a service would answer requests.
+    // Stands in for a request handler.
     let mut requests = BufReader::new(tokio::io::stdin()).lines();
     while let Some(request) = requests.next_line().await? {
         let (order, cents) = request.split_once(' ').ok_or("a line is ORDER CENTS")?;
@@ -67,7 +67,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         orders::add_item(&mut tx, &outbox, order.parse()?, cents.parse()?).await?;
         tx.commit().await?;
     }
-    // What is not billed by now is billed after the next start.
+    // Any remaining events are delivered after the next start.
     shutdown.cancel();
     Ok(relay.await??)
 }

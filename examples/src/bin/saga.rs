@@ -14,10 +14,10 @@ use lapin::{Connection, ConnectionProperties, Consumer, ExchangeKind};
 use outbox_core::wire::Format;
 use outbox_core::{NewEvent, Payload};
 use outbox_pg::inbox::{Arrival, Inbox};
-use outbox_pg::{Outbox, PgConfig, PgStore, SchemaName, migrate};
+use outbox_pg::{Outbox, PgConfig, SchemaName, migrate};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
-use outbox_relay::{Relay, RouteConfig};
-use sqlx::{PgConnection, PgPool};
+use outbox_relay::{PgRelay, RouteConfig};
+use sqlx::{PgPool, PgTransaction};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio_util::sync::CancellationToken;
 
@@ -35,34 +35,34 @@ struct Order {
 }
 
 /// The first step, in `orders`.
-async fn place(tx: &mut PgConnection, order: &Order) -> Done {
-    sqlx::query("UPDATE shelf SET items = items - 1").execute(&mut *tx).await?;
+async fn place(tx: &mut PgTransaction<'_>, order: &Order) -> Done {
+    sqlx::query("UPDATE shelf SET items = items - 1").execute(&mut **tx).await?;
     let sql = "INSERT INTO orders (id, cents, state) VALUES ($1, $2, 'placed')";
-    sqlx::query(sql).bind(order.order).bind(order.cents).execute(&mut *tx).await?;
-    tell(tx, "order", "placed", order).await
+    sqlx::query(sql).bind(order.order).bind(order.cents).execute(&mut **tx).await?;
+    emit(tx, "order", "placed", order).await
 }
 
 /// The second step, in `payments`. Emits an event whether the payment succeeds or is declined.
-async fn pay(tx: &mut PgConnection, order: &Order) -> Done {
+async fn pay(tx: &mut PgTransaction<'_>, order: &Order) -> Done {
     let sql = "UPDATE purse SET cents = cents - $1 WHERE cents >= $1";
-    let paid = sqlx::query(sql).bind(order.cents).execute(&mut *tx).await?.rows_affected() > 0;
-    tell(tx, "payment", if paid { "taken" } else { "refused" }, order).await
+    let paid = sqlx::query(sql).bind(order.cents).execute(&mut **tx).await?.rows_affected() > 0;
+    emit(tx, "payment", if paid { "taken" } else { "refused" }, order).await
 }
 
 /// The compensation of the first step, in `orders`.
-async fn cancel(tx: &mut PgConnection, order: &Order) -> Done {
-    sqlx::query("UPDATE shelf SET items = items + 1").execute(&mut *tx).await?;
+async fn cancel(tx: &mut PgTransaction<'_>, order: &Order) -> Done {
+    sqlx::query("UPDATE shelf SET items = items + 1").execute(&mut **tx).await?;
     end(tx, "cancelled", order).await
 }
 
-async fn end(tx: &mut PgConnection, state: &str, order: &Order) -> Done {
-    sqlx::query("UPDATE orders SET state = $1 WHERE id = $2").bind(state).bind(order.order).execute(tx).await?;
+async fn end(tx: &mut PgTransaction<'_>, state: &str, order: &Order) -> Done {
+    sqlx::query("UPDATE orders SET state = $1 WHERE id = $2").bind(state).bind(order.order).execute(&mut **tx).await?;
     Ok(())
 }
 
-async fn tell(tx: &mut PgConnection, about: &str, what: &str, order: &Order) -> Done {
-    let event = NewEvent::new(about, order.order.to_string(), what, Payload::json(order)?);
-    Outbox::default().enqueue(tx, &event).await?;
+async fn emit(tx: &mut PgTransaction<'_>, aggregate_type: &str, event_type: &str, order: &Order) -> Done {
+    let event = NewEvent::new(aggregate_type, order.order.to_string(), event_type, Payload::json(order)?);
+    Outbox::default().in_transaction(tx).enqueue(&event).await?;
     Ok(())
 }
 
@@ -129,10 +129,8 @@ async fn main() -> Done {
     let deliveries = channel.basic_consume(queue.as_str().into(), "".into(), consume, FieldTable::default()).await?;
 
     let to_broker = Arc::new(RabbitMqPublisher::connect(RabbitMqConfig::new(broker, exchange))?);
-    let store = Arc::new(PgStore::new(&PgConfig::new(database), service)?);
-    let mut route = RouteConfig::new(service);
-    route.lease = RouteConfig::MIN_LEASE; // speeds up takeover after a crash
-    let relay = Relay::builder(store).route(route, to_broker).build()?;
+    let route = RouteConfig::new(service).with_lease(RouteConfig::MIN_LEASE); // speeds up takeover after a crash
+    let relay = PgRelay::builder(PgConfig::new(database)).route(route, to_broker).build()?;
     let shutdown = CancellationToken::new();
     let relay = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
 

@@ -1,0 +1,83 @@
+//! The embedded relay, through the axum example and directly.
+#![cfg(test)]
+
+use std::process::Stdio;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{Envelope, NewEvent, Payload};
+use outbox_pg::{Outbox, Partition, PgConfig, migrate};
+use outbox_relay::{HandlerPublisher, PgRelay, PgRelayBuilder, RouteConfig};
+use outbox_testkit::memory::MemoryPublisher;
+use outbox_testkit::services::postgres::test_database_or_skip;
+use outbox_testkit::services::process::{Identity, wait_until};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[tokio::test]
+async fn axum_service_delivers_an_order_and_shuts_down() {
+    let Some(db) = test_database_or_skip("axum_service") else { return };
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_axum-service"));
+    command.args([&db.url, "127.0.0.1:0"]).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut service = command.kill_on_drop(true).spawn().unwrap();
+    let mut events = BufReader::new(service.stdout.take().unwrap()).lines();
+    let mut log = BufReader::new(service.stderr.take().unwrap()).lines();
+    let scenario = async {
+        let address = log.next_line().await.unwrap().unwrap().replace("listening on ", "");
+        let request = async |line: &str| {
+            let (mut stream, mut response) = (tokio::net::TcpStream::connect(&address).await.unwrap(), String::new());
+            stream.write_all(format!("{line} HTTP/1.0\r\n\r\n").as_bytes()).await.unwrap();
+            stream.read_to_string(&mut response).await.unwrap();
+            response
+        };
+        assert!(request("POST /orders/17").await.contains("201 Created"));
+        assert!(request("POST /orders/17").await.contains("409 Conflict"));
+        assert!(events.next_line().await.unwrap().unwrap().contains(r#"{"order":17}"#));
+        assert!(request("GET /metrics").await.contains("outbox_listener_up"));
+        Identity::of(service.id().unwrap()).unwrap().signal("TERM").unwrap();
+        assert!(service.wait().await.unwrap().success());
+    };
+    timeout(TIMEOUT, scenario).await.unwrap();
+    assert_eq!(db.psql("SELECT count(*) FROM outbox.events").unwrap().trim(), "0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn builder_wires_doorbell_scheduling_history_and_health() {
+    let Some(db) = test_database_or_skip("pg_relay") else { return };
+    let database = PgConfig::new(&db.url);
+    let mut conn = database.connect().await.unwrap();
+    migrate::up(&mut conn, &database.schema).await.unwrap();
+    let (sender, mut delivered) = tokio::sync::mpsc::unbounded_channel();
+    let publisher = HandlerPublisher::new(move |event: Envelope| {
+        std::future::ready(sender.send(event.event_id).map_err(Into::into))
+    });
+    let builder = PgRelay::builder(database).with_history(Duration::from_secs(3_600), Partition::Day);
+    let relay = builder.route(RouteConfig::new("orders"), Arc::new(publisher)).build().unwrap();
+    let health = relay.health();
+    assert!(!health.is_ready());
+    let running = tokio::spawn(relay.run(async move { delivered.recv().await }));
+    assert!(wait_until(TIMEOUT, || health.is_ready() && health.metrics().contains("\noutbox_listener_up 1")));
+    assert!(health.is_live() && health.metrics().contains("\noutbox_retention_age_seconds"));
+
+    let event = NewEvent::new("order", "17", "order.expired", Payload::raw_json("{}"));
+    let id = Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event).await.unwrap();
+    assert_eq!(timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap(), Some(id));
+    assert!(health.is_live() && !health.is_ready());
+    assert_eq!(db.psql("SELECT event_id FROM outbox.history").unwrap().trim(), id.to_string());
+}
+
+#[tokio::test]
+async fn builder_names_the_invalid_setting() {
+    let database = || PgConfig::new("postgres://127.0.0.1/unused");
+    let routed = |database, route| PgRelay::builder(database).route(route, Arc::new(MemoryPublisher::new()));
+    let valid = || routed(database(), RouteConfig::new("a"));
+    let field = |builder: PgRelayBuilder| builder.build().unwrap_err().into_iter().next().unwrap().field;
+    assert_eq!(field(PgRelay::builder(database())), "route");
+    assert_eq!(field(routed(database(), RouteConfig::new("a").with_window(0))), "route[0].window");
+    assert_eq!(field(routed(database().with_max_connections(1), RouteConfig::new("a"))), "max_connections");
+    assert_eq!(field(valid().with_doorbell(Duration::ZERO)), "fallback");
+    assert_eq!(field(valid().with_history(Duration::MAX, Partition::Day)), "history.keep");
+    assert_eq!(field(valid().with_dead_letter_retention(Duration::ZERO)), "dead_letters.keep");
+}
