@@ -6,8 +6,8 @@ use std::time::Instant;
 
 use outbox_services::install::POSTGRES_MAJORS;
 
-use crate::cargo::{bin_dir, cargo, has_subcommand, must, share_lock};
-use crate::{Outcome, chaos, compat, demo, dist, fuzz, test, tidy};
+use crate::cargo::{LIBRARIES, bin_dir, cargo, has_subcommand, must, share_lock};
+use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, test, tidy};
 
 /// Features of `outbox-relay` that `--full` checks one by one, as it does what each crate offers by default. The short run
 /// leaves them to the look that `tidy` takes at each one's dependencies: every set builds them anew.
@@ -38,20 +38,6 @@ const OPTIONAL_TOOLS: [(&str, &str); 4] = [
 const NEVER_CHECKED: [&str; 2] = [
     "that the oldest compiler named by `rust-version` builds it: the one that is installed is used",
     "security advisories: their database would have to be downloaded",
-];
-
-/// The packages that people depend on: their default features are linted by themselves, for in the whole workspace
-/// features are unified.
-const LIBRARIES: [&str; 9] = [
-    "--package=outbox-core",
-    "--package=outbox-kafka",
-    "--package=outbox-nats",
-    "--package=outbox-pg",
-    "--package=outbox-rabbitmq",
-    "--package=outbox-relay",
-    "--package=outbox-sqs",
-    "--package=outbox-tls",
-    "--package=outbox-webhook",
 ];
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
@@ -144,6 +130,8 @@ impl Steps {
         self.step("release archives", || dist::run(&[]))?;
         // Each is built from its package: it has all that it needs.
         self.step("packages", || must(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
+        self.step("installation from packages and Git", || dist::install::run(&[]))?;
+        self.step("diesel-async, SeaORM and sqlx 0.8", || drivers::run(&[]))?;
         self.step("compatibility with the last release", || compat::run(&[]))?;
         self.step("TLS with two crypto providers in one application", two_providers)?;
         if has_subcommand("deny") {

@@ -9,6 +9,7 @@ mod compat;
 mod conformance;
 mod demo;
 mod dist;
+mod drivers;
 mod fuzz;
 mod prerequisites;
 mod servers;
@@ -30,6 +31,8 @@ cargo xtask <command>
   chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats]
                                            inject faults and verify the delivery history
   dist [--broker NAME]                     build release archives in target/dist (docs/installing.md)
+  install-check                            install the relay from its packages and from Git, and run it
+  drivers                                  lint and test the diesel-async, SeaORM and sqlx 0.8 producers
   fuzz [--minutes N] [TARGET]              fuzz the input parsers
   compat                                   check compatibility with a build of the last release
   tidy                                     check repository conventions and documentation links
@@ -57,6 +60,8 @@ fn main() -> ExitCode {
         "demo" => demo::run(rest),
         "bench" => bench::run(rest),
         "dist" => dist::run(rest),
+        "drivers" => drivers::run(rest),
+        "install-check" => dist::install::run(rest),
         "chaos" => chaos::run(rest),
         "fuzz" => fuzz::run(rest),
         "help" | "--help" | "-h" => {

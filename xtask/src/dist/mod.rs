@@ -2,6 +2,7 @@
 
 mod archive;
 mod components;
+pub(crate) mod install;
 mod linked;
 mod trial;
 
@@ -39,7 +40,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== trial");
     let needs = linked::needs(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
     println!("it needs {needs}");
-    trial::run(&archive, &name)
+    trial::run(&name, |dir| quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
 }
 
 fn features(broker: Option<&str>) -> String {

@@ -1,4 +1,4 @@
-//! The archive in an empty directory, without anything of ours around it: does it relay events, and how soon is it ready?
+//! Installs the relay in an empty directory and checks that it becomes ready and delivers events.
 
 use std::fs::{self, File};
 use std::io::{Read as _, Write as _};
@@ -19,12 +19,13 @@ const EVENTS: usize = 1000;
 /// A start takes a second where everything is there.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-pub(super) fn run(archive: &Path, name: &str) -> Outcome {
+/// `install` must put `outbox-relay` in the directory that it is given.
+pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome {
     let text = |error: outbox_services::ServiceError| error.to_string();
     let postgres = start_postgres(None)?;
     let dir = private_dir("outbox-dist").map_err(text)?;
     let mut guard = Guard::new(&dir).map_err(text)?;
-    quietly(&dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive))?;
+    install(&dir)?;
     let port = free_port().map_err(text)?;
     let (url, listen) = (postgres.url(), format!("127.0.0.1:{port}"));
     let config = format!("[database]\nurl = \"{url}\"\n[admin]\nlisten = \"{listen}\"\n[[route]]\n[route.stdout]\n");
