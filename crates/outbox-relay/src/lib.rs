@@ -13,12 +13,12 @@
 mod config;
 mod engine;
 mod handler;
-mod health;
 pub mod metrics;
 mod observer;
 #[cfg(feature = "postgres")]
 mod pg_relay;
 mod stdout;
+mod telemetry;
 #[cfg(feature = "traces")]
 pub mod traces;
 mod wakeup;
@@ -43,12 +43,12 @@ mod settings;
 pub use config::{OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};
 pub use handler::{HandlerError, HandlerPublisher};
-pub use health::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, Pattern};
 #[cfg(feature = "postgres")]
 pub use pg_relay::{PgRelay, builder::PgRelayBuilder, health::PgRelayHealth};
 pub use stdout::StdoutPublisher;
+pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 
 #[cfg(feature = "kafka")]

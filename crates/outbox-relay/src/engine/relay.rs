@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Errors, Publisher, Routes, Store, Wakeup};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::promoter::{self, Promoter};
-use super::rest::{self, Rest};
-use super::tasks::{Turns, panic_text};
-use super::unrouted::Watcher;
-use super::{Route, RunError};
-use crate::health::Unrouted;
+use super::background::promoter::{self, Promoter};
+use super::background::unrouted::Watcher;
+use super::idle::{self, Rest};
+use super::route::Route;
+use super::task::{RunError, until};
 use crate::observer::{self, Observer};
+use crate::telemetry::Unrouted;
 use crate::{ConfigError, RouteConfig, RouteHealth};
 
 /// A set of routes over one store. Each event goes only to the first route whose filter matches. Unmatched events stay
@@ -135,11 +135,12 @@ impl RelayBuilder {
     pub fn build(self) -> Result<Relay, Errors<RouteError>> {
         let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
         let routes = check(&configs)?;
-        let turns: Turns = Arc::new(Semaphore::new(1));
+        let isolation_lock = Arc::default();
         let (mut ready, mut names) = (Vec::new(), routes.iter());
         for Added { config, publisher, wakeup } in self.routes {
             let Some(selection) = names.next().and_then(|(name, _)| routes.selection(name)) else { break };
-            let route = Route::selected(config, selection, Arc::clone(&self.store), publisher).with_turns(&turns);
+            let route =
+                Route::selected(config, selection, Arc::clone(&self.store), publisher, Arc::clone(&isolation_lock));
             ready.push(match wakeup {
                 Some(wakeup) => route.with_wakeup(wakeup),
                 None => route,
@@ -208,7 +209,7 @@ impl Relay {
     /// # Cancel safety
     /// As [`Route::run`]: dropping the future stops all routes at once.
     pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
-        super::until(shutdown, |stop| self.run_until(stop)).await
+        until(shutdown, |stop| self.run_until(stop)).await
     }
 
     /// Publishes all committed events and returns. Intended for tests and periodic jobs.
@@ -231,20 +232,20 @@ impl Relay {
     /// # Cancel safety
     /// See [`Relay::run`].
     pub async fn run_until_idle(self, shutdown: impl Future<Output = ()>) -> Result<Rest, RunError> {
-        super::until(shutdown, |stop| self.idle_until(stop)).await
+        until(shutdown, |stop| self.idle_until(stop)).await
     }
 
     async fn idle_until(mut self, shutdown: CancellationToken) -> Result<Rest, RunError> {
         self.promoter.promote_due(&shutdown).await;
-        let (parts, watch) = rest::parts(self.routes.len());
-        for (route, part) in self.routes.iter_mut().zip(parts) {
-            route.rest = Some(part);
+        let (trackers, all_idle) = idle::trackers(self.routes.len());
+        for (route, tracker) in self.routes.iter_mut().zip(trackers) {
+            route.idle = Some(tracker);
         }
         let stop = shutdown.child_token();
         let mut running = Box::pin(self.run_until(stop.clone()));
         let rest = tokio::select! {
             ended = &mut running => return ended.map(|()| Rest::Stopped),
-            rest = watch.idle() => rest,
+            rest = all_idle => rest,
         };
         stop.cancel();
         running.await?;
@@ -255,7 +256,7 @@ impl Relay {
     async fn run_until(self, stop: CancellationToken) -> Result<(), RunError> {
         let (mut running, mut names) = (JoinSet::new(), HashMap::<Id, String>::new());
         for route in self.routes {
-            let name = route.config.name.clone();
+            let name = route.name().to_owned();
             names.insert(running.spawn(route.run_until(stop.clone())).id(), name);
         }
         let mut beside = JoinSet::new();
@@ -289,11 +290,7 @@ impl Relay {
 }
 
 fn ended_by(route: Option<String>, error: JoinError) -> RunError {
-    let reason = match error.try_into_panic() {
-        Ok(panic) => format!("it panicked: {}", panic_text(&*panic)),
-        Err(error) => format!("it was cancelled from outside: {error}"),
-    };
-    RunError { route: route.unwrap_or_default(), reason }
+    RunError::new(route.unwrap_or_default(), "it", error)
 }
 
 /// A handle to the status of all routes. Cheap to clone and query; never accesses the database.

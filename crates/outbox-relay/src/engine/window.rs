@@ -1,102 +1,118 @@
-//! How much may be at the publisher at once, and of which buckets. Pure.
+//! The in-flight limit.
 
 use outbox_core::Buckets;
 
-/// Counts events from the moment they are handed to the publisher until their deletion has committed, so that a
-/// database outage with a live broker stops here, and so that copies after a crash are bounded.
+use super::event::Pending;
+
+/// One event's place in the [`Window`]. Only [`Window::release`] frees it.
+#[derive(Debug)]
+#[must_use]
+pub(super) struct Permit {
+    bucket: u16,
+    bytes: usize,
+    locked: bool,
+}
+
+impl Permit {
+    pub(super) fn bucket(&self) -> u16 {
+        self.bucket
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.bytes
+    }
+}
+
+/// An event that has left the queue, with its permit.
+#[derive(Debug)]
+#[must_use]
+pub(super) struct InFlight {
+    pub(super) event: Pending,
+    pub(super) permit: Permit,
+}
+
+/// Counts events from dispatch until their outcome has committed. This applies backpressure during a database outage
+/// and bounds the duplicates after a crash.
 #[derive(Debug)]
 pub(super) struct Window {
     max_events: usize,
     max_bytes: usize,
-    /// The part of `max_events` that the destination bears now: halved when it throttles, regained by confirms.
+    /// The congestion limit: halved when the destination throttles, raised by one for each acknowledgement.
     allowed: usize,
     events: usize,
     bytes: usize,
-    /// Events whose rows somebody has locked. They count against `max_events` alone: the destination is done with them, and how
-    /// long they stay is up to others.
+    /// Acknowledged events whose rows are locked. They count only against `max_events`.
     locked: usize,
-    /// Events of each bucket: while there are any, it can't be given back.
-    of_buckets: [usize; Buckets::COUNT],
+    by_bucket: [usize; Buckets::COUNT],
 }
 
 impl Window {
     pub(super) fn new(max_events: usize, max_bytes: usize) -> Self {
-        let of_buckets = [0; Buckets::COUNT];
-        Self { max_events, max_bytes, allowed: max_events, events: 0, bytes: 0, locked: 0, of_buckets }
+        let by_bucket = [0; Buckets::COUNT];
+        Self { max_events, max_bytes, allowed: max_events, events: 0, bytes: 0, locked: 0, by_bucket }
     }
 
-    /// Events and bytes that may be handed over now. One event always fits into an empty window.
-    pub(super) fn room(&self) -> (usize, usize) {
-        let events = self.allowed.saturating_sub(self.moving()).min(self.max_events.saturating_sub(self.events));
-        if self.moving() == 0 {
-            return (events, self.max_bytes.max(1));
-        }
-        (events, self.max_bytes.saturating_sub(self.bytes))
+    pub(super) fn free_events(&self) -> usize {
+        self.allowed.saturating_sub(self.unlocked()).min(self.max_events.saturating_sub(self.events))
+    }
+
+    pub(super) fn free_bytes(&self) -> usize {
+        self.max_bytes.saturating_sub(self.bytes)
     }
 
     pub(super) fn events(&self) -> usize {
         self.events
     }
 
-    /// Those that nobody has locked.
-    pub(super) fn moving(&self) -> usize {
-        self.events.saturating_sub(self.locked)
+    pub(super) fn unlocked(&self) -> usize {
+        self.events - self.locked
     }
 
-    /// Those that somebody has locked.
     pub(super) fn locked(&self) -> usize {
         self.locked
     }
 
-    /// Whether others have less than half of it.
     pub(super) fn is_half_full(&self) -> bool {
-        self.is_half_full_of(self.moving(), self.bytes)
+        self.is_half_full_of(self.unlocked(), self.bytes)
     }
 
-    /// Whether so many of its events, with so many bytes, leave less than half of it to others.
     pub(super) fn is_half_full_of(&self, events: usize, bytes: usize) -> bool {
-        let open = self.allowed.min(self.max_events.saturating_sub(self.locked));
-        events > 0 && (2 * events >= open || bytes.saturating_mul(2) >= self.max_bytes)
+        let capacity = self.allowed.min(self.max_events.saturating_sub(self.locked));
+        events > 0 && (2 * events >= capacity || bytes.saturating_mul(2) >= self.max_bytes)
     }
 
-    /// Events of this bucket in the window.
-    pub(super) fn holds(&self, bucket: u16) -> usize {
-        self.of_buckets.get(usize::from(bucket)).copied().unwrap_or(0)
+    pub(super) fn in_bucket(&self, bucket: u16) -> usize {
+        self.by_bucket[usize::from(bucket) % Buckets::COUNT]
     }
 
-    pub(super) fn enter(&mut self, bucket: u16, bytes: usize) {
+    pub(super) fn admit(&mut self, event: Pending) -> InFlight {
+        InFlight { permit: self.acquire(event.bucket, event.bytes), event }
+    }
+
+    pub(super) fn acquire(&mut self, bucket: u16, bytes: usize) -> Permit {
         self.events += 1;
         self.bytes += bytes;
-        if let Some(events) = self.of_buckets.get_mut(usize::from(bucket)) {
-            *events += 1;
-        }
+        self.by_bucket[usize::from(bucket) % Buckets::COUNT] += 1;
+        Permit { bucket, bytes, locked: false }
     }
 
-    pub(super) fn leave(&mut self, bucket: u16, bytes: usize) {
-        self.events = self.events.saturating_sub(1);
-        self.bytes = self.bytes.saturating_sub(bytes);
-        if let Some(events) = self.of_buckets.get_mut(usize::from(bucket)) {
-            *events = events.saturating_sub(1);
-        }
+    pub(super) fn release(&mut self, permit: Permit) {
+        self.events -= 1;
+        self.bytes -= permit.bytes;
+        self.locked -= usize::from(permit.locked);
+        self.by_bucket[usize::from(permit.bucket) % Buckets::COUNT] -= 1;
     }
 
-    /// An event that is in the window turns out to be locked.
-    pub(super) fn lock(&mut self, bytes: usize) {
-        self.locked += 1;
-        self.bytes = self.bytes.saturating_sub(bytes);
-    }
-
-    /// A locked event leaves.
-    pub(super) fn unlock(&mut self, bucket: u16) {
-        self.locked = self.locked.saturating_sub(1);
-        self.leave(bucket, 0);
+    pub(super) fn mark_locked(&mut self, permit: &mut Permit) {
+        self.locked += usize::from(!std::mem::replace(&mut permit.locked, true));
+        self.bytes -= std::mem::take(&mut permit.bytes);
     }
 
     pub(super) fn throttled(&mut self) {
         self.allowed = (self.allowed / 2).max(1);
     }
 
-    pub(super) fn confirmed(&mut self) {
+    pub(super) fn acknowledged(&mut self) {
         self.allowed = (self.allowed + 1).min(self.max_events);
     }
 }
@@ -104,71 +120,42 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
 
-    #[test]
-    fn one_event_always_fits_into_an_empty_window() {
-        let mut window = Window::new(10, 100);
-        assert_eq!(window.room(), (10, 100));
-        window.enter(0, 5_000);
-        assert_eq!(window.room(), (9, 0));
-        window.leave(0, 5_000);
-        assert_eq!(window.room(), (10, 100));
+    fn free(window: &Window) -> (usize, usize) {
+        (window.free_events(), window.free_bytes())
     }
 
     #[test]
-    fn throttling_halves_and_confirms_regain() {
+    fn releasing_a_permit_restores_capacity() {
+        let mut window = Window::new(10, 100);
+        let permit = window.acquire(7, 5_000);
+        assert_eq!((free(&window), window.in_bucket(7), window.in_bucket(8)), ((9, 0), 1, 0));
+        window.release(permit);
+        assert_eq!((free(&window), window.in_bucket(7)), ((10, 100), 0));
+    }
+
+    #[test]
+    fn throttling_halves_the_limit_and_acks_restore_it() {
         let mut window = Window::new(8, 100);
         window.throttled();
-        assert_eq!(window.room().0, 4);
-        for _ in 0..5 {
+        assert_eq!(window.free_events(), 4);
+        (0..5).for_each(|_| window.throttled());
+        assert_eq!(window.free_events(), 1, "at zero, no acknowledgement could raise it");
+        (0..20).for_each(|_| window.acknowledged());
+        assert_eq!(window.free_events(), 8);
+    }
+
+    #[test]
+    fn locked_events_count_only_against_the_event_limit() {
+        let mut window = Window::new(4, 100);
+        let mut permits = [0, 0, 0, 1].map(|bucket| window.acquire(bucket, 60));
+        for _ in 0..2 {
+            permits.iter_mut().for_each(|permit| window.mark_locked(permit));
             window.throttled();
         }
-        assert_eq!(window.room().0, 1, "never zero: otherwise nothing could ever be confirmed");
-        for _ in 0..20 {
-            window.confirmed();
-        }
-        assert_eq!(window.room().0, 8);
-    }
-
-    /// However long they stay, they neither slow down nor stop the others while there is room.
-    #[test]
-    fn locked_events_take_up_their_places_and_nothing_else() {
-        let mut window = Window::new(4, 100);
-        for _ in 0..3 {
-            window.enter(0, 60);
-            window.lock(60);
-        }
-        (0..5).for_each(|_| window.throttled());
-        assert_eq!((window.room(), window.moving()), ((1, 100), 0), "one event always fits");
-        window.enter(1, 5_000);
-        assert_eq!((window.room().0, window.locked()), (0, 3));
-        window.lock(5_000);
-        assert_eq!((window.room().0, window.locked()), (0, 4));
-        window.unlock(0);
-        assert_eq!((window.room(), window.events(), window.holds(0), window.holds(1)), ((1, 100), 3, 2, 1));
-    }
-
-    proptest! {
-        #[test]
-        fn never_more_than_the_limits(steps in proptest::collection::vec((0_u8..4, 1_usize..50), 0..200)) {
-            let mut window = Window::new(5, 100);
-            let mut inside: Vec<usize> = Vec::new();
-            for (step, bytes) in steps {
-                match step {
-                    0 if window.room().0 > 0 && (inside.is_empty() || window.room().1 >= bytes) => {
-                        window.enter(7, bytes);
-                        inside.push(bytes);
-                    }
-                    1 => if let Some(bytes) = inside.pop() { window.leave(7, bytes) },
-                    2 => window.throttled(),
-                    _ => window.confirmed(),
-                }
-                prop_assert!(inside.len() <= 5);
-                prop_assert!(inside.len() <= 1 || inside.iter().sum::<usize>() <= 100);
-                prop_assert_eq!(window.events(), inside.len());
-                prop_assert_eq!((window.holds(7), window.holds(8)), (inside.len(), 0));
-            }
-        }
+        assert_eq!((free(&window), window.locked(), window.unlocked()), ((0, 100), 4, 0));
+        let [first, ..] = permits;
+        window.release(first);
+        assert_eq!((free(&window), window.events(), window.in_bucket(0)), ((1, 100), 3, 2));
     }
 }

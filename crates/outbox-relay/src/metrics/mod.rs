@@ -13,8 +13,6 @@
 //! `docs/metrics.md` is the list of all families.
 
 mod families;
-mod histogram;
-mod recorded;
 mod text;
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -23,10 +21,10 @@ use std::time::{Duration, SystemTime};
 use outbox_core::{ErrorKind, WakeCause};
 
 pub use self::families::{FAMILIES, Family, FamilyKind};
-pub(crate) use self::recorded::{Claim, Recorded};
-pub use self::recorded::{MAX_EVENT_TYPES, OTHER};
 use self::text::Text;
-use crate::health::DestinationState;
+use crate::telemetry::recorded::Recorded;
+pub use crate::telemetry::recorded::{MAX_EVENT_TYPES, OTHER};
+use crate::telemetry::{DestinationState, histogram};
 use crate::{RelayHealth, RouteHealth};
 
 /// The type of the text, for the answer's header.

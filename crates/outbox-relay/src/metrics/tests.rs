@@ -3,9 +3,9 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 
 use super::families::{FAMILIES, Family, FamilyKind};
-use super::histogram::Histogram;
 use super::text::Text;
 use super::{MAX_EVENT_TYPES, families};
+use crate::telemetry::histogram::Histogram;
 
 fn file(path: &str) -> (PathBuf, String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path);

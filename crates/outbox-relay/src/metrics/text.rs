@@ -3,7 +3,7 @@
 use std::fmt::{Display, Write as _};
 
 use super::families::Family;
-use super::histogram::{BOUNDS_MS, Snapshot};
+use crate::telemetry::histogram::{BOUNDS_MS, Snapshot};
 
 #[derive(Debug, Default)]
 pub(super) struct Text(String);

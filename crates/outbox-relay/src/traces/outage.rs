@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::telemetry::LogLimit;
+
 /// So much time lies between two troubles that are told: spans are no reason to read a log.
 const QUIET: Duration = Duration::from_secs(600);
 
 /// What the log has said.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
-    told_at: Option<Instant>,
+    limit: Option<LogLimit>,
     is_failing: bool,
     is_told: bool,
 }
@@ -27,11 +29,7 @@ impl Outage {
 
     /// Whether one more trouble may be told.
     pub(super) fn may_tell(&mut self, now: Instant) -> bool {
-        let may = self.told_at.is_none_or(|told| now - told >= QUIET);
-        if may {
-            self.told_at = Some(now);
-        }
-        may
+        self.limit.get_or_insert_with(|| LogLimit::once_per(QUIET)).permit(now)
     }
 
     /// Whether to say that this is over.

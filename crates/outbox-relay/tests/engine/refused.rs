@@ -240,7 +240,7 @@ async fn a_store_that_answers_for_fewer_events_loses_none() {
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
     let told = health.status().not_ready().unwrap_or_default();
-    assert!(told.contains("1 answers about"), "retry states that are too few are told: {told}");
+    assert!(told.contains("1 results for"), "retry states that are too few are told: {told}");
     store.wait_until(|view| view.pending() == 0).await;
     assert_eq!(publisher.view(|view| (view.delivered().len(), view.copies())), (10, 0));
     assert!(picky.statements.lock().unwrap().iter().any(|ids| ids.len() > 1));

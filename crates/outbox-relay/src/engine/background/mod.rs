@@ -1,0 +1,4 @@
+//! Periodic jobs that serve all routes of a relay.
+
+pub(super) mod promoter;
+pub(super) mod unrouted;

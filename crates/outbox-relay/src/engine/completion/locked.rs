@@ -1,0 +1,56 @@
+//! Writes whose rows another transaction has locked. They are retried separately, so they delay no other write.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A lock this old is reported, and no longer delays a shutdown or rebalance. The cost is a duplicate.
+pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
+
+pub(super) fn is_stale(since: Option<Instant>, now: Instant) -> bool {
+    since.is_some_and(|since| now - since >= STALE_AFTER)
+}
+
+#[derive(Debug)]
+pub(super) struct LockedRows<T> {
+    rows: Vec<T>,
+    retry_at: Option<Instant>,
+}
+
+impl<T> LockedRows<T> {
+    pub(super) fn new() -> Self {
+        Self { rows: Vec::new(), retry_at: None }
+    }
+
+    pub(super) fn rows(&self) -> &[T] {
+        &self.rows
+    }
+
+    pub(super) fn add(&mut self, rows: impl IntoIterator<Item = T>, now: Instant) {
+        if self.rows.is_empty() {
+            self.retry_at = Some(now + RETRY_INTERVAL);
+        }
+        self.rows.extend(rows);
+    }
+
+    /// Returns rows from [`Self::take_due`] after a failed statement.
+    pub(super) fn put_back(&mut self, rows: Vec<T>) {
+        self.rows.extend(rows);
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.retry_at.filter(|_| !self.rows.is_empty())
+    }
+
+    pub(super) fn take_due(&mut self, max: usize, now: Instant) -> Option<Vec<T>> {
+        self.next_due().filter(|due| *due <= now)?;
+        self.retry_at = Some(now + RETRY_INTERVAL);
+        Some(self.rows.drain(..max.min(self.rows.len())).collect())
+    }
+
+    pub(super) fn remove(&mut self, filter: impl FnMut(&mut T) -> bool) -> Vec<T> {
+        self.rows.extract_if(.., filter).collect()
+    }
+}

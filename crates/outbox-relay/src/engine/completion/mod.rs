@@ -1,0 +1,323 @@
+//! The completion stage: records outcomes in the store and releases their permits.
+//!
+//! Deletions and write-backs have separate queues, because only write-backs are fenced.
+
+mod locked;
+mod retry;
+mod settle_queue;
+mod write_queue;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{
+    Backoff, Buckets, Change, Confirmed, Envelope, ErrorKind, Ownership, PublishError, StoreError, StoreErrorKind,
+    WriteBack, WriteBackStatus,
+};
+use tokio::time::Instant;
+
+use self::settle_queue::SettleQueue;
+use self::write_queue::WriteQueue;
+use super::command::{Acked, Command, History, KIND_CRASH, Purpose, Record, StoreResult, Write};
+use super::context::Context;
+use super::event::{Event, MAX_CRASHES, due_at};
+use super::window::InFlight;
+use crate::telemetry::{BatchTimer, Counters, Lines, StoreCall};
+use crate::{OnDead, RouteConfig};
+
+/// The interval between deletions while more acknowledgements are expected. Events acknowledged one by one then share a
+/// commit, at the cost of more duplicates after a crash.
+const LINGER: Duration = Duration::from_millis(20);
+
+/// The results of a write-back that concern other stages.
+#[derive(Debug, Default)]
+pub(super) struct Written {
+    pub(super) fenced: bool,
+    pub(super) crash_marker: Option<(InFlight, Purpose, WriteBackStatus)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Completion {
+    settles: SettleQueue,
+    writes: WriteQueue,
+    next_settle: Instant,
+    history_error: String,
+}
+
+impl Completion {
+    pub(super) fn new(now: Instant) -> Self {
+        Self { settles: SettleQueue::new(), writes: WriteQueue::new(), next_settle: now, history_error: String::new() }
+    }
+
+    /// Whether every acknowledged event is deleted or locked.
+    pub(super) fn is_settled(&self) -> bool {
+        self.settles.is_drained()
+    }
+
+    /// Whether all remaining work needs an operator.
+    pub(super) fn may_end(&self, now: Instant) -> bool {
+        self.writes.is_drained() && self.settles.may_end(now)
+    }
+
+    pub(super) fn refused_writes(&self) -> usize {
+        self.writes.refused()
+    }
+
+    pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
+        [Some(self.next_settle), self.settles.next_due(), self.writes.next_due()]
+    }
+
+    pub(super) fn record(&mut self, cx: &mut Context<'_>, mut flight: InFlight, record: Record) {
+        let (event, mut then_publish) = (&mut flight.event, None);
+        let row = match record {
+            Record::Ack => return self.acknowledge(cx, flight),
+            Record::FailedAttempt(error) => count_attempt(cx, event, &error),
+            Record::GiveUp(kind, reason) => give_up(cx, event, kind, reason),
+            Record::CrashMarker(purpose) => {
+                then_publish = Some(purpose);
+                crash_marker(cx, event)
+            }
+            Record::ClearCrashMarker => {
+                (event.crashes, event.marked) = (0, false);
+                event.write_back(KIND_CRASH, String::new(), Change::Acquit)
+            }
+            // The store finds the event missing and removes its retry row.
+            Record::Deleted => event.write_back("gone", String::new(), Change::Retry { delay: Duration::ZERO }),
+        };
+        self.writes.push(Write { row, flight, then_publish, refusals: 0, locked_since: None });
+    }
+
+    /// The aggregate's next event may go at once. The permit is held until the deletion commits.
+    fn acknowledge(&mut self, cx: &mut Context<'_>, InFlight { event, permit }: InFlight) {
+        let Envelope { id, event_id, created_at, .. } = event.envelope;
+        Counters::add(&cx.reporter.counters.published, 1);
+        cx.reporter.counters.recorded.delivered(created_at);
+        cx.reporter.observers.published(&event.envelope);
+        cx.queue.finish(&event);
+        cx.recovery.finished(id);
+        let confirmed = Confirmed { id, event_id, retried: event.retried, locked: false };
+        self.settles.push(Acked { event: confirmed, permit, timer: event.timer, refused: false, locked_since: None });
+    }
+
+    /// `is_urgent` means that a shutdown, rebalance or crash test is waiting for the deletions.
+    pub(super) fn poll_settle(&mut self, cx: &Context<'_>, expects_acks: bool, is_urgent: bool) -> Option<Command> {
+        if cx.now < self.next_settle && expects_acks && !is_urgent && !cx.window.is_half_full() {
+            return None;
+        }
+        let is_urgent = |events, bytes| is_urgent || cx.window.is_half_full_of(events, bytes);
+        let (events, history) = self.settles.begin(cx.now, is_urgent)?;
+        self.next_settle = cx.now + LINGER;
+        Some(Command::Settle(events, history))
+    }
+
+    pub(super) fn poll_write(&mut self, now: Instant, ownership: &Arc<Ownership>) -> Option<Command> {
+        self.writes.begin(now).map(|writes| Command::WriteBack(Arc::clone(ownership), writes))
+    }
+
+    pub(super) fn on_settled(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut events: Vec<Acked>,
+        history: History,
+        result: StoreResult<Vec<i64>>,
+    ) {
+        let route = &cx.config.name;
+        match result {
+            Ok(mut locked) => {
+                locked.sort_unstable();
+                for event in events.extract_if(.., |acked| locked.binary_search(&acked.event.id).is_ok()) {
+                    self.lock(cx, event);
+                }
+                self.settles.settled(&events, history);
+                tracing::debug!(route, events = events.len(), "deleted acknowledged events");
+                if history == History::Skip {
+                    self.report_history_loss(cx, &events);
+                }
+                for Acked { event, permit, timer, .. } in events {
+                    BatchTimer::settled(timer.as_ref(), cx.now);
+                    cx.window.release(permit);
+                    cx.queue.forget(event.id);
+                }
+            }
+            Err(error) if error.kind() == StoreErrorKind::HistoryRefused && history == History::Keep => {
+                self.settles.history_refused(events, cx.now);
+                self.history_error = error.to_string();
+            }
+            Err(error) if error.kind() == StoreErrorKind::Failed => {
+                if let Some(acked) = self.settles.refused(events, history) {
+                    if cx.reporter.may_log(Lines::Refused, cx.now) {
+                        tracing::error!(
+                            route, id = acked.event.id, event_id = %acked.event.event_id, %error,
+                            "failed to delete a delivered event; will retry, but a restart or takeover before then causes a duplicate"
+                        );
+                    }
+                    self.lock(cx, acked);
+                }
+            }
+            Err(error) => {
+                self.settles.failed(events);
+                return cx.store_failed(StoreCall::Settle, &error);
+            }
+        }
+        cx.store_succeeded(StoreCall::Settle);
+        self.report_locked(cx);
+    }
+
+    fn lock(&mut self, cx: &mut Context<'_>, mut event: Acked) {
+        cx.window.mark_locked(&mut event.permit);
+        self.settles.lock([event], cx.now);
+    }
+
+    pub(super) fn on_wrote_back(
+        &mut self,
+        cx: &mut Context<'_>,
+        writes: Vec<Write>,
+        result: StoreResult<Vec<WriteBackStatus>>,
+    ) -> Written {
+        let mut written = Written::default();
+        let statuses = match (result, &writes[..]) {
+            (Ok(statuses), _) => statuses,
+            (Err(error), _) if error.kind() != StoreErrorKind::Failed => {
+                self.writes.failed(writes);
+                cx.store_failed(StoreCall::WriteBack, &error);
+                return written;
+            }
+            // Retrying a rejected crash marker would stall the route, so its event is deferred instead.
+            (Err(error), [Write { flight, then_publish: Some(_), .. }]) => {
+                let error = format!("cannot record the attempt required for crash isolation: {error}");
+                log_event(cx, &flight.event, "refused", &error, "event deferred; will retry");
+                vec![WriteBackStatus::Locked]
+            }
+            (Err(error), _) => {
+                self.on_refused(cx, writes, &error);
+                return written;
+            }
+        };
+        self.writes.written();
+        cx.reporter.store_succeeded(StoreCall::WriteBack);
+        for (mut write, status) in writes.into_iter().zip(statuses) {
+            written.fenced |= status == WriteBackStatus::Fenced;
+            match (write.then_publish.take(), status) {
+                (Some(purpose), _) => written.crash_marker = Some((write.flight, purpose, status)),
+                (None, WriteBackStatus::Done) => committed(cx, write),
+                (None, WriteBackStatus::Gone) => cx.remove(write.flight),
+                (None, WriteBackStatus::Fenced) => cx.requeue(write.flight),
+                (None, WriteBackStatus::Locked) => {
+                    cx.queue.hold(write.flight.event.key);
+                    self.writes.lock(write, cx.now);
+                }
+            }
+        }
+        self.report_locked(cx);
+        written
+    }
+
+    fn on_refused(&mut self, cx: &mut Context<'_>, writes: Vec<Write>, error: &StoreError) {
+        cx.reporter.store_succeeded(StoreCall::WriteBack);
+        let Some(Write { row, flight, .. }) = self.writes.refuse(writes, cx.now, cx.rng.f64()) else { return };
+        cx.queue.hold(flight.event.key);
+        if cx.reporter.may_log(Lines::Refused, cx.now) {
+            let Envelope { id, event_id, event_type, aggregate_type, aggregate_id, .. } = &flight.event.envelope;
+            tracing::error!(
+                route = cx.config.name, id, %event_id, event_type, aggregate_type, aggregate_id,
+                attempt = row.attempts, kind = row.kind, %error,
+                "failed to record the outcome of an event; its aggregate waits while the write is retried"
+            );
+        }
+    }
+
+    /// Drops the stuck writes of draining buckets, so that they do not block the rebalance.
+    pub(super) fn abandon(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
+        self.writes.abandon(buckets).into_iter().for_each(|write| cx.requeue(write.flight));
+        for Acked { event, permit, .. } in self.settles.abandon(buckets, cx.now) {
+            cx.window.release(permit);
+            cx.queue.forget(event.id);
+        }
+    }
+
+    fn report_locked(&self, cx: &mut Context<'_>) {
+        let events = self.settles.stale_locks(cx.now) + self.writes.stale_locks(cx.now);
+        let is_full = cx.window.free_events() == 0 && cx.window.unlocked() <= self.writes.locked();
+        cx.reporter.locked(events, is_full, cx.now);
+    }
+
+    fn report_history_loss(&self, cx: &mut Context<'_>, events: &[Acked]) {
+        Counters::add(&cx.reporter.counters.history_lost, events.len());
+        if cx.reporter.may_log(Lines::History, cx.now) {
+            tracing::error!(
+                route = cx.config.name,
+                events = events.len(),
+                event_id = events.first().map(|acked| acked.event.event_id.to_string()),
+                error = self.history_error,
+                "events were delivered but could not be recorded in the history"
+            );
+        }
+    }
+}
+
+fn count_attempt(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) -> WriteBack {
+    Counters::add(&cx.reporter.counters.failed, 1);
+    // This write replaces any crash marker.
+    (event.attempts, event.crashes, event.marked) = (event.attempts.saturating_add(1), 0, false);
+    let (kind, report) = (error.kind().as_str(), error.report());
+    let Some(delay) = retry::delay(cx.config, event.attempts, cx.rng.f64()) else {
+        return give_up(cx, event, kind, report);
+    };
+    event.timer = None;
+    // An event that broke the connection stays isolated.
+    if error.kind() != ErrorKind::Unconfirmed {
+        event.clear_suspicion();
+    }
+    log_event(cx, event, kind, &report, "an attempt failed; it will be retried");
+    event.write_back(kind, report, Change::Retry { delay })
+}
+
+fn give_up(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: String) -> WriteBack {
+    let (change, message) = match cx.config.on_dead {
+        OnDead::Continue => (Change::Dead, "the event becomes a dead letter"),
+        OnDead::Block => {
+            (Change::Block, "event failed permanently; its aggregate is blocked until an operator retries or skips it")
+        }
+    };
+    log_event(cx, event, kind, &reason, message);
+    event.write_back(kind, reason, change)
+}
+
+fn crash_marker(cx: &mut Context<'_>, event: &Event) -> WriteBack {
+    let crashes = event.crashes + 1;
+    // The delay outlasts the lease, so the next owner publishes other events first.
+    let backoff = Backoff::new(cx.config.retry_initial, cx.config.retry_max).jittered(crashes, cx.rng.f64());
+    let delay = (cx.config.lease + backoff).min(RouteConfig::MAX_DURATION);
+    let error = format!("sent alone by a relay that has not recorded an outcome; crash {crashes} of {MAX_CRASHES}");
+    WriteBack { crashes, ..event.write_back(KIND_CRASH, error, Change::Retry { delay }) }
+}
+
+fn committed(cx: &mut Context<'_>, Write { row, mut flight, .. }: Write) {
+    let (event, counters) = (&mut flight.event, &cx.reporter.counters);
+    cx.reporter.observers.wrote_back(&event.envelope, &row);
+    event.retried = row.change != Change::Acquit || event.attempts > 0;
+    match row.change {
+        Change::Dead => {
+            Counters::add(&counters.dead_letters, 1);
+            counters.recorded.died(row.kind);
+            BatchTimer::settled(event.timer.as_ref(), cx.now);
+            return cx.remove(flight);
+        }
+        Change::Block => {
+            Counters::add(&counters.blocked, 1);
+            (event.blocked, event.not_before) = (true, Some(due_at(Duration::MAX, cx.now)));
+        }
+        // Counted from the commit, so the retry is never earlier than the stored due time.
+        Change::Retry { delay } => event.not_before = Some(due_at(delay, cx.now)),
+        Change::Acquit => {}
+    }
+    cx.requeue(flight);
+}
+
+fn log_event(cx: &mut Context<'_>, event: &Event, kind: &str, error: &str, message: &str) {
+    if cx.reporter.may_log(Lines::Events, cx.now) {
+        let Envelope { event_id, event_type, aggregate_type, aggregate_id, .. } = &event.envelope;
+        let (route, attempt) = (&cx.config.name, event.attempts);
+        tracing::warn!(route, %event_id, event_type, aggregate_type, aggregate_id, attempt, kind, error, "{message}");
+    }
+}

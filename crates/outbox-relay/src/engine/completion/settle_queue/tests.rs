@@ -1,0 +1,189 @@
+use outbox_core::{Confirmed, EventId};
+use uuid::Uuid;
+
+use super::super::locked::STALE_AFTER;
+use super::*;
+use crate::engine::window::Window;
+
+const SECOND: Duration = Duration::from_secs(1);
+
+fn unsettled(id: i64) -> Acked {
+    let event = Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
+    Acked {
+        event,
+        permit: Window::new(1, 10).acquire(u16::from(id % 2 == 1), 10),
+        timer: None,
+        refused: false,
+        locked_since: None,
+    }
+}
+
+/// What a table whose history refuses some of the events was asked for.
+#[derive(Debug, Default)]
+struct Table {
+    statements: usize,
+    copied: Vec<i64>,
+    lost: Vec<i64>,
+}
+
+impl Table {
+    /// Makes statements until none is due.
+    fn settle(&mut self, queue: &mut SettleQueue, now: Instant, hurry: bool, refuses: impl Fn(i64) -> bool) {
+        while let Some((events, copies)) = queue.begin(now, |_, _| hurry) {
+            self.statements += 1;
+            assert!(queue.begin(now, |_, _| hurry).is_none(), "one at a time");
+            let ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
+            match copies {
+                History::Skip => self.lost.extend(ids),
+                History::Keep if ids.iter().any(|id| refuses(*id)) => {
+                    queue.history_refused(events, now);
+                    continue;
+                }
+                History::Keep => self.copied.extend(ids),
+            }
+            queue.settled(&events, copies);
+        }
+    }
+}
+
+#[test]
+fn copies_that_are_refused_cost_no_others() {
+    for (refused, most) in [(300..301, 40), (300..305, 60)] {
+        let (mut queue, mut table, begun) = (SettleQueue::new(), Table::default(), Instant::now());
+        let (count, refuses) = (refused.clone().count(), |id: i64| refused.contains(&id));
+        (0..1_000).for_each(|id| queue.push(unsettled(id)));
+        table.settle(&mut queue, begun, false, refuses);
+        assert_eq!((table.copied.len(), queue.refused.len()), (1_000 - count, count));
+        assert!(table.statements < most, "{} statements", table.statements);
+        // Tried again each second, they hold up nothing that comes meanwhile.
+        for second in 1..30 {
+            queue.push(unsettled(1_000 + i64::from(second)));
+            table.settle(&mut queue, begun + second * SECOND, false, refuses);
+        }
+        assert_eq!((table.copied.len(), table.lost.len()), (1_029 - count, 0));
+        assert!(queue.next_due().is_some_and(|due| due <= begun + HISTORY_TIMEOUT));
+        table.settle(&mut queue, begun + HISTORY_TIMEOUT, false, refuses);
+        assert_eq!((table.lost.len(), queue.is_drained(), queue.next_due()), (count, true, None));
+    }
+}
+
+#[test]
+fn a_history_that_refuses_everything_is_asked_once_a_second() {
+    let (mut queue, mut table, begun) = (SettleQueue::new(), Table::default(), Instant::now());
+    for tenth in 0..290 {
+        (0..10).for_each(|id| queue.push(unsettled(10 * i64::from(tenth) + id)));
+        table.settle(&mut queue, begun + tenth * SECOND / 10, false, |_| true);
+    }
+    assert_eq!((table.copied.len(), table.lost.len()), (0, 0));
+    assert!(table.statements < 60, "{} statements", table.statements);
+    // It works again in time: nothing is lost.
+    table.settle(&mut queue, begun + 29 * SECOND, false, |_| false);
+    assert_eq!((table.copied.len(), table.lost.len(), queue.is_drained()), (2_900, 0, true));
+    // The patience begins anew with the next refusal.
+    queue.push(unsettled(0));
+    table.settle(&mut queue, begun + 40 * SECOND, false, |_| true);
+    assert_eq!((queue.refused.len(), table.lost.len()), (1, 0));
+}
+
+#[test]
+fn nobody_waits_for_a_copy_in_a_hurry() {
+    let (mut queue, mut table, now) = (SettleQueue::new(), Table::default(), Instant::now());
+    (0..20_000).for_each(|id| queue.push(unsettled(id)));
+    table.settle(&mut queue, now, true, |_| true);
+    assert_eq!((table.lost.len(), queue.is_drained()), (20_000, true));
+    assert!(table.statements < 60, "{} statements", table.statements);
+    // Copies are kept again as soon as one is taken.
+    for tenth in 0..20 {
+        queue.push(unsettled(i64::from(tenth)));
+        table.settle(&mut queue, now + tenth * SECOND / 10, true, |_| false);
+    }
+    assert_eq!((table.copied.len(), queue.is_drained()), (10, true));
+}
+
+/// While others are confirmed all the time, which go well.
+#[test]
+fn an_event_that_can_not_be_deleted_is_found_under_steady_traffic() {
+    let (mut queue, now, mut refused) = (SettleQueue::new(), Instant::now(), 0);
+    (0..1_000).for_each(|id| queue.push(unsettled(id)));
+    for id in 1_000.. {
+        let (events, copies) = queue.begin(now, |_, _| false).unwrap();
+        queue.push(unsettled(id));
+        if !events.iter().any(|event| event.event.id == 300) {
+            queue.settled(&events, copies);
+            continue;
+        }
+        refused += 1;
+        if let Some(event) = queue.refused(events, copies) {
+            assert_eq!(event.event.id, 300);
+            break;
+        }
+        assert!(refused < 30, "it is not found");
+    }
+    while let Some((events, copies)) = queue.begin(now, |_, _| false) {
+        queue.settled(&events, copies);
+    }
+    assert!(queue.is_drained());
+}
+
+/// An outage says nothing about the history.
+#[test]
+fn what_failed_otherwise_is_tried_with_its_copy_again() {
+    let (mut queue, now) = (SettleQueue::new(), Instant::now());
+    queue.push(unsettled(1));
+    let (events, _) = queue.begin(now, |_, _| false).unwrap();
+    queue.history_refused(events, now);
+    let (events, copies) = queue.begin(now, |_, _| true).unwrap();
+    assert_eq!(copies, History::Skip);
+    queue.failed(events);
+    let (events, copies) = queue.begin(now, |_, _| false).unwrap();
+    assert_eq!((events.len(), copies, events[0].refused), (1, History::Keep, false));
+}
+
+/// Makes one statement over a table in which some are locked. Returns what it was about.
+fn settle_past(queue: &mut SettleQueue, now: Instant, is_locked: impl Fn(i64) -> bool) -> Option<Vec<i64>> {
+    let (events, copies) = queue.begin(now, |_, _| false)?;
+    let mut ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
+    ids.sort_unstable();
+    let (locked, deleted): (Vec<_>, Vec<_>) = events.into_iter().partition(|event| is_locked(event.event.id));
+    queue.lock(locked, now);
+    queue.settled(&deleted, copies);
+    Some(ids)
+}
+
+#[test]
+fn locked_events_are_tried_once_a_second_by_themselves() {
+    let (mut queue, begun) = (SettleQueue::new(), Instant::now());
+    (0..10).for_each(|id| queue.push(unsettled(id)));
+    assert_eq!(settle_past(&mut queue, begun, |id| id < 3), Some((0..10).collect()));
+    assert_eq!(queue.next_due(), Some(begun + SECOND));
+    assert!(queue.is_drained() && !queue.may_end(begun), "they may be free soon");
+    for second in 1..10 {
+        let now = begun + second * SECOND;
+        queue.push(unsettled(10));
+        assert_eq!(settle_past(&mut queue, now, |id| id < 3), Some(vec![0, 1, 2]));
+        assert_eq!(settle_past(&mut queue, now, |id| id < 3), Some(vec![10]));
+        assert_eq!(settle_past(&mut queue, now, |id| id < 3), None);
+        let forgotten = if now - begun < STALE_AFTER { 0 } else { 3 };
+        assert_eq!((queue.stale_locks(now), queue.may_end(now)), (forgotten, forgotten == 3), "after {second} s");
+    }
+    // An outage says nothing about locks, and puts them among no others.
+    let now = begun + 10 * SECOND;
+    queue.push(unsettled(10));
+    let (events, _) = queue.begin(now, |_, _| false).unwrap();
+    assert!(queue.is_drained() == queue.waiting.is_empty() && !queue.may_end(now));
+    queue.failed(events);
+    assert_eq!(settle_past(&mut queue, now, |_| false), Some(vec![10]));
+    assert_eq!(settle_past(&mut queue, now + SECOND, |_| false), Some(vec![0, 1, 2]));
+    assert!(queue.may_end(now) && queue.next_due().is_none());
+}
+
+#[test]
+fn buckets_that_leave_take_no_heed_of_what_was_locked_for_long() {
+    let (mut queue, begun) = (SettleQueue::new(), Instant::now());
+    (0..4).for_each(|id| queue.push(unsettled(id)));
+    settle_past(&mut queue, begun, |_| true);
+    let leaving: Buckets = [1].into_iter().collect();
+    assert!(queue.abandon(leaving, begun).is_empty());
+    let abandoned: Vec<i64> = queue.abandon(leaving, begun + STALE_AFTER).iter().map(|event| event.event.id).collect();
+    assert_eq!((abandoned, queue.stale_locks(begun + STALE_AFTER)), (vec![1, 3], 2));
+}

@@ -1,0 +1,71 @@
+//! The resources that a stage borrows for one call.
+
+use std::time::Duration;
+
+use outbox_core::StoreError;
+use tokio::time::Instant;
+
+use super::backoff::StoreBackoff;
+use super::queue::Queue;
+use super::recovery::Recovery;
+use super::window::{InFlight, Window};
+use crate::RouteConfig;
+use crate::telemetry::{Reporter, StoreCall};
+
+#[derive(Debug)]
+pub(super) struct Context<'a> {
+    pub(super) config: &'a RouteConfig,
+    pub(super) reporter: &'a mut Reporter,
+    pub(super) now: Instant,
+    pub(super) rng: fastrand::Rng,
+    pub(super) queue: Queue,
+    pub(super) window: Window,
+    pub(super) recovery: Recovery,
+    backoff: StoreBackoff,
+    store_ready_at: Instant,
+}
+
+impl<'a> Context<'a> {
+    pub(super) fn new(config: &'a RouteConfig, reporter: &'a mut Reporter, now: Instant, seed: u64) -> Self {
+        Self {
+            config,
+            reporter,
+            now,
+            rng: fastrand::Rng::with_seed(seed),
+            queue: Queue::new(config, now),
+            window: Window::new(config.window, config.window_bytes),
+            recovery: Recovery::new(config.window),
+            backoff: StoreBackoff::default(),
+            store_ready_at: now,
+        }
+    }
+
+    /// Until this instant, the only store call allowed is a lease renewal.
+    pub(super) fn store_ready_at(&self) -> Instant {
+        self.store_ready_at
+    }
+
+    pub(super) fn store_succeeded(&mut self, call: StoreCall) {
+        self.reporter.store_succeeded(call);
+        self.backoff.succeeded();
+    }
+
+    pub(super) fn store_failed(&mut self, call: StoreCall, error: &StoreError) {
+        self.reporter.store_failed(call, error);
+        self.store_ready_at = self.now + self.backoff.failed(self.now, Duration::MAX, self.rng.f64());
+    }
+
+    /// Returns an event to the queue, to be published again.
+    pub(super) fn requeue(&mut self, InFlight { event, permit }: InFlight) {
+        self.window.release(permit);
+        self.queue.put_back(event);
+    }
+
+    /// Drops an event whose row no longer exists.
+    pub(super) fn remove(&mut self, InFlight { event, permit }: InFlight) {
+        self.window.release(permit);
+        self.queue.finish(&event);
+        self.queue.forget(event.id());
+        self.recovery.finished(event.id());
+    }
+}

@@ -1,0 +1,49 @@
+//! Maps publish outcomes to actions. `docs/retries.md` describes the same table.
+
+use std::collections::BTreeSet;
+
+use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
+
+use super::topics::Pause;
+use crate::engine::command::Purpose;
+
+#[derive(Debug)]
+pub(super) enum Action {
+    Ack(Receipt),
+    /// An earlier event of the aggregate failed in this batch, so this failure carries no information.
+    Requeue,
+    Fail(Remedy, PublishError),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Remedy {
+    /// Uses an attempt.
+    Retry,
+    GiveUp,
+    PauseTopic(Pause),
+    OpenBreaker,
+    /// A probe decides whether the event or the destination is at fault.
+    Isolate,
+}
+
+/// Classifies the outcomes of one batch, each given with its ordering key.
+pub(super) fn classify(outcomes: impl Iterator<Item = (u64, Outcome)>, purpose: &Purpose) -> Vec<Action> {
+    let mut failed = BTreeSet::new();
+    let action = |(key, outcome): (u64, Outcome)| match outcome {
+        Ok(receipt) => Action::Ack(receipt),
+        Err(error) if failed.insert(key) => Action::Fail(remedy(&error, purpose), error),
+        Err(_) => Action::Requeue,
+    };
+    outcomes.map(action).collect()
+}
+
+fn remedy(error: &PublishError, purpose: &Purpose) -> Remedy {
+    match (error.kind(), error.topic()) {
+        (ErrorKind::Rejected, _) => Remedy::GiveUp,
+        (ErrorKind::Failed, _) => Remedy::Retry,
+        (ErrorKind::Misconfigured | ErrorKind::Throttled, Some(_)) => Remedy::PauseTopic(Pause::Refused),
+        (ErrorKind::Unconfirmed, Some(_)) => Remedy::PauseTopic(Pause::Silent),
+        (ErrorKind::Unconfirmed, None) if *purpose == Purpose::Suspect => Remedy::Isolate,
+        _ => Remedy::OpenBreaker,
+    }
+}

@@ -1,0 +1,177 @@
+//! Finds poison events by publishing them alone.
+//!
+//! | Symptom | Policy |
+//! |---|---|
+//! | The publisher panicked | The event gets its own batch. Other batches continue |
+//! | Two lost acknowledgements | The event is the only one in flight on its route. If it fails again, a probe decides |
+//! | A crash loop | The route also takes a process-wide lock, and commits a crash marker before publishing |
+//!
+//! The last two stop other traffic, so they share time slices with it.
+
+use std::time::Duration;
+
+use outbox_core::WriteBack;
+use tokio::sync::OwnedMutexGuard;
+use tokio::time::Instant;
+
+use crate::engine::command::Purpose;
+use crate::engine::window::InFlight;
+
+const SLICE: Duration = Duration::from_secs(1);
+
+/// After a slow suspect, normal traffic gets as much time, up to this limit.
+const MAX_SLICE: Duration = Duration::from_secs(30);
+
+/// A topic probe that needs crash isolation. Other isolated events stay queued until the lock is held.
+type Probe = Option<(InFlight, Purpose)>;
+
+#[derive(Debug, Default)]
+enum Phase {
+    #[default]
+    Shared,
+    /// A suspect has been in flight since this instant.
+    Suspect(Instant),
+    /// Waiting for other events to finish.
+    Draining(Probe),
+    /// Waiting for the process-wide lock. All routes crash together, so only one may test an event.
+    Locking(Probe),
+    /// The marker is being written or the event is in flight. `undo` removes the marker.
+    Marked { _lock: OwnedMutexGuard<()>, undo: WriteBack },
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Isolation {
+    window: usize,
+    phase: Phase,
+    /// Since when an isolated event has waited, and how many others were published meanwhile.
+    waiting: Option<(Instant, usize)>,
+    slice_ends: Option<Instant>,
+    last_suspect_took: Duration,
+}
+
+impl Isolation {
+    pub(super) fn new(window: usize) -> Self {
+        Self { window, ..Self::default() }
+    }
+
+    /// Whether other events must wait.
+    pub(super) fn is_exclusive(&self) -> bool {
+        !matches!(self.phase, Phase::Shared)
+    }
+
+    pub(super) fn is_testing_crash(&self) -> bool {
+        !matches!(self.phase, Phase::Shared | Phase::Suspect(_))
+    }
+
+    /// Whether isolated events go next. They do after one window or one slice of other events.
+    pub(super) fn is_due(&mut self, isolated_waits: bool, others_wait: bool, now: Instant) -> bool {
+        if !isolated_waits {
+            (self.waiting, self.slice_ends) = (None, None);
+            return false;
+        }
+        if let Some(ends) = self.slice_ends {
+            if now < ends || !others_wait {
+                return true;
+            }
+            (self.waiting, self.slice_ends) = (Some((now, 0)), None);
+            return false;
+        }
+        let (since, sent) = *self.waiting.get_or_insert((now, 0));
+        let waited = now - since;
+        let is_due = !others_wait || waited >= self.last_suspect_took && (sent >= self.window || waited >= SLICE);
+        self.slice_ends = is_due.then_some(now + SLICE);
+        is_due
+    }
+
+    /// Restarts the slice once the events in flight have finished.
+    pub(super) fn wait_for_others(&mut self) {
+        self.slice_ends = None;
+    }
+
+    pub(super) fn others_sent(&mut self, count: usize) {
+        if let Some((_, sent)) = &mut self.waiting {
+            *sent += count;
+        }
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.waiting.map(|(since, _)| since + SLICE.max(self.last_suspect_took))
+    }
+
+    pub(super) fn suspect_sent(&mut self, now: Instant) {
+        self.phase = Phase::Suspect(now);
+    }
+
+    pub(super) fn suspect_returned(&mut self, now: Instant) {
+        if let Phase::Suspect(since) = self.phase {
+            (self.phase, self.last_suspect_took) = (Phase::Shared, (now - since).min(MAX_SLICE));
+        }
+    }
+
+    pub(super) fn drain(&mut self, probe: Probe) {
+        self.phase = Phase::Draining(probe);
+    }
+
+    /// Records that nothing else is in flight. Returns whether to request the lock.
+    pub(super) fn drained(&mut self) -> bool {
+        let Phase::Draining(probe) = &mut self.phase else { return false };
+        self.phase = Phase::Locking(probe.take());
+        true
+    }
+
+    pub(super) fn locked(&mut self) -> Probe {
+        if let Phase::Locking(probe) = std::mem::take(&mut self.phase) { probe } else { None }
+    }
+
+    pub(super) fn mark(&mut self, lock: OwnedMutexGuard<()>, undo: WriteBack) {
+        self.phase = Phase::Marked { _lock: lock, undo };
+    }
+
+    /// The write that removes the current crash marker.
+    pub(super) fn undo(&self) -> Option<&WriteBack> {
+        if let Phase::Marked { undo, .. } = &self.phase { Some(undo) } else { None }
+    }
+
+    pub(super) fn unlock(&mut self) {
+        self.phase = Phase::Shared;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn suspects_and_others_take_turns() {
+        let now = Instant::now();
+        let mut isolation = Isolation::new(100);
+        assert!(!isolation.is_due(false, true, now));
+        assert!(!isolation.is_due(true, true, now), "others first");
+        isolation.others_sent(100);
+        assert!(isolation.is_due(true, true, now), "after one window of others");
+        isolation.wait_for_others();
+        assert!(isolation.is_due(true, true, now + 9 * SLICE), "a second from when nothing else is out");
+        assert!(!isolation.is_due(true, true, now + 10 * SLICE), "the others' turn again");
+        assert!(isolation.is_due(true, true, now + 11 * SLICE), "after a second of others");
+    }
+
+    #[test]
+    fn others_get_as_much_time_as_a_suspect_took() {
+        let now = Instant::now();
+        let mut isolation = Isolation::new(100);
+        assert!(isolation.is_due(true, false, now));
+        isolation.suspect_sent(now);
+        isolation.suspect_returned(now + 10 * SLICE);
+        let again = now + 10 * SLICE;
+        assert!(!isolation.is_due(true, true, again));
+        isolation.others_sent(1_000);
+        assert_eq!(isolation.next_due(), Some(again + 10 * SLICE));
+        assert!(!isolation.is_due(true, true, again + 9 * SLICE));
+        assert!(isolation.is_due(true, true, again + 10 * SLICE));
+    }
+
+    #[test]
+    fn a_suspect_goes_at_once_when_nothing_else_waits() {
+        assert!(Isolation::new(100).is_due(true, false, Instant::now()));
+    }
+}

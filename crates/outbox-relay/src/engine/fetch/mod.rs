@@ -1,0 +1,240 @@
+//! The fetch stage: fills the queue. Forward reads, refills of spilled keys and sweep pages share one lane.
+
+mod refresh;
+mod size;
+
+use std::time::Duration;
+
+use outbox_core::{Buckets, Lane, ReadBatch, ReadRequest, ReadScope, StoreError, StoreErrorKind, SweepPage};
+use tokio::time::Instant;
+
+pub(super) use self::refresh::Refresh;
+use self::size::FetchSize;
+use super::command::{Command, Grant, Stop, StoreResult};
+use super::context::Context;
+use super::queue::Refill;
+use crate::telemetry::{BatchTimer, Counters, Lines, StoreCall};
+
+/// After a read that found events, the next waits twice that read's duration, within these bounds. This batches a
+/// steady trickle and eases off a busy database.
+const LINGER: (Duration, Duration) = (Duration::from_millis(2), Duration::from_secs(1));
+
+/// Reads continue while nothing can be published, because they detect a failover or restore that invalidates the queue.
+const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
+
+const SWEEP_RETRY: Duration = Duration::from_secs(5);
+
+/// A sweep is followed by a pause of 50 times its duration, up to this limit.
+const MAX_SWEEP_PAUSE: Duration = Duration::from_secs(15 * 60);
+
+#[derive(Debug)]
+pub(super) struct Fetch {
+    /// `None` while a read or sweep is in flight.
+    lane: Option<Box<dyn Lane>>,
+    lane_buckets: Buckets,
+    /// The [`Grant::epoch`] that the lane last saw, and the buckets gained since.
+    epoch: u64,
+    gained: Buckets,
+    /// When the next forward read is due, or `None` to wait for a wakeup.
+    next_read: Option<Instant>,
+    read_started: Instant,
+    size: FetchSize,
+    refilled_last: bool,
+    swept_last: bool,
+    was_full: bool,
+    next_sweep: Instant,
+    sweep_after: i64,
+    sweep_started: Option<Instant>,
+}
+
+impl Fetch {
+    pub(super) fn new(cx: &Context<'_>, lane: Box<dyn Lane>, grant: Grant) -> Self {
+        Self {
+            lane: Some(lane),
+            lane_buckets: grant.buckets,
+            epoch: grant.epoch,
+            gained: Buckets::NONE,
+            next_read: Some(cx.now),
+            read_started: cx.now,
+            size: FetchSize::new(cx.config.batch_size, cx.config.queue_events),
+            refilled_last: false,
+            swept_last: false,
+            was_full: false,
+            next_sweep: cx.now + cx.config.full_sweep_interval,
+            sweep_after: 0,
+            sweep_started: None,
+        }
+    }
+
+    pub(super) fn deadlines(&self) -> [Option<Instant>; 2] {
+        [self.next_read, Some(self.next_sweep)]
+    }
+
+    /// Whether the last forward read found nothing.
+    pub(super) fn is_asleep(&self) -> bool {
+        self.next_read.is_none()
+    }
+
+    /// Whether the lane has seen the last rebalance.
+    pub(super) fn is_current(&self, grant: Grant) -> bool {
+        self.epoch == grant.epoch
+    }
+
+    pub(super) fn reading_since(&self) -> Option<Instant> {
+        (self.lane.is_none() && !self.swept_last).then_some(self.read_started)
+    }
+
+    pub(super) fn wake(&mut self, now: Instant) {
+        self.next_read.get_or_insert(now);
+    }
+
+    pub(super) fn gain(&mut self, buckets: Buckets) {
+        self.gained = self.gained.union(buckets);
+    }
+
+    /// `is_flowing` is false while nothing can be published.
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: Grant, is_flowing: bool) -> Option<Command> {
+        let lane = self.lane.as_mut()?;
+        let gained = std::mem::take(&mut self.gained).difference(Buckets::ALL.difference(grant.buckets));
+        if !gained.is_empty() {
+            cx.queue.rewind();
+            self.next_read = Some(cx.now);
+        }
+        if !gained.is_empty() || grant.buckets != self.lane_buckets {
+            lane.turn_to(grant.buckets, gained);
+        }
+        (self.lane_buckets, self.epoch) = (grant.buckets, grant.epoch);
+        if grant.buckets.is_empty() {
+            return None;
+        }
+
+        let is_full = cx.queue.is_full();
+        if !std::mem::replace(&mut self.was_full, is_full) && is_full {
+            let (route, aggregates) = (&cx.config.name, cx.queue.spilled_keys());
+            tracing::warn!(route, aggregates, "too many waiting aggregates; pausing reads until some are published");
+        }
+        let active = cx.queue.active();
+        let has_room = self.size.is_low(active.events) && active.bytes < cx.config.max_batch_bytes;
+        let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
+        let forward = self.next_read.is_some_and(|at| at <= cx.now) && has_room && is_useful && !is_full;
+        // Sweep pages alternate with reads, and refills with forward reads, so that none starves.
+        let refill = cx.queue.wants_refill() && has_room && !(self.refilled_last && forward);
+        self.swept_last = cx.now >= self.next_sweep && !(self.swept_last && (refill || forward));
+        if self.swept_last {
+            self.sweep_started.get_or_insert(cx.now);
+            return Some(Command::Sweep(self.lane.take()?, self.sweep_after));
+        }
+        let refill = if refill { cx.queue.begin_refill(cx.now) } else { None };
+        if refill.is_none() && !forward {
+            return None;
+        }
+        (self.refilled_last, self.read_started) = (refill.is_some(), cx.now);
+        Some(Command::Read(self.lane.take()?, self.request(cx, refill.as_ref()), refill))
+    }
+
+    fn request(&self, cx: &mut Context<'_>, refill: Option<&Refill>) -> ReadRequest {
+        let (scope, max_events, max_bytes) = match refill.cloned() {
+            Some(Refill { keys, after, through, room }) => {
+                (ReadScope::Keys { keys, after, through }, cx.config.batch_size.min(room), cx.queue.refill_bytes())
+            }
+            None => (ReadScope::Forward, self.size.events(), cx.config.max_batch_bytes),
+        };
+        let (forget, dropped) = (cx.queue.take_forgotten(), cx.queue.take_dropped());
+        cx.recovery.spilled(&dropped);
+        Counters::add(&cx.reporter.counters.spilled, dropped.len());
+        ReadRequest { scope, max_events, max_bytes, forget, dropped, unwanted: cx.queue.unwanted() }
+    }
+
+    pub(super) fn on_read(
+        &mut self,
+        cx: &mut Context<'_>,
+        grant: Grant,
+        lane: Box<dyn Lane>,
+        refill: Option<Refill>,
+        result: StoreResult<ReadBatch>,
+    ) -> Result<(), Stop> {
+        self.lane = Some(lane);
+        Counters::add(&cx.reporter.counters.reads, 1);
+        let call = if refill.is_some() { StoreCall::Refill } else { StoreCall::Read };
+        let ReadBatch { mut events, complete, covered_through, late, passed_over } = match result {
+            Ok(batch) => batch,
+            Err(error) => {
+                if let Some(refill) = refill {
+                    cx.queue.end_refill(&refill, refill.after, Vec::new(), cx.now);
+                }
+                return failed(cx, call, &error);
+            }
+        };
+        cx.store_succeeded(call);
+        Counters::add(&cx.reporter.counters.late_look_back, late);
+        let found = events.len();
+        tracing::debug!(route = cx.config.name, events = found, late, complete, "read");
+        // A bucket that was released during the read is rescanned by its next owner, even if that is this relay.
+        let stale = Buckets::ALL.difference(grant.buckets).union(self.gained);
+        for event in events.extract_if(.., |event| stale.contains(event.bucket)) {
+            cx.queue.forget(event.envelope.id);
+        }
+        cx.queue.time_next_read(BatchTimer::begin(&cx.reporter.counters, cx.now));
+        if let Some(refill) = refill {
+            cx.queue.end_refill(&refill, covered_through, events, cx.now);
+            return Ok(());
+        }
+        self.size.record(found, complete);
+        let keyed = events.iter().map(|event| (event, cx.queue.key_of(event)));
+        cx.recovery.inherit(keyed, complete && self.is_current(grant));
+        cx.queue.admit(events, &passed_over, cx.now);
+        if cx.queue.spilled_keys() == 0 {
+            cx.store_succeeded(StoreCall::Refill);
+        }
+        self.next_read = match (complete, found) {
+            (false, _) => Some(cx.now),
+            (true, 0) => None,
+            (true, _) => Some(cx.now + (2 * (cx.now - self.read_started)).clamp(LINGER.0, LINGER.1)),
+        };
+        Ok(())
+    }
+
+    pub(super) fn on_swept(
+        &mut self,
+        cx: &mut Context<'_>,
+        grant: Grant,
+        lane: Box<dyn Lane>,
+        result: StoreResult<SweepPage>,
+    ) -> Result<(), Stop> {
+        self.lane = Some(lane);
+        let page = match result {
+            Ok(page) => page,
+            Err(error) => {
+                (self.sweep_started, self.next_sweep) = (None, cx.now + SWEEP_RETRY);
+                return failed(cx, StoreCall::Sweep, &error);
+            }
+        };
+        cx.store_succeeded(StoreCall::Sweep);
+        // A rebalance makes the lane forget events, which a sweep then reports as unknown.
+        let is_reliable = self.is_current(grant) && !grant.draining;
+        for (id, key) in page.unknown {
+            if is_reliable && cx.queue.found_by_sweep(id, key) {
+                Counters::add(&cx.reporter.counters.late_full_sweep, 1);
+                if cx.reporter.may_log(Lines::Sweep, cx.now) {
+                    let route = &cx.config.name;
+                    tracing::error!(route, id, "only the full sweep found this event; please report this bug");
+                }
+            }
+        }
+        self.sweep_after = page.next.unwrap_or(0);
+        if let Some(started) = self.sweep_started.take_if(|_| page.next.is_none()) {
+            let pause = (cx.now - started).saturating_mul(50).min(MAX_SWEEP_PAUSE);
+            self.next_sweep = cx.now + cx.config.full_sweep_interval.max(pause);
+        }
+        Ok(())
+    }
+}
+
+fn failed(cx: &mut Context<'_>, call: StoreCall, reason: &StoreError) -> Result<(), Stop> {
+    if reason.kind() == StoreErrorKind::Restarted {
+        tracing::warn!(route = cx.config.name, %reason, "the database was restarted or replaced; rescanning the outbox");
+        return Err(Stop::Restarted);
+    }
+    cx.store_failed(call, reason);
+    Ok(())
+}

@@ -1,0 +1,75 @@
+//! Compares waiting events with the store, to pick up retries, skips and deletions made by operators.
+
+use std::time::Duration;
+
+use outbox_core::RetryState;
+use tokio::time::Instant;
+
+use crate::engine::command::{Command, StoreResult};
+use crate::engine::context::Context;
+use crate::engine::queue::Waiting;
+use crate::engine::window::InFlight;
+use crate::telemetry::{Gauges, StoreCall};
+
+const INTERVAL: Duration = Duration::from_secs(1);
+const PAGE: usize = 1_000;
+
+/// Checking this many events costs no more than an idle poll, so it can be done as often.
+const SMALL_PAGE: usize = 100;
+
+#[derive(Debug)]
+pub(in crate::engine) struct Refresh {
+    due: Instant,
+    offset: usize,
+    in_flight: bool,
+}
+
+impl Refresh {
+    pub(in crate::engine) fn new(now: Instant) -> Self {
+        Self { due: now + INTERVAL, offset: 0, in_flight: false }
+    }
+
+    pub(in crate::engine) fn deadline(&self) -> Instant {
+        self.due
+    }
+
+    pub(in crate::engine) fn poll(&mut self, cx: &mut Context<'_>) -> Option<Command> {
+        if self.in_flight || cx.now < self.due {
+            return None;
+        }
+        self.due = cx.now + INTERVAL;
+        Gauges::set(&cx.reporter.gauges.blocked, cx.queue.blocked());
+        if self.offset >= cx.queue.timers() {
+            self.offset = 0;
+        }
+        let waiting = cx.queue.waiting(self.offset, PAGE);
+        self.offset += PAGE;
+        if waiting.is_empty() {
+            cx.reporter.store_succeeded(StoreCall::Refresh);
+            return None;
+        }
+        // Events of paused topics have no timer, and no need for the shorter interval.
+        if waiting.len() <= SMALL_PAGE && cx.queue.timers() > 0 {
+            self.due = cx.now + cx.config.poll_interval.min(INTERVAL);
+        }
+        self.in_flight = true;
+        Some(Command::Refresh(waiting))
+    }
+
+    /// Returns the events that were deleted.
+    pub(in crate::engine) fn on_refreshed(
+        &mut self,
+        cx: &mut Context<'_>,
+        waiting: &[Waiting],
+        result: StoreResult<Vec<RetryState>>,
+    ) -> Vec<InFlight> {
+        self.in_flight = false;
+        match &result {
+            Ok(_) => cx.store_succeeded(StoreCall::Refresh),
+            Err(error) => cx.store_failed(StoreCall::Refresh, error),
+        }
+        let states = waiting.iter().zip(result.unwrap_or_default());
+        let deleted = states.filter_map(|(waiting, state)| cx.queue.refresh(waiting, state, cx.now));
+        deleted.map(|event| cx.window.admit(event)).collect()
+    }
+}

@@ -1,0 +1,61 @@
+//! The size of forward reads.
+
+/// At this many batches per read, the fixed cost of a read is negligible.
+const MAX_BATCHES: usize = 5;
+
+/// Grows while there is a backlog.
+#[derive(Debug)]
+pub(super) struct FetchSize {
+    batch: usize,
+    max: usize,
+    events: usize,
+}
+
+impl FetchSize {
+    /// A read may fill half the queue. Larger reads would spill.
+    pub(super) fn new(batch: usize, queue: usize) -> Self {
+        Self { batch, max: (MAX_BATCHES * batch).min(queue / 2).max(batch), events: batch }
+    }
+
+    pub(super) fn events(&self) -> usize {
+        self.events
+    }
+
+    /// Whether `queued` events are too few to keep the publisher busy during the next read.
+    pub(super) fn is_low(&self, queued: usize) -> bool {
+        queued < self.events.max(2 * self.batch)
+    }
+
+    pub(super) fn record(&mut self, found: usize, complete: bool) {
+        if complete {
+            self.events = self.batch;
+        } else if found >= self.events {
+            self.events = (2 * self.events).min(self.max);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reads_grow_in_a_backlog_and_only_there() {
+        let mut size = FetchSize::new(10, 1000);
+        let mut read = |found, complete| {
+            size.record(found, complete);
+            size.events()
+        };
+        assert_eq!([read(10, false), read(20, false), read(40, false), read(50, false)], [20, 40, 50, 50]);
+        assert_eq!([read(7, true), read(3, false), read(10, false)], [10, 10, 20], "bytes ended the second");
+        assert!(size.is_low(19) && !size.is_low(20));
+    }
+
+    #[test]
+    fn reads_do_not_outgrow_the_queue() {
+        let mut size = FetchSize::new(10, 30);
+        size.record(10, false);
+        assert_eq!(size.events(), 15);
+        assert_eq!(FetchSize::new(10, 5).events(), 10);
+    }
+}

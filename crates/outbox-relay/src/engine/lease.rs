@@ -1,0 +1,314 @@
+//! The lease stage: renews the lease and rebalances buckets while the other buckets keep flowing.
+//!
+//! To release a bucket, the stage drops its queued events, waits until none is in flight, removes it from the
+//! ownership and only then tells the store.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{Acquisition, Buckets, Ownership, Renewal, Standing};
+use tokio::time::Instant;
+
+use super::backoff::StoreBackoff;
+use super::command::{Command, Grant, Stop, StoreResult};
+use super::context::Context;
+use crate::telemetry::StoreCall;
+
+const PRUNE_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Lease {
+    ownership: Arc<Ownership>,
+    /// `ownership.buckets()`, cached because every turn needs it.
+    owned: Buckets,
+    epoch: u64,
+    /// A moment before the last successful renewal was sent.
+    renewed: Instant,
+    paused: bool,
+    next_renewal: Instant,
+    renewing: bool,
+    backoff: StoreBackoff,
+    relays: usize,
+    /// The target from the last renewal, until it is acted on.
+    standing: Option<Standing>,
+    draining: Buckets,
+    /// Drained buckets whose release the store has not confirmed. Nothing is acquired meanwhile.
+    releasing: Option<Arc<Ownership>>,
+    rebalancing: bool,
+    resetting_crashes: bool,
+    next_prune: Instant,
+}
+
+impl Lease {
+    /// `acquired` is a moment before the ownership began.
+    pub(super) fn new(cx: &mut Context<'_>, ownership: Ownership, acquired: Instant, paused: bool) -> Self {
+        let lease = Self {
+            owned: ownership.buckets(),
+            ownership: Arc::new(ownership),
+            epoch: 0,
+            renewed: acquired,
+            paused,
+            next_renewal: cx.now,
+            renewing: false,
+            backoff: StoreBackoff::default(),
+            relays: 1,
+            standing: None,
+            draining: Buckets::NONE,
+            releasing: None,
+            rebalancing: false,
+            resetting_crashes: false,
+            next_prune: cx.now + PRUNE_INTERVAL,
+        };
+        lease.adopt(cx, &lease.ownership);
+        if paused {
+            lease.report_pause(cx);
+        }
+        lease
+    }
+
+    pub(super) fn ownership(&self) -> &Arc<Ownership> {
+        &self.ownership
+    }
+
+    pub(super) fn grant(&self, cx: &Context<'_>, stopping: bool) -> Grant {
+        // A tenth of the lease allows for clock drift and for events on their way to the broker.
+        let expires = self.renewed + (cx.config.lease - cx.config.lease / 10);
+        Grant {
+            buckets: self.owned.difference(self.draining),
+            epoch: self.epoch,
+            draining: !self.draining.is_empty(),
+            may_publish: !stopping && !self.paused && cx.now < expires,
+            expires,
+        }
+    }
+
+    pub(super) fn draining(&self) -> Buckets {
+        self.draining
+    }
+
+    /// Whether a call that acquires or releases buckets is in flight.
+    pub(super) fn is_rebalancing(&self) -> bool {
+        self.rebalancing
+    }
+
+    pub(super) fn is_stable(&self) -> bool {
+        self.draining.is_empty() && self.releasing.is_none() && !self.rebalancing
+    }
+
+    pub(super) fn deadlines(&self, cx: &Context<'_>) -> [Option<Instant>; 2] {
+        [Some(self.next_renewal), cx.recovery.is_active().then_some(self.next_prune)]
+    }
+
+    /// Returns the ownership if it is due for renewal.
+    pub(super) fn poll_renewal(&mut self, cx: &mut Context<'_>) -> Option<Arc<Ownership>> {
+        if self.renewing || cx.now < self.next_renewal {
+            return None;
+        }
+        self.renewing = true;
+        self.next_renewal = cx.now + renewal_interval(self.relays, cx.config.lease, cx.rng.f64());
+        Some(Arc::clone(&self.ownership))
+    }
+
+    pub(super) fn on_renewed(
+        &mut self,
+        cx: &mut Context<'_>,
+        sent: Instant,
+        paused: bool,
+        result: StoreResult<Renewal>,
+    ) -> Result<(), Stop> {
+        self.renewing = false;
+        match result {
+            Ok(Renewal::Held(standing)) => {
+                cx.store_succeeded(StoreCall::Renew);
+                self.backoff.succeeded();
+                (self.renewed, self.relays, self.standing) = (sent, standing.relays, Some(standing));
+                if std::mem::replace(&mut self.paused, paused) != paused {
+                    self.report_pause(cx);
+                }
+                let interval = renewal_interval(self.relays, cx.config.lease, cx.rng.f64());
+                self.next_renewal = self.next_renewal.min(cx.now + interval);
+                if !self.rebalancing && self.releasing.is_none() {
+                    // A failed rebalance has left nothing to retry.
+                    cx.reporter.store_succeeded(StoreCall::Rebalance);
+                }
+            }
+            Ok(Renewal::Lost) => return Err(Stop::LeaseLost),
+            Err(error) => {
+                cx.reporter.store_failed(StoreCall::Renew, &error);
+                // The cap leaves several attempts before the lease expires.
+                self.next_renewal = cx.now + self.backoff.failed(cx.now, cx.config.lease / 10, cx.rng.f64());
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves toward the fair share: acquires free buckets, or starts draining the excess.
+    pub(super) fn poll_rebalance(&mut self, cx: &mut Context<'_>) -> Option<Command> {
+        if !self.is_stable() {
+            return None;
+        }
+        let Standing { share, free, .. } = self.standing.take()?;
+        if self.owned.len() > share {
+            // The least busy buckets go first, so a hanging publish does not delay the rebalance.
+            let mut buckets: Vec<u16> = self.owned.iter().collect();
+            buckets.sort_by_key(|bucket| (cx.window.in_bucket(*bucket), Reverse(*bucket)));
+            self.draining = buckets.into_iter().take(self.owned.len() - share).collect();
+            cx.queue.set_draining(self.draining);
+        }
+        self.rebalancing = self.owned.len() < share && free > 0;
+        self.rebalancing.then(|| Command::TakeMore(Arc::clone(&self.ownership)))
+    }
+
+    /// Releases the buckets that have drained.
+    pub(super) fn poll_release(&mut self, cx: &mut Context<'_>) -> Option<Command> {
+        if self.rebalancing || self.is_stable() {
+            return None;
+        }
+        let drained: Buckets = self.draining.iter().filter(|bucket| cx.window.in_bucket(*bucket) == 0).collect();
+        if self.releasing.is_none() && !drained.is_empty() {
+            self.releasing = Some(Arc::new(self.ownership.only(drained)));
+            self.set_ownership(self.ownership.only(self.owned.difference(drained)));
+            self.draining = self.draining.difference(drained);
+            cx.queue.set_draining(self.draining);
+            cx.recovery.clear(drained);
+        }
+        self.rebalancing = self.releasing.is_some();
+        self.releasing.clone().map(Command::GiveBack)
+    }
+
+    pub(super) fn on_gave_back(&mut self, cx: &mut Context<'_>, result: StoreResult<()>) {
+        self.rebalancing = false;
+        if let Err(error) = result {
+            return cx.store_failed(StoreCall::Rebalance, &error);
+        }
+        cx.reporter.store_succeeded(StoreCall::Rebalance);
+        self.releasing = None;
+        if self.draining.is_empty() {
+            self.report_share(cx);
+        }
+    }
+
+    /// Returns the buckets gained.
+    pub(super) fn on_took_more(
+        &mut self,
+        cx: &mut Context<'_>,
+        result: StoreResult<Acquisition>,
+    ) -> Result<Buckets, Stop> {
+        self.rebalancing = false;
+        match result {
+            Ok(Acquisition::Owned(ownership)) => {
+                cx.reporter.store_succeeded(StoreCall::Rebalance);
+                let gained = ownership.buckets().difference(self.owned);
+                if !gained.is_empty() {
+                    self.set_ownership(ownership);
+                    self.adopt(cx, &self.ownership.only(gained));
+                }
+                Ok(gained)
+            }
+            Ok(Acquisition::Lost) => Err(Stop::LeaseLost),
+            Ok(Acquisition::OtherRoutes { .. }) => Err(Stop::OtherRoutes),
+            // The next renewal shows whether any bucket is still free.
+            Err(error) => {
+                cx.store_failed(StoreCall::Rebalance, &error);
+                Ok(Buckets::NONE)
+            }
+        }
+    }
+
+    /// Resets the stored crash counts once this relay has survived the events it inherited.
+    pub(super) fn poll_recovery(&mut self, cx: &mut Context<'_>) -> Option<Command> {
+        if self.resetting_crashes || !cx.recovery.is_active() {
+            return None;
+        }
+        if cx.now >= self.next_prune {
+            self.next_prune = cx.now + PRUNE_INTERVAL;
+            cx.recovery.prune(|key| cx.queue.is_progressing(key));
+        }
+        let buckets = cx.recovery.recovered().filter(|_| self.is_stable())?;
+        self.resetting_crashes = true;
+        Some(Command::ResetCrashes(Arc::clone(&self.ownership), buckets))
+    }
+
+    pub(super) fn on_crashes_reset(&mut self, cx: &mut Context<'_>, buckets: Buckets, result: StoreResult<()>) {
+        self.resetting_crashes = false;
+        if let Err(error) = result {
+            return cx.store_failed(StoreCall::ResetCrashes, &error);
+        }
+        cx.reporter.store_succeeded(StoreCall::ResetCrashes);
+        cx.recovery.clear(buckets);
+        cx.queue.isolate(cx.recovery.isolated(), cx.now);
+    }
+
+    fn set_ownership(&mut self, ownership: Ownership) {
+        self.owned = ownership.buckets();
+        self.ownership = Arc::new(ownership);
+        self.epoch += 1;
+    }
+
+    fn adopt(&self, cx: &mut Context<'_>, gained: &Ownership) {
+        self.report_share(cx);
+        cx.recovery.gain(gained);
+        let isolated = cx.recovery.isolated();
+        cx.queue.isolate(isolated, cx.now);
+        if !isolated.is_empty() {
+            tracing::warn!(
+                route = cx.config.name,
+                buckets = isolated.len(),
+                deaths = self.ownership.deaths.values().max(),
+                most = cx.config.window,
+                "repeated relay crashes; publishing events one at a time to isolate the cause"
+            );
+        }
+    }
+
+    fn report_share(&self, cx: &Context<'_>) {
+        let (route, lease) = (&cx.config.name, self.ownership.lease);
+        cx.reporter.owner(self.owned);
+        match self.owned.len() {
+            Buckets::COUNT => tracing::info!(route, "this relay owns the route"),
+            0 => tracing::info!(route, ?lease, "another relay owns the route; waiting for a rebalance or lease expiry"),
+            buckets => tracing::info!(route, buckets, relays = self.relays, "this relay owns a share of the route"),
+        }
+    }
+
+    fn report_pause(&self, cx: &Context<'_>) {
+        tracing::info!(
+            route = cx.config.name,
+            "route {} by an operator",
+            if self.paused { "paused" } else { "resumed" }
+        );
+    }
+}
+
+/// Returns the time until the next renewal, which is also how soon a relay notices the others. Together, the relays of
+/// a route renew about four times a second at most, but each renews at least three times per lease.
+fn renewal_interval(relays: usize, lease: Duration, random: f64) -> Duration {
+    match relays as u64 {
+        0 | 1 => Duration::from_secs(5).min(lease / 3),
+        relays => Duration::from_millis(relays.max(4).saturating_mul(250)).min(lease / 3).mul_f64(0.8 + 0.2 * random),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn renewal_interval_follows_the_lease_and_relay_count() {
+        for (relays, lease, random, millis) in [
+            (1, 15, 0.3, 5_000),
+            (1, 3_600, 0.3, 5_000),
+            (1, 3, 0.3, 1_000),
+            (2, 15, 1.0, 1_000),
+            (2, 15, 0.0, 800),
+            (2, 3, 1.0, 1_000),
+            (10, 15, 1.0, 2_500),
+            (50, 15, 1.0, 5_000),
+            (50, 15, 0.0, 4_000),
+        ] {
+            let interval = renewal_interval(relays, Duration::from_secs(lease), random);
+            assert_eq!(interval, Duration::from_millis(millis), "{relays} relays, {lease} s, {random}");
+        }
+    }
+}

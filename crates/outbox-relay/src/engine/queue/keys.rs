@@ -1,0 +1,237 @@
+//! The per-key queues, with a wait list for each state and running totals.
+//!
+//! Wait lists are cleaned lazily: an entry counts only while its key is still in that state.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::sync::Arc;
+
+use foldhash::HashMap;
+use smallvec::SmallVec;
+use tokio::time::Instant;
+
+use crate::engine::event::{Event, Pending};
+
+/// What a key's first event is waiting for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum State {
+    Ready,
+    /// An earlier event is being published or written back.
+    InFlight,
+    Delayed(Instant),
+    /// The topic is paused.
+    Parked(Arc<str>),
+    Suspect,
+    CrashTest,
+}
+
+impl State {
+    pub(super) fn is_stuck(&self) -> bool {
+        matches!(self, Self::Delayed(_) | Self::Parked(_) | Self::Suspect)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct KeyQueue {
+    /// In ID order. Most keys have one or two events, which need no allocation.
+    pub(super) events: SmallVec<[Pending; 2]>,
+    pub(super) store_key: u64,
+    pub(super) bucket: u16,
+    pub(super) bytes: usize,
+    pub(super) in_flight: usize,
+    pub(super) state: State,
+    /// The write-back of the first event is stuck, so the key admits no more events.
+    pub(super) is_held: bool,
+}
+
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Load {
+    pub(crate) events: usize,
+    pub(crate) bytes: usize,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Keys {
+    queues: HashMap<u64, KeyQueue>,
+    /// Indexed by [`State::is_stuck`].
+    loads: [Load; 2],
+    ready: VecDeque<u64>,
+    timers: BinaryHeap<Reverse<(Instant, u64)>>,
+    parked: BTreeMap<Arc<str>, VecDeque<u64>>,
+    suspects: VecDeque<u64>,
+    /// Events with no recorded crash, then those with one.
+    crash_tests: [VecDeque<u64>; 2],
+}
+
+impl Keys {
+    pub(super) fn get(&self, key: u64) -> Option<&KeyQueue> {
+        self.queues.get(&key)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &KeyQueue)> {
+        self.queues.iter().map(|(key, queue)| (*key, queue))
+    }
+
+    pub(super) fn head(&self, key: u64) -> Option<&Event> {
+        self.get(key)?.events.first().map(Box::as_ref)
+    }
+
+    pub(super) fn is_in(&self, key: u64, state: &State) -> bool {
+        self.get(key).is_some_and(|queue| queue.state == *state)
+    }
+
+    pub(super) fn load(&self, stuck: bool) -> Load {
+        self.loads[usize::from(stuck)]
+    }
+
+    /// Changes a key's queue and updates the totals.
+    pub(super) fn update<T>(&mut self, key: u64, change: impl FnOnce(&mut KeyQueue) -> T) -> Option<T> {
+        let queue = self.queues.get_mut(&key)?;
+        let load = &mut self.loads[usize::from(queue.state.is_stuck())];
+        *load = Load { events: load.events - queue.events.len(), bytes: load.bytes - queue.bytes };
+        let result = change(queue);
+        let load = &mut self.loads[usize::from(queue.state.is_stuck())];
+        *load = Load { events: load.events + queue.events.len(), bytes: load.bytes + queue.bytes };
+        Some(result)
+    }
+
+    /// Inserts an event in ID order. A new key is on no wait list until its state is set.
+    pub(super) fn insert(&mut self, event: Pending) {
+        let queue = self.queues.entry(event.key).or_insert_with(|| KeyQueue {
+            events: SmallVec::new(),
+            store_key: event.store_key,
+            bucket: event.bucket,
+            bytes: 0,
+            in_flight: 0,
+            state: State::InFlight,
+            is_held: false,
+        });
+        let load = &mut self.loads[usize::from(queue.state.is_stuck())];
+        *load = Load { events: load.events + 1, bytes: load.bytes + event.bytes };
+        queue.bytes += event.bytes;
+        let index = queue.events.iter().rposition(|queued| queued.id() < event.id()).map_or(0, |index| index + 1);
+        queue.events.insert(index, event);
+    }
+
+    /// Moves a key's first `count` events into flight.
+    pub(super) fn take(&mut self, key: u64, count: usize, batch: &mut Vec<Pending>) {
+        self.update(key, |queue| {
+            batch.extend(queue.events.drain(..count).inspect(|event| queue.bytes -= event.bytes));
+            (queue.state, queue.in_flight) = (State::InFlight, queue.in_flight + count);
+        });
+    }
+
+    pub(super) fn take_head(&mut self, key: u64) -> Option<Pending> {
+        let mut batch = Vec::new();
+        self.take(key, usize::from(self.head(key).is_some()), &mut batch);
+        batch.pop()
+    }
+
+    /// Removes and returns all but the first `keep` events of a key.
+    pub(super) fn truncate(&mut self, key: u64, keep: usize) -> Vec<Pending> {
+        let truncate = |queue: &mut KeyQueue| {
+            queue.events.drain(keep.min(queue.events.len())..).inspect(|event| queue.bytes -= event.bytes).collect()
+        };
+        self.update(key, truncate).unwrap_or_default()
+    }
+
+    /// Removes a key that has no events.
+    pub(super) fn remove(&mut self, key: u64) {
+        if let Some(KeyQueue { state: State::Parked(topic), .. }) = self.queues.remove(&key)
+            && let Some(parked) = self.parked.get_mut(&topic)
+        {
+            parked.pop_back_if(|last| *last == key);
+            parked.pop_front_if(|first| *first == key);
+        }
+    }
+
+    pub(super) fn set_state(&mut self, key: u64, state: State) {
+        let head_is = |test: fn(&Event) -> bool| self.head(key).is_some_and(test);
+        match &state {
+            State::Ready => self.ready.push_back(key),
+            State::InFlight => {}
+            State::Delayed(due) => self.timers.push(Reverse((*due, key))),
+            State::Parked(topic) => {
+                // Untried events are probed first, because the topic may refuse only some aggregates.
+                let was_tried = head_is(|head| head.paused_topic);
+                let parked = self.parked.entry(Arc::clone(topic)).or_default();
+                if was_tried { parked.push_back(key) } else { parked.push_front(key) }
+            }
+            State::Suspect => self.suspects.push_back(key),
+            State::CrashTest => {
+                let has_crashed = head_is(|head| head.crashes > 0);
+                self.crash_tests[usize::from(has_crashed)].push_back(key);
+            }
+        }
+        self.update(key, |queue| (queue.is_held, queue.state) = (queue.is_held && state == State::InFlight, state));
+    }
+
+    /// The length of a state's wait list, including stale entries.
+    pub(super) fn waiting(&self, state: &State) -> usize {
+        match state {
+            State::Ready => self.ready.len(),
+            State::Parked(topic) => self.parked.get(topic).map_or(0, VecDeque::len),
+            State::Suspect => self.suspects.len(),
+            State::CrashTest => self.crash_tests[0].len() + self.crash_tests[1].len(),
+            State::InFlight | State::Delayed(_) => 0,
+        }
+    }
+
+    /// Takes the next key off a state's wait list. The caller must give it a new state.
+    pub(super) fn pop(&mut self, state: &State) -> Option<u64> {
+        loop {
+            let key = match state {
+                State::Ready => self.ready.pop_front(),
+                State::Parked(topic) => {
+                    let key = self.parked.get_mut(topic)?.pop_front();
+                    if key.is_none() {
+                        self.parked.remove(topic);
+                    }
+                    key
+                }
+                State::Suspect => self.suspects.pop_front(),
+                State::CrashTest => self.crash_tests.iter_mut().find_map(VecDeque::pop_front),
+                State::InFlight | State::Delayed(_) => None,
+            }?;
+            if self.is_in(key, state) {
+                return Some(key);
+            }
+        }
+    }
+
+    /// Returns a ready key to the front of its list.
+    pub(super) fn unpop_ready(&mut self, key: u64) {
+        self.ready.push_front(key);
+    }
+
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<u64> {
+        while self.next_due()? <= now {
+            let Reverse((due, key)) = self.timers.pop()?;
+            if self.is_in(key, &State::Delayed(due)) {
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.timers.peek().map(|Reverse((due, _))| *due)
+    }
+
+    pub(super) fn timers(&self) -> impl ExactSizeIterator<Item = (u64, State)> {
+        self.timers.iter().map(|Reverse((due, key))| (*key, State::Delayed(*due)))
+    }
+
+    /// Drops stale timers. Those of unblocked events would otherwise stay for a year.
+    pub(super) fn prune_timers(&mut self) {
+        let state = |key: &u64| self.queues.get(key).map(|queue| &queue.state);
+        self.timers.retain(|Reverse((due, key))| state(key) == Some(&State::Delayed(*due)));
+    }
+
+    /// The first `count` entries of each paused topic's list.
+    pub(super) fn parked(&self, count: usize) -> impl Iterator<Item = (u64, State)> {
+        self.parked
+            .iter()
+            .flat_map(move |(topic, keys)| keys.iter().take(count).map(|key| (*key, State::Parked(Arc::clone(topic)))))
+    }
+}

@@ -1,0 +1,568 @@
+//! Decides which events may be published next, within a memory limit.
+//!
+//! Events of one key wait for each other; different keys are independent. A key is *stuck* while its first event waits
+//! for a retry, a paused topic or isolation. Events that do not fit are *spilled*: dropped from memory and read again
+//! by a *refill*.
+
+mod keys;
+mod spill;
+
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{Buckets, Claimed, EventId, RetryState, Unwanted};
+use tokio::time::Instant;
+
+use self::keys::{KeyQueue, Keys, Load, State};
+pub(super) use self::spill::Refill;
+use self::spill::{EVENTS_PER_KEY, MAX_SPILLED_KEYS, Spill};
+use super::event::{Event, MAX_CRASHES, Pending, not_before};
+use crate::telemetry::BatchTimer;
+use crate::{Ordering, RouteConfig};
+
+/// How long a relay must have run before it retests an event with a recorded crash. A process that keeps crashing
+/// sooner has another problem, and would blame whichever event it was publishing.
+const CRASH_RETEST_DELAY: Duration = Duration::from_secs(5);
+
+/// An evicted key is read again after at most this long, to pick up operator changes.
+const MAX_EVICTION: Duration = Duration::from_secs(60);
+
+/// The same for a blocked key. This is only a safety net, because refreshes cover blocked events.
+const MAX_BLOCKED_EVICTION: Duration = Duration::from_secs(600);
+
+/// A due time that moved by less than this on its way through the database counts as unchanged.
+const DUE_TOLERANCE: Duration = Duration::from_millis(500);
+
+/// Events per paused topic that a refresh checks for deletion.
+const REFRESHED_PER_TOPIC: usize = 100;
+
+/// The limits of one batch.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Room {
+    pub(super) events: usize,
+    pub(super) bytes: usize,
+    /// The first event may exceed `bytes`, because nothing else is in flight.
+    pub(super) first_may_exceed: bool,
+    /// The publisher preserves order within a batch.
+    pub(super) several_per_key: bool,
+}
+
+/// A waiting event to compare with the store.
+#[derive(Debug)]
+pub(super) struct Waiting {
+    pub(super) id: i64,
+    pub(super) event_id: EventId,
+    /// Its key and state, unless it was evicted.
+    queued: Option<(u64, State)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Queue {
+    is_ordered: bool,
+    keys: Keys,
+    /// Keys with events that left flight since the last [`Queue::advance`].
+    returned: Vec<u64>,
+    spill: Spill,
+    /// The limit for stuck events.
+    budget: Load,
+    /// The byte limit of one refill, and of one key.
+    refill_bytes: usize,
+    /// The store keys evicted from each paused topic.
+    evicted_parked: HashMap<Arc<str>, BTreeSet<u64>>,
+    /// The event ID, store key and bucket of each evicted blocked event.
+    evicted_blocked: BTreeMap<i64, (EventId, u64, u16)>,
+    isolated: Buckets,
+    retest_from: Instant,
+    draining: Buckets,
+    /// IDs for the `dropped` and `forget` lists of the next read.
+    dropped: Vec<i64>,
+    forgotten: Vec<i64>,
+    timer: Option<Arc<BatchTimer>>,
+}
+
+impl Queue {
+    pub(super) fn new(config: &RouteConfig, now: Instant) -> Self {
+        Self {
+            is_ordered: config.ordering == Ordering::Aggregate,
+            keys: Keys::default(),
+            returned: Vec::new(),
+            spill: Spill::new(config.ordering, config.batch_size),
+            budget: Load { events: config.queue_events, bytes: config.queue_bytes },
+            refill_bytes: (config.max_batch_bytes / 4).max(1),
+            evicted_parked: HashMap::new(),
+            evicted_blocked: BTreeMap::new(),
+            isolated: Buckets::NONE,
+            retest_from: now + CRASH_RETEST_DELAY,
+            draining: Buckets::NONE,
+            dropped: Vec::new(),
+            forgotten: Vec::new(),
+            timer: None,
+        }
+    }
+
+    /// Queued events that are not stuck.
+    pub(super) fn active(&self) -> Load {
+        self.keys.load(false)
+    }
+
+    pub(super) fn stuck(&self) -> Load {
+        self.keys.load(true)
+    }
+
+    pub(super) fn spilled_keys(&self) -> usize {
+        self.spill.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.active().events + self.stuck().events + self.spill.len() == 0
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.spill.len() >= MAX_SPILLED_KEYS
+    }
+
+    pub(super) fn has_ready(&self) -> bool {
+        self.keys.waiting(&State::Ready) > 0
+    }
+
+    pub(super) fn has_suspect(&self) -> bool {
+        self.keys.waiting(&State::Suspect) > 0
+    }
+
+    pub(super) fn has_crash_test(&self) -> bool {
+        self.keys.waiting(&State::CrashTest) > 0
+    }
+
+    pub(super) fn needs_crash_test(&self, event: &Event) -> bool {
+        event.crashes > 0 || self.isolated.contains(event.bucket)
+    }
+
+    /// Whether all events wait for a retry, a topic or an operator. A pending crash test is work still to do.
+    pub(super) fn is_idle(&self) -> bool {
+        let is_stuck = self.active().events == 0 && !self.wants_refill() && !self.has_suspect();
+        is_stuck && self.heads().all(|head| head.crashes == 0 || head.blocked)
+    }
+
+    /// Whether only the destination keeps a key's events from being published.
+    pub(super) fn is_progressing(&self, key: u64) -> bool {
+        self.keys.get(key).map_or_else(|| self.spill.is_coming(key), |queue| !matches!(queue.state, State::Delayed(_)))
+    }
+
+    pub(super) fn blocked(&self) -> usize {
+        self.heads().filter(|head| head.blocked).count() + self.evicted_blocked.len()
+    }
+
+    fn heads(&self) -> impl Iterator<Item = &Pending> {
+        self.keys.iter().filter_map(|(_, queue)| queue.events.first())
+    }
+
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.keys.next_due().into_iter().chain(self.spill.next_gate()).min()
+    }
+
+    pub(super) fn key_of(&self, claimed: &Claimed) -> u64 {
+        if self.is_ordered { claimed.key } else { claimed.envelope.id.cast_unsigned() }
+    }
+
+    pub(super) fn time_next_read(&mut self, timer: Arc<BatchTimer>) {
+        self.timer = Some(timer);
+    }
+
+    /// Adds the result of a forward read. `passed_over` has the last skipped ID of each [unwanted](Self::unwanted) key.
+    pub(super) fn admit(&mut self, events: Vec<Claimed>, passed_over: &[(u64, i64)], now: Instant) {
+        for claimed in events {
+            let (key, id) = (claimed.key, claimed.envelope.id);
+            let follows_spilled = self.is_ordered && self.spill.is_ahead_of(key, id);
+            if follows_spilled || !self.insert(claimed, EVENTS_PER_KEY, now) {
+                self.drop_event(key, id);
+                self.refill_if_low(key);
+            }
+        }
+        self.timer = None;
+        passed_over.iter().for_each(|(key, id)| self.spill.passed_over(*key, *id));
+    }
+
+    /// Returns false if the key has no room. `limit` applies to a key that is neither stuck nor large.
+    fn insert(&mut self, claimed: Claimed, limit: usize, now: Instant) -> bool {
+        let key = self.key_of(&claimed);
+        if let Some(queue) = self.keys.get(key) {
+            let (stuck, is_stuck) = (self.stuck(), queue.state.is_stuck());
+            let is_over_budget = is_stuck && (stuck.events >= self.budget.events || stuck.bytes >= self.budget.bytes);
+            let limit = if is_stuck || self.is_large(queue) { EVENTS_PER_KEY } else { limit };
+            if queue.events.len() >= limit || queue.bytes >= self.refill_bytes || queue.is_held || is_over_budget {
+                return false;
+            }
+        }
+        self.evicted_blocked.remove(&claimed.envelope.id);
+        let mut event = Event::new(claimed, key, now);
+        event.timer.clone_from(&self.timer);
+        self.keys.insert(event);
+        self.schedule(key, now);
+        true
+    }
+
+    /// Takes a batch from the ready keys, round robin. `paused` returns an event's topic if that is paused.
+    pub(super) fn take(
+        &mut self,
+        room: Room,
+        now: Instant,
+        paused: impl Fn(&Event) -> Option<Arc<str>>,
+    ) -> Vec<Pending> {
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while batch.len() < room.events
+            && let Some(key) = self.pop_unpaused(&State::Ready, now, &paused)
+        {
+            let Some((head, rest)) = self.keys.get(key).and_then(|queue| queue.events.split_first()) else { continue };
+            let alone = head.panicked;
+            bytes += head.bytes;
+            let fits = bytes <= room.bytes || batch.is_empty() && room.first_may_exceed;
+            if !fits || alone && !batch.is_empty() {
+                self.keys.unpop_ready(key);
+                break;
+            }
+            let mut count = 1;
+            // The successors of a defective event wait until it has been given up.
+            if room.several_per_key && !alone && head.defect.is_none() {
+                for next in rest.iter().take(room.events - batch.len() - 1) {
+                    if !next.may_follow() || bytes + next.bytes > room.bytes {
+                        break;
+                    }
+                    (count, bytes) = (count + 1, bytes + next.bytes);
+                }
+            }
+            self.keys.take(key, count, &mut batch);
+            self.refill_if_low(key);
+            if alone {
+                break;
+            }
+        }
+        batch
+    }
+
+    /// A paused topic explains a suspect's lost acknowledgements, unless the suspect also failed as a probe.
+    pub(super) fn take_suspect(
+        &mut self,
+        now: Instant,
+        paused: impl Fn(&Event) -> Option<Arc<str>>,
+    ) -> Option<Pending> {
+        let key = self.pop_unpaused(&State::Suspect, now, |head| paused(head).filter(|_| !head.failed_probe))?;
+        self.keys.take_head(key)
+    }
+
+    pub(super) fn take_crash_test(
+        &mut self,
+        now: Instant,
+        paused: impl Fn(&Event) -> Option<Arc<str>>,
+    ) -> Option<Pending> {
+        let key = self.pop_unpaused(&State::CrashTest, now, paused)?;
+        self.keys.take_head(key).inspect(|_| self.refill_if_low(key))
+    }
+
+    /// Takes an event with which to probe a paused topic.
+    pub(super) fn take_parked(&mut self, topic: &Arc<str>) -> Option<Pending> {
+        let key = self.keys.pop(&State::Parked(Arc::clone(topic)))?;
+        self.keys.take_head(key)
+    }
+
+    /// Returns the next key in a state, parking those whose topic is paused.
+    fn pop_unpaused(
+        &mut self,
+        state: &State,
+        now: Instant,
+        paused: impl Fn(&Event) -> Option<Arc<str>>,
+    ) -> Option<u64> {
+        loop {
+            let key = self.keys.pop(state)?;
+            match self.keys.head(key).and_then(&paused) {
+                Some(topic) => self.transition(key, State::Parked(topic), now),
+                None => return Some(key),
+            }
+        }
+    }
+
+    pub(super) fn unpark(&mut self, topic: &Arc<str>, now: Instant) {
+        for store_key in self.evicted_parked.remove(topic).unwrap_or_default() {
+            self.spill.open(store_key, now);
+        }
+        self.release_all(&State::Parked(Arc::clone(topic)), now);
+    }
+
+    /// Sets the buckets whose events all need a crash test.
+    pub(super) fn isolate(&mut self, buckets: Buckets, now: Instant) {
+        self.isolated = buckets;
+        self.release_all(&State::CrashTest, now);
+    }
+
+    fn release_all(&mut self, state: &State, now: Instant) {
+        for key in std::iter::from_fn(|| self.keys.pop(state)).collect::<Vec<_>>() {
+            if let Some(next) = self.keys.head(key).map(|head| self.due_state(head, now)) {
+                // The key is on no list now, and must be listed even if its state stays the same.
+                self.keys.set_state(key, State::InFlight);
+                self.transition(key, next, now);
+            }
+        }
+    }
+
+    /// Returns an in-flight event to its key, to be published again.
+    pub(super) fn put_back(&mut self, event: Pending) {
+        self.finish(&event);
+        if self.draining.contains(event.bucket) { self.forget(event.id()) } else { self.keys.insert(event) }
+    }
+
+    /// Records that an in-flight event no longer holds up its key.
+    pub(super) fn finish(&mut self, event: &Event) {
+        self.keys.update(event.key, |queue| queue.in_flight -= 1);
+        if self.returned.last() != Some(&event.key) {
+            self.returned.push(event.key);
+        }
+    }
+
+    /// Reschedules keys whose events have returned or whose delay has elapsed.
+    pub(super) fn advance(&mut self, now: Instant) {
+        self.returned.sort_unstable_by(|a, b| b.cmp(a));
+        while let Some(key) = self.returned.pop().or_else(|| self.keys.pop_due(now)) {
+            self.schedule(key, now);
+        }
+        self.spill.open_gates(now);
+    }
+
+    /// Derives a key's state from its first event.
+    fn schedule(&mut self, key: u64, now: Instant) {
+        let Some(queue) = self.keys.get(key) else { return };
+        let state = match queue.events.first() {
+            _ if queue.in_flight > 0 => return self.refill_if_low(key),
+            None => {
+                self.spill.request(queue.store_key);
+                return self.keys.remove(key);
+            }
+            Some(head) => match head.not_before {
+                Some(due) if due > now => State::Delayed(due),
+                _ if matches!(queue.state, State::Parked(_)) => queue.state.clone(),
+                // A crash test isolates a suspect too.
+                _ if head.is_suspect() && !self.needs_crash_test(head) => State::Suspect,
+                _ => self.due_state(head, now),
+            },
+        };
+        self.transition(key, state, now);
+    }
+
+    fn due_state(&self, head: &Event, now: Instant) -> State {
+        match head.crashes {
+            1..MAX_CRASHES if now < self.retest_from => State::Delayed(self.retest_from),
+            _ if self.needs_crash_test(head) => State::CrashTest,
+            _ => State::Ready,
+        }
+    }
+
+    fn transition(&mut self, key: u64, state: State, now: Instant) {
+        if let Some(&KeyQueue { store_key, .. }) = self.keys.get(key).filter(|queue| queue.state != state) {
+            if state.is_stuck() {
+                self.spill_after(key, EVENTS_PER_KEY);
+                self.spill.stalled(store_key);
+            }
+            self.keys.set_state(key, state);
+        }
+        if self.stuck().events > self.budget.events || self.stuck().bytes > self.budget.bytes {
+            self.evict(key, now);
+        }
+        self.refill_if_low(key);
+    }
+
+    /// Spills a whole stuck key.
+    fn evict(&mut self, key: u64, now: Instant) {
+        let (Some(queue), Some(head)) = (self.keys.get(key), self.keys.head(key)) else { return };
+        let store_key = queue.store_key;
+        let until = match &queue.state {
+            State::Delayed(_) if head.blocked => {
+                self.evicted_blocked.insert(head.id(), (head.envelope.event_id, store_key, head.bucket));
+                now + MAX_BLOCKED_EVICTION
+            }
+            State::Delayed(due) => (*due).min(now + MAX_EVICTION),
+            // Each paused topic keeps one key to probe with.
+            State::Parked(topic) if self.keys.waiting(&queue.state) > 1 => {
+                self.evicted_parked.entry(Arc::clone(topic)).or_default().insert(store_key);
+                now + MAX_EVICTION
+            }
+            // Suspects are bounded by the window.
+            _ => return,
+        };
+        self.spill_after(key, 0);
+        self.keys.remove(key);
+        self.spill.gate(store_key, until);
+    }
+
+    /// Spills a key whose write-back is stuck indefinitely, leaving its memory to other keys.
+    pub(super) fn hold(&mut self, key: u64) {
+        self.keys.update(key, |queue| queue.is_held = true);
+        self.spill_after(key, 0);
+    }
+
+    fn spill_after(&mut self, key: u64, keep: usize) {
+        self.keys.truncate(key, keep).iter().for_each(|event| self.drop_event(event.store_key, event.id()));
+    }
+
+    fn drop_event(&mut self, store_key: u64, id: i64) {
+        self.dropped.push(id);
+        self.spill.drop_event(store_key, id);
+    }
+
+    /// Lets the lane forget an event that was deleted or whose bucket is being released.
+    pub(super) fn forget(&mut self, id: i64) {
+        self.forgotten.push(id);
+    }
+
+    pub(super) fn take_forgotten(&mut self) -> Vec<i64> {
+        std::mem::take(&mut self.forgotten)
+    }
+
+    pub(super) fn take_dropped(&mut self) -> Vec<i64> {
+        std::mem::take(&mut self.dropped)
+    }
+
+    /// The events that the next forward read may skip.
+    pub(super) fn unwanted(&self) -> Unwanted {
+        if self.is_ordered { self.spill.unwanted() } else { Unwanted::default() }
+    }
+
+    pub(super) fn wants_refill(&self) -> bool {
+        self.spill.has_requests()
+    }
+
+    pub(super) fn refill_bytes(&self) -> usize {
+        self.refill_bytes
+    }
+
+    pub(super) fn begin_refill(&mut self, now: Instant) -> Option<Refill> {
+        self.spill.open_gates(now);
+        self.spill.begin()
+    }
+
+    /// Adds the result of a refill that scanned all IDs up to `covered`.
+    pub(super) fn end_refill(&mut self, refill: &Refill, covered: i64, events: Vec<Claimed>, now: Instant) {
+        for claimed in events {
+            let (key, id) = (claimed.key, claimed.envelope.id);
+            // Once an event is spilled, even by an eviction during the read, its successors must be too.
+            let follows_spilled = self.is_ordered && self.spill.dropped_meanwhile(key);
+            if follows_spilled || !self.insert(claimed, self.spill.share(key), now) {
+                self.drop_event(key, id);
+            }
+        }
+        self.timer = None;
+        for store_key in self.spill.end(refill, covered) {
+            if !self.is_ordered || self.keys.get(store_key).is_none_or(|queue| self.is_low(queue)) {
+                self.spill.request(store_key);
+            }
+        }
+    }
+
+    fn refill_if_low(&mut self, key: u64) {
+        if self.spill.len() > 0
+            && let Some(queue) = self.keys.get(key).filter(|queue| self.is_low(queue))
+        {
+            self.spill.request(queue.store_key);
+        }
+    }
+
+    fn is_low(&self, queue: &KeyQueue) -> bool {
+        let limit = if self.is_large(queue) { EVENTS_PER_KEY } else { self.spill.share(queue.store_key) };
+        let has_room = queue.events.len() <= limit / 4 && queue.bytes <= self.refill_bytes / 4;
+        has_room && !queue.state.is_stuck() && !queue.is_held
+    }
+
+    /// Whether a key has used its share of the bytes that spilled keys may hold beyond [`EVENTS_PER_KEY`].
+    fn is_large(&self, queue: &KeyQueue) -> bool {
+        queue.bytes >= self.refill_bytes / self.spill.len().max(1)
+    }
+
+    /// Schedules a refill for an event that no read returned. Returns false if the event was merely spilled.
+    pub(super) fn found_by_sweep(&mut self, id: i64, store_key: u64) -> bool {
+        let was_missed = !self.spill.covers(store_key, id);
+        if was_missed {
+            self.spill.drop_event(store_key, id);
+            self.spill.request(store_key);
+        }
+        was_missed
+    }
+
+    /// Sets the buckets being released. Their queued events are dropped now, and in-flight events when they return.
+    pub(super) fn set_draining(&mut self, buckets: Buckets) {
+        let new = buckets.difference(std::mem::replace(&mut self.draining, buckets));
+        self.evicted_blocked.retain(|_, (_, _, bucket)| !new.contains(*bucket));
+        let keys = self.keys.iter().filter(|(_, queue)| new.contains(queue.bucket));
+        for (key, store_key) in keys.map(|(key, queue)| (key, queue.store_key)).collect::<Vec<_>>() {
+            self.forgotten.extend(self.keys.truncate(key, 0).iter().map(|event| event.id()));
+            self.spill.forget(store_key);
+            self.returned.push(key);
+        }
+    }
+
+    /// Forgets all spilled events, because the lane rescans from the start and returns them again. A refill from before
+    /// the rebalance could otherwise continue past rows it had to discard, and overtake them.
+    pub(super) fn rewind(&mut self) {
+        self.spill.clear();
+        self.evicted_parked.clear();
+        self.evicted_blocked.clear();
+        self.forgotten.append(&mut self.dropped);
+    }
+
+    /// The number of entries that [`Queue::waiting`] pages through.
+    pub(super) fn timers(&self) -> usize {
+        self.keys.timers().len() + self.evicted_blocked.len()
+    }
+
+    /// Returns a page of delayed and blocked events, followed by the next probes of each paused topic.
+    pub(super) fn waiting(&mut self, offset: usize, max: usize) -> Vec<Waiting> {
+        if offset == 0 {
+            self.keys.prune_timers();
+        }
+        let queued = |(key, state)| {
+            let head = self.keys.head(key).filter(|_| self.keys.is_in(key, &state))?;
+            Some(Waiting { id: head.id(), event_id: head.envelope.event_id, queued: Some((key, state)) })
+        };
+        let evicted = self.evicted_blocked.iter().skip(offset.saturating_sub(self.keys.timers().len()));
+        let evicted = evicted.map(|(&id, &(event_id, ..))| Waiting { id, event_id, queued: None });
+        let parked = self.keys.parked(REFRESHED_PER_TOPIC).filter_map(queued);
+        self.keys.timers().skip(offset).filter_map(queued).chain(evicted).chain(parked).take(max).collect()
+    }
+
+    /// Applies the stored state of a waiting event. A deleted event is moved into flight and returned.
+    pub(super) fn refresh(&mut self, waiting: &Waiting, stored: RetryState, now: Instant) -> Option<Pending> {
+        let retrying = if let RetryState::Waiting(retrying) = stored { Some(retrying) } else { None };
+        let blocked = retrying.is_some_and(|retrying| retrying.blocked);
+        let Some((key, ref state)) = waiting.queued else {
+            if !blocked && let Some((_, store_key, _)) = self.evicted_blocked.remove(&waiting.id) {
+                self.spill.open(store_key, now);
+            }
+            return None;
+        };
+        // The response is stale if the event was attempted meanwhile.
+        let was_blocked =
+            self.keys.head(key).filter(|head| head.id() == waiting.id && self.keys.is_in(key, state))?.blocked;
+        if stored == RetryState::Gone || was_blocked && !blocked {
+            // The operator may also have changed or deleted the successors.
+            self.spill_after(key, 1);
+        }
+        if stored == RetryState::Gone {
+            return self.keys.take_head(key);
+        }
+        if let State::Delayed(_) = state {
+            self.keys.update(key, |queue| {
+                let (head, due) = (&mut queue.events[0], retrying.and_then(|retrying| not_before(&retrying, now)));
+                let has_moved =
+                    head.not_before.zip(due).is_none_or(|(old, new)| old.max(new) - old.min(new) > DUE_TOLERANCE);
+                if blocked != was_blocked || has_moved && !blocked {
+                    head.not_before = due;
+                }
+                (head.attempts, head.crashes) =
+                    retrying.map_or((0, 0), |retrying| (retrying.attempts, retrying.crashes));
+                head.blocked = blocked;
+            });
+            self.schedule(key, now);
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests;

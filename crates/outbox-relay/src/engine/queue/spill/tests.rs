@@ -1,0 +1,148 @@
+use super::*;
+
+fn reading(spill: &mut Spill) -> Refill {
+    spill.begin().expect("a requested key")
+}
+
+#[test]
+fn a_key_leaves_when_its_whole_range_was_read() {
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    spill.drop_event(1, 10);
+    spill.drop_event(1, 30);
+    assert!(spill.begin().is_none(), "its events in memory come first");
+    spill.request(1);
+    let refill = reading(&mut spill);
+    assert_eq!(refill, Refill { keys: vec![1], after: 9, through: 30, room: 64 });
+    assert_eq!(spill.end(&refill, 20), [1]);
+    assert!(!spill.covers(1, 20) && spill.covers(1, 21));
+    spill.request(1);
+    let refill = reading(&mut spill);
+    spill.drop_event(1, 25);
+    spill.drop_event(1, 28);
+    assert_eq!(spill.end(&refill, 30), [1]);
+    assert!(!spill.covers(1, 24) && spill.covers(1, 25) && !spill.covers(1, 29));
+    spill.request(1);
+    let refill = reading(&mut spill);
+    assert!(spill.end(&refill, 30).is_empty());
+    assert_eq!(spill.len(), 0);
+}
+
+#[test]
+fn an_abandoned_read_changes_nothing() {
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    spill.drop_event(1, 10);
+    spill.request(1);
+    let refill = reading(&mut spill);
+    assert_eq!(spill.end(&refill, refill.after), [1]);
+    assert!(spill.covers(1, 10));
+}
+
+#[test]
+fn what_is_dropped_during_a_read_stays_and_its_gate_holds() {
+    let now = Instant::now();
+    let later = now + std::time::Duration::from_secs(1);
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    spill.drop_event(1, 100);
+    spill.request(1);
+    let refill = reading(&mut spill);
+    spill.drop_event(1, 50);
+    spill.gate(1, later);
+    assert!(spill.dropped_meanwhile(1) && spill.is_ahead_of(1, 51));
+    assert_eq!(spill.end(&refill, 100), [1]);
+    assert!(spill.covers(1, 50) && !spill.covers(1, 100) && !spill.dropped_meanwhile(1));
+    spill.request(1);
+    spill.open_gates(now);
+    assert!(spill.begin().is_none(), "gated");
+    spill.open_gates(later);
+    assert_eq!(reading(&mut spill), Refill { keys: vec![1], after: 49, through: 50, room: 128 });
+}
+
+#[test]
+fn of_two_gates_the_earlier_holds_and_a_gate_can_be_opened() {
+    let now = Instant::now();
+    let later = |seconds| now + std::time::Duration::from_secs(seconds);
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    for key in [1, 2] {
+        spill.drop_event(key, 10);
+        spill.gate(key, later(2));
+    }
+    spill.gate(1, later(1));
+    spill.gate(1, later(3));
+    spill.open_gates(later(1));
+    assert_eq!(reading(&mut spill).keys, [1]);
+    spill.open(2, now);
+    assert_eq!(reading(&mut spill).keys, [2]);
+}
+
+#[test]
+fn a_requested_key_whose_first_event_waits_is_not_read() {
+    let now = Instant::now();
+    let later = now + std::time::Duration::from_secs(1);
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    spill.drop_event(1, 10);
+    spill.drop_event(1, 20);
+    spill.request(1);
+    let refill = reading(&mut spill);
+    // A page ended between its events; the rest is asked for, and then the first is given up again.
+    assert_eq!(spill.end(&refill, 10), [1]);
+    spill.request(1);
+    spill.drop_event(1, 10);
+    spill.gate(1, later);
+    assert!(spill.begin().is_none());
+    spill.open_gates(later);
+    assert_eq!(reading(&mut spill), Refill { keys: vec![1], after: 9, through: 20, room: 64 });
+    assert!(spill.begin().is_none(), "once");
+}
+
+#[test]
+fn requested_keys_share_one_read() {
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    for key in 0..5 {
+        spill.drop_event(key, 100 + i64::try_from(key).unwrap());
+        spill.request(key);
+        spill.request(key);
+    }
+    let refill = reading(&mut spill);
+    assert_eq!(refill, Refill { keys: vec![0, 1, 2, 3, 4], after: 99, through: 104, room: 320 });
+    assert!(spill.begin().is_none());
+}
+
+#[test]
+fn a_key_that_is_far_behind_alone_is_read_by_the_batch() {
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    (1..=1_000).for_each(|id| spill.drop_event(1, id));
+    assert_eq!(spill.unwanted(), Unwanted { keys: vec![1], above: 1 });
+    let mut rooms = Vec::new();
+    for covered in [64, 192, 448, 900] {
+        spill.request(1);
+        let refill = reading(&mut spill);
+        assert_eq!(spill.end(&refill, covered), [1]);
+        rooms.push(refill.room);
+    }
+    assert_eq!(rooms, [64, 128, 256, 512]);
+    assert_eq!((spill.share(1), spill.share(2)), (1_000, 64));
+    spill.passed_over(1, 5_000);
+    assert!(spill.covers(1, 5_000) && spill.unwanted().above == 901);
+    spill.drop_event(2, 6_000);
+    assert_eq!(spill.share(1), 500, "two share a batch");
+    spill.request(1);
+    let refill = reading(&mut spill);
+    assert_eq!((refill.after, refill.through), (900, 5_000));
+    assert!(spill.end(&refill, 5_000).is_empty());
+    assert_eq!(spill.unwanted().keys, [0; 0]);
+}
+
+#[test]
+fn a_gate_holds_until_its_time() {
+    let now = Instant::now();
+    let later = now + std::time::Duration::from_secs(1);
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000);
+    spill.drop_event(1, 10);
+    spill.gate(1, later);
+    spill.request(1);
+    spill.open_gates(now);
+    assert!(spill.begin().is_none());
+    assert_eq!(spill.next_gate(), Some(later));
+    spill.open_gates(later);
+    assert_eq!(reading(&mut spill).keys, [1]);
+}

@@ -1,0 +1,193 @@
+//! Tracks buckets taken over from crashed relays.
+//!
+//! The store counts consecutive unclean exits per bucket. From the second on, the new owner isolates the bucket's
+//! events, in case one of them causes the crash. The count is reset once the owner has survived the events it inherited.
+
+use std::collections::HashMap;
+
+use outbox_core::{Buckets, Claimed, Ownership};
+
+const ISOLATE_AFTER: u32 = 2;
+
+#[derive(Debug, Default)]
+pub(super) struct Recovery {
+    window: usize,
+    /// Buckets with a crash count that has not been reset.
+    crashed: Buckets,
+    crash_looping: Buckets,
+    /// Events still to isolate. At most one window was in flight during the crash.
+    remaining: usize,
+    /// The queue key, by ID, of each unfinished event that may have been in flight during the crash.
+    inherited: HashMap<i64, u64>,
+    /// Every event that existed at the takeover has been read.
+    caught_up: bool,
+}
+
+impl Recovery {
+    pub(super) fn new(window: usize) -> Self {
+        Self { window, ..Self::default() }
+    }
+
+    pub(super) fn gain(&mut self, gained: &Ownership) {
+        for (&bucket, &crashes) in gained.deaths.iter().filter(|(_, crashes)| **crashes > 0) {
+            (self.crashed, self.caught_up) = (self.crashed.with(bucket), false);
+            if crashes >= ISOLATE_AFTER {
+                (self.crash_looping, self.remaining) = (self.crash_looping.with(bucket), self.window);
+            }
+        }
+    }
+
+    /// Stops tracking buckets that were released or whose crash count was reset.
+    pub(super) fn clear(&mut self, buckets: Buckets) {
+        self.crashed = self.crashed.difference(buckets);
+        self.crash_looping = self.crash_looping.difference(buckets);
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        !self.crashed.is_empty()
+    }
+
+    /// The buckets whose events need crash isolation now.
+    pub(super) fn isolated(&self) -> Buckets {
+        if self.remaining == 0 { Buckets::NONE } else { self.crash_looping }
+    }
+
+    /// Records that the process survived an isolated event. Returns whether that ends the isolation.
+    pub(super) fn survived(&mut self) -> bool {
+        let was_isolating = !self.isolated().is_empty();
+        self.remaining = self.remaining.saturating_sub(1);
+        was_isolating && self.remaining == 0
+    }
+
+    /// Records the events of a forward read, with their queue keys.
+    pub(super) fn inherit<'a>(&mut self, read: impl Iterator<Item = (&'a Claimed, u64)>, complete: bool) {
+        if self.is_active() && !self.caught_up {
+            let read = read.filter(|(claimed, _)| self.crashed.contains(claimed.bucket));
+            self.inherited.extend(read.map(|(claimed, key)| (claimed.envelope.id, key)));
+            self.caught_up = complete;
+        }
+    }
+
+    pub(super) fn finished(&mut self, id: i64) {
+        if !self.inherited.is_empty() {
+            self.inherited.remove(&id);
+        }
+    }
+
+    /// Keeps only the last spilled event of each key. When that one finishes, so have its predecessors.
+    pub(super) fn spilled(&mut self, ids: &[i64]) {
+        let mut last: HashMap<u64, i64> = HashMap::new();
+        for id in ids {
+            if let Some(key) = self.inherited.remove(id) {
+                last.entry(key).and_modify(|last| *last = *id.max(last)).or_insert(*id);
+            }
+        }
+        self.inherited.extend(last.into_iter().map(|(key, id)| (id, key)));
+    }
+
+    /// Drops keys that wait for a retry or an operator. They were not in flight during the crash, or have been tried since.
+    pub(super) fn prune(&mut self, is_progressing: impl Fn(u64) -> bool) {
+        self.inherited.retain(|_, key| is_progressing(*key));
+    }
+
+    /// The buckets whose crash count can be reset.
+    pub(super) fn recovered(&self) -> Option<Buckets> {
+        (self.is_active() && self.caught_up && self.inherited.is_empty()).then_some(self.crashed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use outbox_core::{Envelope, EventId, NewEvent, Payload, Selection};
+    use uuid::Uuid;
+
+    use super::*;
+
+    /// Of four buckets with so many deaths.
+    fn ownership(deaths: [u32; 4]) -> Ownership {
+        Ownership {
+            selection: Selection::everything("orders"),
+            owner: Uuid::nil(),
+            lease: Duration::from_secs(15),
+            tokens: (0..4).map(|bucket| (bucket, 1)).collect(),
+            deaths: (0..4).zip(deaths).filter(|(_, deaths)| *deaths > 0).collect::<BTreeMap<_, _>>(),
+        }
+    }
+
+    fn recovery(deaths: [u32; 4], window: usize) -> Recovery {
+        let mut recovery = Recovery::new(window);
+        recovery.gain(&ownership(deaths));
+        recovery
+    }
+
+    fn buckets(buckets: &[u16]) -> Buckets {
+        buckets.iter().copied().collect()
+    }
+
+    fn read(id: i64) -> Claimed {
+        let envelope =
+            Envelope::new(id, EventId::from_uuid(Uuid::nil()), NewEvent::new("a", "1", "e", Payload::raw_json("1")));
+        Claimed { envelope, key: 7, bucket: 1, retrying: None, defect: None }
+    }
+
+    #[test]
+    fn care_is_for_buckets_that_died_twice_and_ends_after_a_window() {
+        let mut twice = recovery([0, 1, 2, 5], 2);
+        assert_eq!(twice.isolated(), buckets(&[2, 3]));
+        assert!(!twice.survived());
+        assert!(twice.survived(), "the second of two");
+        assert_eq!(twice.isolated(), Buckets::NONE);
+        assert!(!twice.survived(), "it ends once");
+        assert_eq!(recovery([0, 1, 1, 0], 2).isolated(), Buckets::NONE);
+        assert!(!recovery([0; 4], 2).is_active());
+    }
+
+    #[test]
+    fn deaths_are_forgotten_when_all_that_was_taken_over_is_survived() {
+        let mut recovery = recovery([0, 1, 2, 0], 2);
+        let events = [read(1), read(2), read(3)];
+        recovery.inherit(events[..2].iter().map(|event| (event, 7)), false);
+        recovery.finished(1);
+        recovery.finished(2);
+        assert_eq!(recovery.recovered(), None, "there may be more to read");
+        recovery.inherit(events[2..].iter().map(|event| (event, 8)), true);
+        assert_eq!(recovery.recovered(), None);
+        recovery.prune(|turn| turn == 8);
+        assert_eq!(recovery.recovered(), None);
+        recovery.prune(|_| false);
+        assert_eq!(recovery.recovered(), Some(buckets(&[1, 2])));
+        recovery.inherit(events.iter().map(|event| (event, 9)), true);
+        assert!(recovery.recovered().is_some(), "what came later was not taken over");
+        recovery.clear(buckets(&[1, 2]));
+        assert!(recovery.recovered().is_none() && recovery.isolated().is_empty() && !recovery.is_active());
+    }
+
+    #[test]
+    fn what_was_dropped_is_survived_when_the_last_of_it_is() {
+        let mut recovery = recovery([1; 4], 2);
+        let events = [read(1), read(2), read(3), read(4)];
+        recovery.inherit(events.iter().map(|event| (event, 7)), true);
+        recovery.spilled(&[2, 3, 4, 9]);
+        [1, 2, 3].into_iter().for_each(|id| recovery.finished(id));
+        assert_eq!(recovery.recovered(), None);
+        recovery.finished(4);
+        assert!(recovery.recovered().is_some());
+    }
+
+    #[test]
+    fn buckets_that_come_later_are_read_and_survived_too() {
+        let mut recovery = recovery([1; 4], 2);
+        recovery.inherit(std::iter::empty(), true);
+        let mut more = ownership([0; 4]);
+        (more.tokens, more.deaths) = (BTreeMap::from([(9, 1)]), BTreeMap::from([(9, 2)]));
+        recovery.gain(&more);
+        assert_eq!((recovery.recovered(), recovery.isolated()), (None, buckets(&[9])));
+        recovery.clear(buckets(&[0, 9]));
+        assert_eq!(recovery.isolated(), Buckets::NONE);
+        recovery.inherit(std::iter::empty(), true);
+        assert_eq!(recovery.recovered(), Some(buckets(&[1, 2, 3])));
+    }
+}

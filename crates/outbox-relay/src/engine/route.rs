@@ -1,0 +1,319 @@
+//! The async driver of one route: acquires a lease, runs a pipeline on it, and repeats until shutdown.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{
+    Acquisition, Activity, Buckets, ConfigError, Errors, InvalidRoutes, Lane, Ownership, Publisher, Routes, Selection,
+    Store, StoreErrorKind, Wakeup,
+};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::command::{Command, Response, Stop, StoreResult};
+use super::context::Context;
+use super::dispatch::{Destination, Dispatch};
+use super::executor::Executor;
+use super::idle::IdleTracker;
+use super::lease::Lease;
+use super::pipeline::Pipeline;
+use super::task::{RunError, pause, until};
+use crate::telemetry::{LogLimit, Reporter, RouteHealth, StoreCall};
+use crate::{PollWakeup, RouteConfig};
+
+/// The limit for releasing the lease, and for closing the publisher.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const UNDO_MARKER_TIMEOUT: Duration = Duration::from_secs(3);
+const MAX_ACQUIRE_INTERVAL: Duration = Duration::from_secs(1);
+const STORE_RETRY: Duration = Duration::from_millis(250);
+
+/// The loop turns at least this often, so that liveness can distinguish idle from stuck.
+const HEARTBEAT: Duration = Duration::from_secs(2);
+
+/// One outbox reader and one publisher.
+///
+/// A standalone route publishes every event that matches its filter. Use a [`Relay`](crate::Relay) to also promote
+/// scheduled events and report unrouted ones.
+#[derive(Debug)]
+pub struct Route {
+    executor: Arc<Executor>,
+    selection: Selection,
+    wakeup: Box<dyn Wakeup>,
+    pub(super) reporter: Reporter,
+    /// Set by [`Relay::run_until_idle`](crate::Relay::run_until_idle).
+    pub(super) idle: Option<IdleTracker>,
+}
+
+impl Route {
+    /// Creates a route without connecting.
+    ///
+    /// # Errors
+    /// Returns all configuration errors.
+    pub fn new(
+        config: RouteConfig,
+        store: Arc<dyn Store>,
+        publisher: Arc<dyn Publisher>,
+    ) -> Result<Self, Errors<ConfigError>> {
+        config.validate()?;
+        let invalid = |error: &InvalidRoutes| ConfigError::new("match", error.to_string());
+        let routes = Routes::new([(&config.name, config.filter.clone())])
+            .map_err(|errors| errors.iter().map(invalid).collect::<Vec<_>>())?;
+        let selection = routes.selection(&config.name).unwrap_or_else(|| Selection::everything(&config.name));
+        Ok(Self::selected(config, selection, store, publisher, Arc::default()))
+    }
+
+    /// Creates one of a relay's routes from a validated config.
+    pub(super) fn selected(
+        config: RouteConfig,
+        selection: Selection,
+        store: Arc<dyn Store>,
+        publisher: Arc<dyn Publisher>,
+        isolation_lock: Arc<Mutex<()>>,
+    ) -> Self {
+        let (wakeup, reporter) = (Box::new(PollWakeup::new(config.poll_interval)), Reporter::new(&config.name));
+        let executor = Executor { config, store, publisher, counters: Arc::clone(&reporter.counters), isolation_lock };
+        Self { executor: Arc::new(executor), selection, wakeup, reporter, idle: None }
+    }
+
+    /// Replaces polling with a custom wake-up source.
+    #[must_use]
+    pub fn with_wakeup(mut self, wakeup: Box<dyn Wakeup>) -> Self {
+        self.wakeup = wakeup;
+        self
+    }
+
+    /// Returns a handle to the route's status and counters.
+    #[must_use]
+    pub fn health(&self) -> RouteHealth {
+        self.reporter.health()
+    }
+
+    pub(super) fn name(&self) -> &str {
+        &self.executor.config.name
+    }
+
+    /// Runs until `shutdown` completes. The route then waits up to `shutdown_grace` for acknowledgements, deletes the
+    /// acknowledged events, releases its lease and closes the publisher.
+    ///
+    /// Requires a Tokio runtime with time enabled. Database and broker outages do not stop it.
+    ///
+    /// # Errors
+    /// Returns [`RunError`] if an essential task failed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future stops the route immediately. The next run may have to wait for the lease to expire, and
+    /// republishes the events that were in flight.
+    pub async fn run(self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
+        until(shutdown, |stop| self.run_until(stop)).await
+    }
+
+    pub(super) async fn run_until(mut self, shutdown: CancellationToken) -> Result<(), RunError> {
+        let result = self.run_leases(&shutdown).await;
+        self.reporter.ended();
+        if timeout(CLOSE_TIMEOUT, self.executor.publisher.close()).await.is_err() {
+            tracing::warn!(route = self.name(), "the publisher did not close within {CLOSE_TIMEOUT:?}");
+        }
+        result
+    }
+
+    async fn run_leases(&mut self, shutdown: &CancellationToken) -> Result<(), RunError> {
+        // The circuit breaker outlives each lease.
+        let mut destination = Destination::new(&self.executor.config, &self.reporter.counters, Instant::now());
+        while let Some((ownership, acquired)) = self.acquire(shutdown).await {
+            let stop = match self.open_lane(&ownership, shutdown).await {
+                Some(lane) => Box::pin(self.drive(&ownership, acquired, lane, &mut destination, shutdown)).await,
+                None => Ok(Stop::Shutdown),
+            };
+            self.reporter.owner(Buckets::NONE);
+            self.reporter.gauges.clear();
+            self.wakeup.note(Activity::Resting);
+            self.idle.iter_mut().for_each(IdleTracker::busy);
+            match stop? {
+                Stop::LeaseLost => {}
+                Stop::Shutdown | Stop::OtherRoutes => self.release(&ownership).await,
+                Stop::Restarted => self.release_after_restart(&ownership, shutdown).await,
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs a pipeline until it stops.
+    async fn drive(
+        &mut self,
+        ownership: &Ownership,
+        acquired: Instant,
+        lane: Box<dyn Lane>,
+        destination: &mut Destination,
+        shutdown: &CancellationToken,
+    ) -> Result<Stop, RunError> {
+        let Self { executor, wakeup, reporter, idle, .. } = self;
+        let Executor { config, store, publisher, counters, .. } = &**executor;
+        let mut cx = Context::new(config, reporter, Instant::now(), fastrand::u64(..));
+        let lease = Lease::new(&mut cx, ownership.clone(), acquired, store.is_paused(&config.name));
+        let dispatch = Dispatch::new(&cx, publisher.as_ref(), destination);
+        let mut pipeline = Pipeline::new(cx, lease, lane, dispatch);
+        let (mut tasks, mut commands, mut was_reading) = (JoinSet::new(), Vec::new(), true);
+        let stop = loop {
+            let (now, is_stopping) = (Instant::now(), shutdown.is_cancelled());
+            if is_stopping {
+                pipeline.shut_down(now);
+            }
+            let idle_deadline = idle.as_mut().and_then(|idle| idle.update(&mut pipeline, config.lease, now));
+            if let Some(stop) = pipeline.poll(now, &mut commands) {
+                break stop;
+            }
+            let is_reading = !pipeline.buckets().is_empty();
+            if std::mem::replace(&mut was_reading, is_reading) && !is_reading {
+                wakeup.note(Activity::Resting);
+            }
+            for mut command in commands.drain(..) {
+                if let Command::Renew(_, condition) = &mut command {
+                    condition.listener_up = wakeup.is_listening();
+                } else if let Command::Read(_, _, None) = command {
+                    wakeup.note(Activity::Reading);
+                    idle.iter_mut().for_each(IdleTracker::read_started);
+                }
+                tasks.spawn(Arc::clone(executor).execute(command));
+            }
+            let deadline =
+                pipeline.next_deadline().into_iter().chain(idle_deadline).fold(now + HEARTBEAT, Instant::min);
+            let resting = idle.as_mut().filter(|idle| idle.is_idle());
+            let awaits_wakeup = resting.is_none() && pipeline.awaits_wakeup();
+            let mut first = None;
+            tokio::select! {
+                Some(joined) = tasks.join_next() => first = Some(joined),
+                cause = wakeup.wait(), if awaits_wakeup => {
+                    counters.recorded.woken(cause);
+                    pipeline.wake(Instant::now());
+                }
+                Some(()) = async { resting?.changed().await } => {}
+                () = tokio::time::sleep_until(deadline) => {}
+                () = shutdown.cancelled(), if !is_stopping => {}
+            }
+            // Handling all available responses together lets one statement settle them.
+            while let Some(joined) = first.take().or_else(|| tasks.try_join_next()) {
+                let response = joined.map_err(|error| RunError::new(config.name.clone(), "a store task", error))?;
+                match &response {
+                    Response::Published(..) => idle.iter().for_each(IdleTracker::published),
+                    Response::Read(_, None, Ok(read)) if is_reading && !(read.complete && read.events.is_empty()) => {
+                        wakeup.note(Activity::Found)
+                    }
+                    _ => {}
+                }
+                pipeline.handle(response, Instant::now());
+            }
+        };
+        // A slow broker must not leave a crash counted against an event. The publish is aborted first, so that it
+        // cannot crash the process once the marker is gone.
+        tasks.abort_all();
+        if let Some((ownership, undo)) = pipeline.crash_marker_undo() {
+            let undo = store.write_back(ownership, std::slice::from_ref(undo));
+            let failure =
+                "failed to undo a crash attempt counted against an event; it is cleared once the event is confirmed";
+            best_effort(&config.name, UNDO_MARKER_TIMEOUT, undo, failure).await;
+        }
+        Ok(stop)
+    }
+
+    /// Joins the route, retrying until shutdown. Also returns a moment before the lease began.
+    async fn acquire(&mut self, shutdown: &CancellationToken) -> Option<(Ownership, Instant)> {
+        let Executor { config, store, .. } = &*self.executor;
+        let mut standby_log = LogLimit::once_per(Duration::from_secs(60));
+        while !shutdown.is_cancelled() {
+            let sent = Instant::now();
+            self.reporter.turn(sent);
+            let mut acquiring = store.acquire(&self.selection, config.lease);
+            let acquired = tokio::select! {
+                acquired = &mut acquiring => acquired,
+                // If dropped, the call could still take buckets that nobody would release.
+                () = shutdown.cancelled() => timeout(CLOSE_TIMEOUT, acquiring).await.ok()?,
+            };
+            if acquired.is_ok() {
+                self.reporter.store_reachable();
+            }
+            match acquired {
+                Ok(Acquisition::Owned(ownership)) => {
+                    self.reporter.standby(None);
+                    return Some((ownership, sent));
+                }
+                Ok(Acquisition::OtherRoutes { in_force }) => {
+                    let difference = match in_force {
+                        Some(in_force) => self.selection.routes().difference(&in_force),
+                        None => "this version cannot read the active route configuration".to_owned(),
+                    };
+                    if standby_log.permit(sent) {
+                        tracing::warn!(
+                            route = config.name,
+                            difference,
+                            "standing by: active relays have a different route configuration"
+                        );
+                    }
+                    self.reporter.standby(Some(difference));
+                }
+                Ok(Acquisition::Lost) => {}
+                Err(error) => self.reporter.store_failed(StoreCall::Own, &error),
+            }
+            pause((config.lease / 10).min(MAX_ACQUIRE_INTERVAL).mul_f64(0.5 + 0.5 * fastrand::f64()), shutdown).await;
+        }
+        None
+    }
+
+    async fn open_lane(&mut self, ownership: &Ownership, shutdown: &CancellationToken) -> Option<Box<dyn Lane>> {
+        while !shutdown.is_cancelled() {
+            self.reporter.turn(Instant::now());
+            match self.executor.store.open_lane(ownership).await {
+                Ok(mut lane) => {
+                    self.reporter.store_succeeded(StoreCall::Own);
+                    if let Some(max_bytes) = self.executor.publisher.capabilities().max_event_bytes {
+                        lane.limit_event_bytes(max_bytes);
+                    }
+                    return Some(lane);
+                }
+                Err(error) => self.reporter.store_failed(StoreCall::Own, &error),
+            }
+            pause(STORE_RETRY, shutdown).await;
+        }
+        None
+    }
+
+    /// A restarted database may have lost recent ownership changes. Releasing first gives the next lease newer tokens.
+    async fn release_after_restart(&mut self, ownership: &Ownership, shutdown: &CancellationToken) {
+        while !shutdown.is_cancelled() {
+            self.reporter.turn(Instant::now());
+            let Err(error) = self.executor.store.release(ownership).await else { return };
+            self.reporter.store_failed(StoreCall::Own, &error);
+            if error.kind() != StoreErrorKind::Unavailable {
+                return;
+            }
+            pause(STORE_RETRY, shutdown).await;
+        }
+        self.release(ownership).await;
+    }
+
+    async fn release(&mut self, ownership: &Ownership) {
+        let failure = "failed to release the route lease; leaving it to expire";
+        best_effort(self.name(), CLOSE_TIMEOUT, self.executor.store.release(ownership), failure).await;
+    }
+}
+
+async fn best_effort<T>(route: &str, limit: Duration, call: impl Future<Output = StoreResult<T>>, failure: &str) {
+    let error = match timeout(limit, call).await {
+        Ok(Ok(_)) => return,
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!("no response within {limit:?}"),
+    };
+    tracing::warn!(route, error, "{failure}");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_can_be_spawned() {
+        fn needs_send<T: Send>(_: impl FnOnce(Route) -> T) {}
+        needs_send(|route| route.run(std::future::pending()));
+    }
+}

@@ -1,0 +1,41 @@
+//! Measures the time from a read until the last of its events is settled.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::health::Counters;
+
+/// What one read brought, from then until the last of its events has left. An event leaves when it is settled, when an
+/// attempt fails and it waits for a retry, and when it is dropped from memory.
+#[derive(Debug)]
+pub(crate) struct BatchTimer {
+    counters: Arc<Counters>,
+    begun: Instant,
+    /// Microseconds after `begun` until the last settle, plus 1; 0 when nothing was settled.
+    last_settle: AtomicU64,
+}
+
+impl BatchTimer {
+    pub(crate) fn begin(counters: &Arc<Counters>, now: Instant) -> Arc<Self> {
+        Arc::new(Self { counters: Arc::clone(counters), begun: now, last_settle: AtomicU64::new(0) })
+    }
+
+    /// One of its events is settled.
+    pub(crate) fn settled(timer: Option<&Arc<Self>>, now: Instant) {
+        if let Some(timer) = timer {
+            let micros = u64::try_from(now.saturating_duration_since(timer.begun).as_micros()).unwrap_or(u64::MAX);
+            timer.last_settle.fetch_max(micros.saturating_add(1), Relaxed);
+        }
+    }
+}
+
+impl Drop for BatchTimer {
+    fn drop(&mut self) {
+        if let Some(micros) = self.last_settle.load(Relaxed).checked_sub(1) {
+            self.counters.recorded.batches.observe(Duration::from_micros(micros));
+        }
+    }
+}

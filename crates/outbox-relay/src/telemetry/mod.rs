@@ -1,0 +1,15 @@
+//! Counters, status and throttled logging for routes.
+
+mod batch_timer;
+mod health;
+pub(crate) mod histogram;
+mod log_limit;
+mod outage_log;
+pub(crate) mod recorded;
+mod reporter;
+
+pub(crate) use self::batch_timer::BatchTimer;
+pub use self::health::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
+pub(crate) use self::log_limit::LogLimit;
+pub(crate) use self::outage_log::OutageLog;
+pub(crate) use self::reporter::{Lines, Reporter, StoreCall};

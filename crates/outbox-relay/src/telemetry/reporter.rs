@@ -1,0 +1,275 @@
+//! What a route tells: status, counters, heartbeat, observers, and log lines that could become many.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{Buckets, StoreError, StoreErrorKind};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::health::{Counters, DestinationState, Gauges, Pulse, RouteHealth, RouteStatus};
+use super::log_limit::{LINES, LogLimit};
+use super::outage_log::OutageLog;
+use crate::observer::Observers;
+
+/// Kinds of calls of the store. That one works says nothing about another: a right, a lock or a broken index may
+/// stop one of them alone.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum StoreCall {
+    /// Acquiring, confirming and opening a lane.
+    Own,
+    Read,
+    Refill,
+    Sweep,
+    Settle,
+    WriteBack,
+    Refresh,
+    ResetCrashes,
+    Renew,
+    /// Taking more of the route and giving some of it back.
+    Rebalance,
+    /// Writing down what others have locked, when it leaves no room for anything else.
+    Locked,
+    /// A read that has neither finished nor timed out yet.
+    Overdue,
+}
+
+/// The route is not ready while a read has been running for this long.
+const READ_OVERDUE: Duration = Duration::from_secs(5);
+
+/// How often it is said that events are locked.
+const LOCKED_LINES: Duration = Duration::from_secs(60);
+
+/// Kinds of log lines of which only the first ones of a period are written in full.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lines {
+    /// An attempt failed, or an event becomes a dead letter.
+    Events,
+    /// A topic is paused or works again.
+    Topics,
+    /// Found only by the full sweep.
+    Sweep,
+    /// A panic of the publisher.
+    Panics,
+    /// A write-back or a deletion that the database refuses.
+    Refused,
+    /// Published events without a copy.
+    History,
+}
+
+impl Lines {
+    const ALL: [(Self, &'static str); 6] = [
+        (Self::Events, "failed attempts and dead letters"),
+        (Self::Topics, "paused and resumed topics"),
+        (Self::Sweep, "events found only by the full sweep"),
+        (Self::Panics, "publisher panics"),
+        (Self::Refused, "rejected database writes"),
+        (Self::History, "failed history inserts"),
+    ];
+}
+
+#[derive(Debug)]
+pub(crate) struct Reporter {
+    route: String,
+    status: watch::Sender<RouteStatus>,
+    pub(crate) counters: Arc<Counters>,
+    pub(crate) gauges: Arc<Gauges>,
+    pulse: Arc<Pulse>,
+    pub(crate) observers: Observers,
+    store_log: OutageLog,
+    /// The kinds of calls that do not work now, with the last error of each.
+    failing: BTreeMap<StoreCall, String>,
+    limits: [LogLimit; Lines::ALL.len()],
+    /// Set while locked events are being reported.
+    locked_log: Option<LogLimit>,
+}
+
+impl Reporter {
+    pub(crate) fn new(route: &str) -> Self {
+        // Not ready until the database has answered once.
+        let unreached = "not reached yet".to_owned();
+        let connecting = RouteStatus { store_error: Some(unreached.clone()), ..RouteStatus::default() };
+        Self {
+            route: route.to_owned(),
+            status: watch::Sender::new(connecting),
+            counters: Arc::new(Counters::default()),
+            gauges: Arc::new(Gauges::default()),
+            pulse: Arc::new(Pulse::default()),
+            observers: Observers::new(route),
+            store_log: OutageLog::new("the database", route),
+            failing: BTreeMap::from([(StoreCall::Own, unreached)]),
+            limits: std::array::from_fn(|_| LogLimit::new(LINES)),
+            locked_log: None,
+        }
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<RouteStatus> {
+        self.status.subscribe()
+    }
+
+    pub(crate) fn health(&self) -> RouteHealth {
+        let (counters, gauges) = (Arc::clone(&self.counters), Arc::clone(&self.gauges));
+        RouteHealth::new(self.route.clone(), self.subscribe(), counters, gauges, Arc::clone(&self.pulse))
+    }
+
+    fn update(&self, change: impl FnOnce(&mut RouteStatus)) {
+        self.status.send_if_modified(|status| {
+            let before = status.clone();
+            change(status);
+            *status != before
+        });
+    }
+
+    pub(crate) fn owner(&self, buckets: Buckets) {
+        self.update(|status| {
+            (status.owner, status.buckets, status.leads) = (!buckets.is_empty(), buckets.len(), buckets.contains(0));
+        });
+    }
+
+    /// Relays with other routes are at work, and how ours differ; `None` when they are not.
+    pub(crate) fn standby(&self, difference: Option<String>) {
+        self.update(|status| status.standby = difference);
+    }
+
+    pub(crate) fn ended(&self) {
+        self.update(|status| status.ended = true);
+    }
+
+    pub(crate) fn destination(&self, state: DestinationState) {
+        self.update(|status| status.destination = state);
+    }
+
+    pub(crate) fn store_failed(&mut self, call: StoreCall, error: &StoreError) {
+        let text = error.to_string();
+        self.store_log.failed(Instant::now(), error.kind().as_str(), &text);
+        self.failing.insert(call, text);
+        self.tell_store();
+    }
+
+    /// Reports an overdue read as an outage that began with the read. `started` is `None` if no read is in flight.
+    pub(crate) fn reading(&mut self, started: Option<Instant>, now: Instant) {
+        match started.filter(|started| now - *started >= READ_OVERDUE) {
+            None => self.store_succeeded(StoreCall::Overdue),
+            Some(_) if self.failing.contains_key(&StoreCall::Overdue) => {}
+            Some(started) => {
+                let text = format!("reading events: no response for more than {READ_OVERDUE:?}");
+                self.store_log.failed(started, StoreErrorKind::Unavailable.as_str(), &text);
+                self.failing.insert(StoreCall::Overdue, text);
+                self.tell_store();
+            }
+        }
+    }
+
+    pub(crate) fn store_succeeded(&mut self, call: StoreCall) {
+        if self.failing.remove(&call).is_some() {
+            self.tell_store();
+        }
+    }
+
+    /// Others have locked the rows of so many events for long, so that what became of these can't be written down. `is_full` when
+    /// they leave no room for anything else.
+    pub(crate) fn locked(&mut self, events: usize, is_full: bool, now: Instant) {
+        self.update(|status| status.locked = events);
+        let route = &self.route;
+        if events == 0 {
+            if self.locked_log.take().is_some() {
+                tracing::info!(route, "events are no longer locked");
+            }
+        } else if self.locked_log.get_or_insert_with(|| LogLimit::once_per(LOCKED_LINES)).permit(now) {
+            tracing::warn!(
+                route,
+                events,
+                "cannot delete or update sent events; end the transaction that locks them, or check the log for database errors"
+            );
+        }
+        if events > 0 && is_full {
+            let text = format!(
+                "{events} events that were sent can't be deleted, and nothing else has room: another session has locked them, or \
+                 the database refuses it"
+            );
+            self.failing.insert(StoreCall::Locked, text);
+            self.tell_store();
+        } else {
+            self.store_succeeded(StoreCall::Locked);
+        }
+    }
+
+    /// The session ends, and leaves so many locked events behind.
+    pub(crate) fn leaves_locked(&mut self, events: usize) {
+        if events > 0 {
+            let route = &self.route;
+            tracing::warn!(route, events, "confirmed events that could not be deleted will be sent again");
+        }
+        self.locked_log = None;
+        self.update(|status| status.locked = 0);
+        self.store_succeeded(StoreCall::Locked);
+    }
+
+    /// The database answers and no session is under way whose calls could fail.
+    pub(crate) fn store_reachable(&mut self) {
+        self.failing.clear();
+        self.tell_store();
+    }
+
+    /// What stands between the route and the database, if anything.
+    pub(crate) fn store_error(&self) -> Option<String> {
+        self.failing.values().next().cloned()
+    }
+
+    fn tell_store(&mut self) {
+        let error = self.store_error();
+        if error.is_none() {
+            self.store_log.works(Instant::now());
+        }
+        self.update(|status| status.store_error = error);
+    }
+
+    /// Whether one more line of this kind may be written in full.
+    pub(crate) fn may_log(&mut self, lines: Lines, now: Instant) -> bool {
+        let at = Lines::ALL.iter().position(|(kind, _)| *kind == lines);
+        at.and_then(|at| self.limits.get_mut(at)).is_none_or(|limit| limit.permit(now))
+    }
+
+    /// A turn of a loop: it is alive, and what was left out of the log is counted there.
+    pub(crate) fn turn(&mut self, now: Instant) {
+        self.pulse.beat(now);
+        for (limit, (_, what)) in self.limits.iter_mut().zip(Lines::ALL) {
+            if let Some(lines) = limit.take_left_out(now) {
+                tracing::warn!(route = self.route, lines, "suppressed log messages about {what}");
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::StoreErrorKind;
+
+    use super::*;
+
+    #[test]
+    fn a_call_that_works_does_not_hide_another_that_fails() {
+        let mut reporter = Reporter::new("orders");
+        let status = reporter.subscribe();
+        let error = || status.borrow().store_error.clone();
+        reporter.store_reachable();
+        assert_eq!(error(), None);
+        reporter.store_failed(StoreCall::Read, &StoreError::new(StoreErrorKind::Unprepared, "no table"));
+        for works in [StoreCall::Renew, StoreCall::Settle, StoreCall::WriteBack] {
+            reporter.store_succeeded(works);
+            assert_eq!(error().as_deref(), Some("no table"));
+        }
+        reporter.store_succeeded(StoreCall::Read);
+        assert_eq!(error(), None);
+    }
+
+    #[test]
+    fn each_kind_of_line_has_a_limit_of_its_own() {
+        let now = Instant::now();
+        let mut reporter = Reporter::new("orders");
+        for (lines, _) in Lines::ALL {
+            assert_eq!((0..100).filter(|_| reporter.may_log(lines, now)).count(), 20, "{lines:?}");
+        }
+    }
+}
