@@ -194,3 +194,6 @@ impl<'a> Pipeline<'a> {
         Gauges::set(&gauges.refused_write_backs, self.completion.refused_writes());
     }
 }
+
+#[cfg(test)]
+mod simulation;
