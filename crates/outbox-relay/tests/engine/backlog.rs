@@ -142,3 +142,27 @@ async fn a_topic_that_stays_paused_for_long_is_read_rarely() {
     assert!(reads <= polls + 11 * 50, "{reads} reads, {polls} of them polls");
     running.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn backlog_of_fifty_aggregates_is_read_once() {
+    let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(MILLI)));
+    insert(&store, (0..20_000).map(|n| n % 50));
+    let running = run(config(), &store, &publisher);
+    settled(&store).await;
+    assert_once_in_order(&store, &publisher, 20_000);
+    assert_eq!(running.health.counters().spilled.load(Relaxed), 0);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn prefetch_of_slow_aggregates_does_not_starve_a_later_one() {
+    let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(SECOND)));
+    insert(&store, (0..9_000).map(|n| n % 25));
+    let last = store.insert(&event("last"));
+    let running = run(config(), &store, &publisher);
+    elapse(2 * SECOND).await;
+    assert!(publisher.delivered_ids().contains(&last.id));
+    settled(&store).await;
+    assert_once_in_order(&store, &publisher, 9_001);
+    running.stop().await;
+}

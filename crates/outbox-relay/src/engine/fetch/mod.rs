@@ -22,6 +22,9 @@ const LINGER: (Duration, Duration) = (Duration::from_millis(2), Duration::from_s
 /// Reads continue while nothing can be published, because they detect a failover or restore that invalidates the queue.
 const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How long prefetched events may keep the stage from reading the events of other aggregates.
+const MAX_PREFETCH_STALL: Duration = Duration::from_secs(1);
+
 const SWEEP_RETRY: Duration = Duration::from_secs(5);
 
 /// A sweep is followed by a pause of 50 times its duration, up to this limit.
@@ -39,6 +42,8 @@ pub(super) struct Fetch {
     next_read: Option<Instant>,
     read_started: Instant,
     size: FetchSize,
+    /// Set while the queue has no room for a read.
+    shed_at: Option<Instant>,
     refilled_last: bool,
     swept_last: bool,
     was_full: bool,
@@ -57,6 +62,7 @@ impl Fetch {
             next_read: Some(cx.now),
             read_started: cx.now,
             size: FetchSize::new(cx.config.batch_size, cx.config.queue_events),
+            shed_at: None,
             refilled_last: false,
             swept_last: false,
             was_full: false,
@@ -66,8 +72,8 @@ impl Fetch {
         }
     }
 
-    pub(super) fn deadlines(&self) -> [Option<Instant>; 2] {
-        [self.next_read, Some(self.next_sweep)]
+    pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
+        [self.next_read, self.shed_at, Some(self.next_sweep)]
     }
 
     /// Whether the last forward read found nothing.
@@ -113,8 +119,12 @@ impl Fetch {
             let (route, aggregates) = (&cx.config.name, cx.queue.spilled_keys());
             tracing::warn!(route, aggregates, "too many waiting aggregates; pausing reads until some are published");
         }
+        if self.shed_at.take_if(|at| *at <= cx.now).is_some() {
+            cx.queue.shed_prefetch();
+        }
         let active = cx.queue.active();
         let has_room = self.size.is_low(active.events) && active.bytes < cx.config.max_batch_bytes;
+        self.shed_at = (is_flowing && !has_room).then(|| self.shed_at.unwrap_or(cx.now + MAX_PREFETCH_STALL));
         let is_useful = is_flowing || !cx.queue.has_ready() || cx.now - self.read_started >= OUTAGE_READ_INTERVAL;
         let forward = self.next_read.is_some_and(|at| at <= cx.now) && has_room && is_useful && !is_full;
         // Sweep pages alternate with reads, and refills with forward reads, so that none starves.

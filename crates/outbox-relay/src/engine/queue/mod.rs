@@ -37,6 +37,10 @@ const DUE_TOLERANCE: Duration = Duration::from_millis(500);
 /// Events per paused topic that a refresh checks for deletion.
 const REFRESHED_PER_TOPIC: usize = 100;
 
+/// While nothing is spilled, one key may prefetch this fraction of `queue_events`. A backlog spread over at least this
+/// many aggregates is then read only once.
+const PREFETCH_KEYS: usize = 32;
+
 /// The limits of one batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
@@ -174,7 +178,8 @@ impl Queue {
         for claimed in events {
             let (key, id) = (claimed.key, claimed.envelope.id);
             let follows_spilled = self.is_ordered && self.spill.is_ahead_of(key, id);
-            if follows_spilled || !self.insert(claimed, EVENTS_PER_KEY, now) {
+            let prefetch = if self.spill.len() == 0 { self.budget.events / PREFETCH_KEYS } else { 0 };
+            if follows_spilled || !self.insert(claimed, prefetch.max(EVENTS_PER_KEY), now) {
                 self.drop_event(key, id);
                 self.refill_if_low(key);
             }
@@ -396,6 +401,14 @@ impl Queue {
     pub(super) fn hold(&mut self, key: u64) {
         self.keys.update(key, |queue| queue.is_held = true);
         self.spill_after(key, 0);
+    }
+
+    /// Spills prefetched events, so that reads can continue past a few slow keys.
+    pub(super) fn shed_prefetch(&mut self) {
+        let keys = self.keys.iter().filter(|(key, queue)| queue.events.len() > self.spill.share(*key));
+        for key in keys.map(|(key, _)| key).collect::<BTreeSet<_>>() {
+            self.spill_after(key, self.spill.share(key));
+        }
     }
 
     fn spill_after(&mut self, key: u64, keep: usize) {
