@@ -48,16 +48,21 @@ use tokio::sync::Mutex as AsyncMutex;
 /// `Rejected`, those of the same aggregate in the same call are not begun (`Unavailable`).
 ///
 /// # Cancel safety
-/// Writing happens beside the runtime. When the future is dropped, a line that is being written may still appear,
-/// none after it; the next call waits for it.
+/// Writing happens beside the runtime. When the future is dropped, the write in progress may still complete,
+/// but no later one starts. The next call waits for it.
 pub struct StdoutPublisher {
     out: Arc<AsyncMutex<Out>>,
     closed: AtomicBool,
     timeout: Duration,
 }
 
+/// `PIPE_BUF`: writes up to this size do not interleave with those of another process on the same pipe.
+const ATOMIC_WRITE_BYTES: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
+
 struct Out {
     writer: Box<dyn Write + Send>,
+    /// Whole lines are combined into writes of at most this size. Zero unless the writer is known to be unbuffered.
+    chunk_bytes: usize,
     /// The last line broke off: begin the next one with a line break.
     torn: bool,
     /// The same output to be read, where it is a file.
@@ -90,12 +95,16 @@ impl StdoutPublisher {
             use std::os::windows::io::AsHandle;
             std::fs::File::from(io::stdout().as_handle().try_clone_to_owned()?)
         };
-        Ok(Self::from_writer(file))
+        Ok(Self::chunked(file, ATOMIC_WRITE_BYTES))
     }
 
     /// Writes to any writer. It may block; it is flushed before anything is confirmed.
     pub fn from_writer(writer: impl Write + Send + 'static) -> Self {
-        let out = Out { writer: Box::new(writer), torn: false, written: None };
+        Self::chunked(writer, 0)
+    }
+
+    fn chunked(writer: impl Write + Send + 'static, chunk_bytes: usize) -> Self {
+        let out = Out { writer: Box::new(writer), chunk_bytes, torn: false, written: None };
         Self { out: Arc::new(AsyncMutex::new(out)), closed: AtomicBool::new(false), timeout: Self::DEFAULT_TIMEOUT }
     }
 
@@ -149,27 +158,31 @@ impl Publisher for StdoutPublisher {
         if events.is_empty() {
             return report;
         }
-        let out = match self.lock().await {
+        let mut out = match self.lock().await {
             Ok(out) => out,
             Err(error) => return PublishReport::all_failed(events.len(), &error),
         };
-        let mut lines = Vec::with_capacity(events.len());
+        let mut text = Vec::with_capacity(events.iter().map(Envelope::bytes).sum());
+        let (mut indices, mut offsets) = (Vec::new(), vec![0]);
         let mut held_back = HashSet::new();
         for (index, event) in events.iter().enumerate() {
             let aggregate = (event.aggregate_type.as_str(), event.aggregate_id.as_str());
-            match encode(event) {
-                _ if held_back.contains(&aggregate) => report.set(index, Err(out_of_turn())),
-                Ok(line) => lines.push((index, line)),
+            let start = text.len();
+            match if held_back.contains(&aggregate) { Err(out_of_turn()) } else { encode(event, &mut text) } {
+                Ok(()) => {
+                    indices.push(index);
+                    offsets.push(text.len());
+                }
                 Err(error) => {
+                    text.truncate(start);
                     held_back.insert(aggregate);
                     report.set(index, Err(error));
                 }
             }
         }
-        let indices: Vec<usize> = lines.iter().map(|(index, _)| *index).collect();
         let progress = StopOnDrop(Arc::new(Mutex::new(Progress::default())));
         let shared = Arc::clone(&progress.0);
-        let writing = tokio::task::spawn_blocking(move || out.write_lines(&lines, &shared));
+        let writing = tokio::task::spawn_blocking(move || out.write_lines(&text, &offsets, &shared));
         let stop = match tokio::time::timeout(self.timeout, writing).await {
             Ok(Ok(stop)) => stop,
             Ok(Err(_panicked)) => Some(PublishError::new(ErrorKind::Unavailable, "the writer panicked")),
@@ -226,13 +239,9 @@ impl Drop for StopOnDrop {
     }
 }
 
-trait WriteLines {
-    fn write_lines(self, lines: &[(usize, Vec<u8>)], progress: &Mutex<Progress>) -> Option<PublishError>;
-}
-
-impl WriteLines for tokio::sync::OwnedMutexGuard<Out> {
-    /// Writes line by line, each flushed; `None` when all went well, otherwise why it ended early.
-    fn write_lines(mut self, lines: &[(usize, Vec<u8>)], progress: &Mutex<Progress>) -> Option<PublishError> {
+impl Out {
+    /// Writes and flushes `text`, whose line `n` is `offsets[n]..offsets[n + 1]`. Returns the error that stopped it.
+    fn write_lines(&mut self, text: &[u8], offsets: &[usize], progress: &Mutex<Progress>) -> Option<PublishError> {
         let with = |change: &dyn Fn(&mut Progress)| {
             let mut progress = progress.lock().unwrap_or_else(PoisonError::into_inner);
             change(&mut progress);
@@ -242,33 +251,37 @@ impl WriteLines for tokio::sync::OwnedMutexGuard<Out> {
         if let Some(Ok(torn)) = self.written.as_mut().map(breaks_off) {
             self.torn = torn;
         }
-        for (place, (_, line)) in lines.iter().enumerate() {
-            // Under one lock: either the caller sees this line as begun, or it is not begun.
-            if with(&|progress| progress.begun += usize::from(!progress.stopped)) {
+        let mut first = 0;
+        while first + 1 < offsets.len() {
+            let start = offsets[first];
+            let lines_ending_by = |offset: usize| offsets.partition_point(|end| *end <= offset) - 1;
+            let end = lines_ending_by(start + self.chunk_bytes).max(first + 1);
+            // Under one lock: either the caller sees these lines as started, or they never start.
+            if with(&|progress| progress.begun = if progress.stopped { first } else { end }) {
                 return None;
             }
-            if let Err((written, error)) = self.write_line(line) {
-                if written == 0 {
-                    with(&|progress| progress.begun = place);
-                }
+            if let Err((written, error)) = self.write_chunk(&text[start..offsets[end]]) {
+                let begun = offsets.partition_point(|offset| *offset < start + written);
+                // If all bytes were written, the flush failed.
+                let flushed = if start + written == offsets[end] { first } else { lines_ending_by(start + written) };
+                with(&|progress| (progress.begun, progress.flushed) = (begun, flushed));
                 let detail = "the output can't be written";
                 return Some(PublishError::new(ErrorKind::Unavailable, detail).with_source(error));
             }
-            with(&|progress| progress.flushed = place + 1);
+            with(&|progress| progress.flushed = end);
+            first = end;
         }
         None
     }
-}
 
-impl Out {
-    /// Writes one line with its line break and flushes it; on failure tells how many bytes of it may be out.
-    fn write_line(&mut self, line: &[u8]) -> Result<(), (usize, io::Error)> {
+    /// Writes and flushes whole lines. An error includes the number of bytes written.
+    fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), (usize, io::Error)> {
         if self.torn {
             self.write_all(b"\n").map_err(|(_, error)| (0, error))?;
             self.torn = false;
         }
-        self.write_all(line).inspect_err(|(written, _)| self.torn = *written > 0)?;
-        self.writer.flush().map_err(|error| (line.len(), error))
+        self.write_all(chunk).inspect_err(|(written, _)| self.torn = *written > 0 && chunk[written - 1] != b'\n')?;
+        self.writer.flush().map_err(|error| (chunk.len(), error))
     }
 
     fn write_all(&mut self, bytes: &[u8]) -> Result<(), (usize, io::Error)> {
@@ -321,8 +334,8 @@ struct Line<'a> {
     headers: &'a outbox_core::Headers,
 }
 
-/// One event as one line, line break included.
-fn encode(event: &Envelope) -> Result<Vec<u8>, PublishError> {
+/// Appends an event and its line break.
+fn encode(event: &Envelope, line: &mut Vec<u8>) -> Result<(), PublishError> {
     let rejected = |detail: &str| PublishError::new(ErrorKind::Rejected, detail);
     let head = Line {
         event_id: event.event_id,
@@ -333,8 +346,8 @@ fn encode(event: &Envelope) -> Result<Vec<u8>, PublishError> {
         content_type: event.payload.content_type(),
         headers: &event.headers,
     };
-    let mut line =
-        serde_json::to_vec(&head).map_err(|error| rejected("the event can't be written as JSON").with_source(error))?;
+    serde_json::to_writer(&mut *line, &head)
+        .map_err(|error| rejected("the event can't be written as JSON").with_source(error))?;
     line.pop(); // the closing brace: the payload follows
     match &event.payload {
         Payload::Json(json) => {
@@ -350,7 +363,7 @@ fn encode(event: &Envelope) -> Result<Vec<u8>, PublishError> {
         }
     }
     line.extend_from_slice(b"}\n");
-    Ok(line)
+    Ok(())
 }
 
 #[cfg(test)]

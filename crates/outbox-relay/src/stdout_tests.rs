@@ -201,3 +201,21 @@ async fn a_reader_that_does_not_read_blocks_neither_the_runtime_nor_the_truth() 
     // The line that was under way came, the one that was not begun did not.
     assert_eq!(out.text().lines().count(), 2);
 }
+
+#[tokio::test]
+async fn combined_writes_confirm_only_complete_lines() {
+    let mut line = Vec::new();
+    encode(&json("1"), &mut line).unwrap();
+    for (written, expected, lines) in [
+        (5, ["unconfirmed", "unavailable", "unavailable"], 2),
+        (line.len(), ["ok", "unavailable", "unavailable"], 2),
+        (line.len() + 5, ["ok", "unconfirmed", "unavailable"], 3),
+        (usize::MAX, ["ok", "ok", "unavailable"], 3),
+    ] {
+        let out = Scripted::new(&[Ok(written), Err(io::ErrorKind::StorageFull)]);
+        let publisher = StdoutPublisher::chunked(out.clone(), 3 * line.len() - 1);
+        assert_eq!(kinds(publisher.publish(&[json("1"), json("2"), json("3")]).await, 3), expected);
+        assert_eq!(kinds(publisher.publish(&[json("4")]).await, 1), ["ok"]);
+        assert_eq!(out.text().lines().count(), lines, "after {written} bytes");
+    }
+}
