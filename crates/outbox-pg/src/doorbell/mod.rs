@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{Beat, ConfigError, WakeCause, Wakeup};
+use outbox_core::{Backoff, Beat, ConfigError, WakeCause, Wakeup};
 use tokio::time::{Instant, sleep};
 
 use self::listener::{ListenError, Listener};
@@ -30,9 +30,8 @@ use crate::db::schema::SchemaName;
 /// make each of them notify.
 const LINGER: Duration = Duration::from_millis(20);
 
-/// Between two tries for the key while producers hold it, each with a read: twice as long each time that nothing is found.
-/// Beside a busy relay an idle one would else cost the database more than its own work is worth.
-const BUSY_PAUSES: RangeInclusive<Duration> = Duration::from_millis(2)..=Duration::from_millis(50);
+/// The delay between lock attempts while producers hold the lock. Each attempt costs a read, so it grows while reads are empty.
+const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// How often a sleeping relay may read without having been rung: below it would read all the time, and above clocks overflow.
 const FALLBACKS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
@@ -162,7 +161,7 @@ impl Doorbell {
         // A ring wakes all relays together: the fallback parts them again.
         let (opened, beat) = (Instant::now(), Beat::new(self.fallback, fastrand::f64()));
         let mut rate = NotifyRate::default();
-        let (mut pause, mut found) = (*BUSY_PAUSES.start(), self.routes.found());
+        let (mut attempt, mut found) = (1_u32, self.routes.found());
         // A commit has rung, and what it told of is not all read yet.
         let (mut cause, mut is_rung) = (WakeCause::Check, false);
         loop {
@@ -180,8 +179,8 @@ impl Doorbell {
                     if matches!(answer, Ok(Key::Busy)) {
                         rate.kept_awake();
                         let is_quiet = std::mem::replace(&mut found, self.routes.found()) == found;
-                        pause = if is_quiet { (pause * 2).min(*BUSY_PAUSES.end()) } else { *BUSY_PAUSES.start() };
-                        sleep(pause).await;
+                        attempt = if is_quiet { attempt.saturating_add(1) } else { 1 };
+                        sleep(BUSY_BACKOFF.delay(attempt)).await;
                     }
                     answer.map(Seen::Answer)
                 }

@@ -5,15 +5,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Activity, WakeCause, Wakeup};
+use outbox_core::{Activity, Backoff, WakeCause, Wakeup};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::state::Seen;
 
-/// The pauses of a route that polls: short behind an event, longer when nothing comes.
-const SHORTEST_POLL: Duration = Duration::from_millis(2);
-const LONGEST_POLL: Duration = Duration::from_millis(50);
+/// The polling interval, which grows while reads are empty.
+const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// What routes are told.
 #[derive(Debug, Clone, Copy)]
@@ -184,7 +183,7 @@ pub(super) struct RouteWakeup {
     call: watch::Receiver<Call>,
     /// The latest call when the last read began.
     read: u64,
-    poll: Duration,
+    attempt: u32,
     /// When the poll that was begun ends: a dropped `wait` must not begin anew.
     due: Option<Instant>,
 }
@@ -197,7 +196,7 @@ impl RouteWakeup {
             known.len() - 1
         };
         let call = routes.call.subscribe();
-        Self { routes: Arc::clone(routes), place, call, read: 0, poll: SHORTEST_POLL, due: None }
+        Self { routes: Arc::clone(routes), place, call, read: 0, attempt: 1, due: None }
     }
 }
 
@@ -209,7 +208,7 @@ impl Wakeup for RouteWakeup {
         let cause = loop {
             let Call { number, awake, cause } = *self.call.borrow_and_update();
             if number > self.read {
-                self.poll = SHORTEST_POLL;
+                self.attempt = 1;
                 break cause;
             }
             if !awake {
@@ -220,12 +219,12 @@ impl Wakeup for RouteWakeup {
                 }
                 continue;
             }
-            let poll = self.poll;
+            let poll = POLL_BACKOFF.delay(self.attempt);
             // A tenth of jitter keeps many relays from polling in step.
             let due = *self.due.get_or_insert_with(|| Instant::now() + poll.mul_f64(0.95 + 0.1 * fastrand::f64()));
             tokio::select! {
                 () = sleep_until(due) => {
-                    self.poll = (self.poll * 2).min(LONGEST_POLL);
+                    self.attempt = self.attempt.saturating_add(1);
                     break WakeCause::Poll;
                 }
                 // The sender lives as long as the routes that this wake-up holds.
@@ -247,7 +246,7 @@ impl Wakeup for RouteWakeup {
                 State::AtWork
             }
             Activity::Found => {
-                self.poll = SHORTEST_POLL;
+                self.attempt = 1;
                 State::AtWork
             }
             Activity::Resting => State::Resting,

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
-use outbox_core::ConfigError;
+use outbox_core::{Backoff, ConfigError};
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -20,8 +20,7 @@ use crate::db::session::{self, Begin};
 /// Between two rounds. Partitions are made three days ahead.
 const INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The first and the longest pause after something stood in the way, such as a long query over the history.
-const TRY_AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Consecutive failures before a warning; a brief lock conflict is normal.
 const WARN_AFTER: u32 = 3;
@@ -163,21 +162,19 @@ impl Retention {
     /// # Cancel safety
     /// Dropping the future closes the connection; each step is a transaction.
     pub async fn run(mut self) -> Infallible {
-        let (first, longest) = TRY_AGAIN;
-        let mut after_failure = first;
         loop {
-            let mut pause = after_failure;
-            match self.round().await {
+            let pause = match self.round().await {
                 Ok(()) => {
                     *self.progress.done() = Instant::now();
-                    (self.failures, self.logged, pause, after_failure) = (0, None, INTERVAL, first);
+                    (self.failures, self.logged) = (0, None);
+                    INTERVAL
                 }
                 Err(failure) => {
                     self.log_failure(failure);
-                    after_failure = (2 * after_failure).min(longest);
+                    RETRY_BACKOFF.delay(self.failures)
                 }
-            }
-            // Relays that were started together need not come together.
+            };
+            // Jitter spreads out relays that started together.
             sleep(pause.mul_f64(0.8 + 0.2 * fastrand::f64())).await;
         }
     }

@@ -2,11 +2,13 @@
 
 use std::time::Duration;
 
+use outbox_core::Backoff;
+
 /// The longest time for a read of ordinary size: 16 MiB over a slow link, or a page through many dead rows.
 pub(crate) const BASE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Doublings of the timeout: up to 10 minutes, in which a link of 2 MB/s brings the largest row there can be.
-const MAX_DOUBLINGS: u32 = 5;
+/// Up to about 10 minutes, enough for the largest possible row at 2 MB/s.
+const TIMEOUTS: Backoff = Backoff::new(BASE_TIMEOUT, Duration::from_secs(640));
 
 /// Steps by which the bytes are cut, a quarter each: from 16 MiB to one row alone.
 const MAX_STEPS: u32 = 12;
@@ -29,7 +31,7 @@ impl ReadLimit {
     }
 
     pub(crate) fn timeout(&self) -> Duration {
-        BASE_TIMEOUT * 2_u32.pow(self.steps.min(MAX_DOUBLINGS))
+        TIMEOUTS.delay(self.steps + 1)
     }
 
     /// Whether a read needs more time than the transaction's usual limit.

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::Bytes;
+use outbox_core::Backoff;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -23,8 +24,7 @@ const BATCH: usize = 512;
 /// How long the first span of a request waits for others.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// Pauses before a request is tried again, doubling from the first to the last.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// The publishers' end of the queue.
 #[derive(Debug, Clone)]
@@ -86,7 +86,7 @@ impl Exporter {
     async fn deliver(&mut self, batch: &mut Vec<Sent>, stop: &CancellationToken) -> bool {
         let spans = batch.len() as u64;
         let body = Bytes::from(request(&self.service, batch.drain(..)).encode_to_vec());
-        let (mut pause, longest) = PAUSES;
+        let mut attempts = 0_u32;
         loop {
             match self.collector.post(body.clone()).await {
                 Ok(left_out) => {
@@ -101,10 +101,10 @@ impl Exporter {
                 }
                 Err(Refused::ForNow(error)) => self.fails(&error),
             }
-            if stop.run_until_cancelled(sleep(pause)).await.is_none() {
+            attempts = attempts.saturating_add(1);
+            if stop.run_until_cancelled(sleep(RETRY_BACKOFF.delay(attempts))).await.is_none() {
                 return false;
             }
-            pause = longest.min(pause * 2);
         }
     }
 
