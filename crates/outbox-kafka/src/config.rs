@@ -466,5 +466,4 @@ pub(crate) fn extensions(config: &KafkaConfig) -> impl Iterator<Item = (&str, &s
 }
 
 #[cfg(test)]
-#[path = "config_tests.rs"]
 mod tests;

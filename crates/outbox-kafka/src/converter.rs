@@ -83,5 +83,4 @@ fn quote(text: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "converter_tests.rs"]
 mod tests;

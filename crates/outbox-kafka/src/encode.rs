@@ -83,5 +83,4 @@ fn varint_bytes(length: usize) -> usize {
 }
 
 #[cfg(test)]
-#[path = "encode_tests.rs"]
 mod tests;

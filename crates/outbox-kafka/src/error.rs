@@ -161,5 +161,4 @@ pub(crate) fn rejected(detail: String) -> PublishError {
 }
 
 #[cfg(test)]
-#[path = "error_tests.rs"]
 mod tests;

@@ -410,5 +410,4 @@ fn has_no_empty_token(template: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "config_tests.rs"]
 mod tests;

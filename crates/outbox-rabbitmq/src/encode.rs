@@ -117,5 +117,4 @@ pub(crate) fn rejected(detail: String) -> PublishError {
 }
 
 #[cfg(test)]
-#[path = "encode_tests.rs"]
 mod tests;

@@ -217,5 +217,4 @@ fn fault(message: &Message, fault: Fault<'_>, stage: Stage, detail: &str) -> Pub
 }
 
 #[cfg(test)]
-#[path = "verdict_tests.rs"]
 mod tests;

@@ -96,5 +96,4 @@ fn is_legal_name(name: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "attributes_tests.rs"]
 mod tests;

@@ -348,5 +348,4 @@ impl<'a> Url<'a> {
 }
 
 #[cfg(test)]
-#[path = "config_tests.rs"]
 mod tests;

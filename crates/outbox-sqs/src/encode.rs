@@ -99,5 +99,4 @@ fn too_large(body: usize, attributes: usize, max: usize) -> PublishError {
 }
 
 #[cfg(test)]
-#[path = "encode_tests.rs"]
 mod tests;

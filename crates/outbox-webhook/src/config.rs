@@ -375,5 +375,4 @@ fn refuse(errors: &mut Vec<ConfigError>, field: &'static str, problem: String) {
 }
 
 #[cfg(test)]
-#[path = "config_tests.rs"]
 mod tests;

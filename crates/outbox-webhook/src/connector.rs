@@ -268,5 +268,4 @@ impl AsyncWrite for Socket {
 }
 
 #[cfg(test)]
-#[path = "connector_tests.rs"]
 mod tests;

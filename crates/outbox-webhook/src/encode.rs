@@ -163,5 +163,4 @@ fn rejected(detail: String) -> PublishError {
 }
 
 #[cfg(test)]
-#[path = "encode_tests.rs"]
 mod tests;

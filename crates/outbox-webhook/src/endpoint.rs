@@ -238,5 +238,4 @@ fn climbs(path: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "endpoint_tests.rs"]
 mod tests;

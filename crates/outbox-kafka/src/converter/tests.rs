@@ -29,7 +29,8 @@ fn encode(event: &Envelope, config: &KafkaConfig) -> Result<Record, PublishError
 
 #[test]
 fn keys_and_values_match_debezium_byte_for_byte() {
-    for line in include_str!("../tests/golden/connect-converters.txt").lines().filter(|line| !line.starts_with('#')) {
+    for line in include_str!("../../tests/golden/connect-converters.txt").lines().filter(|line| !line.starts_with('#'))
+    {
         let case: Case = serde_json::from_str(line).unwrap();
         let deleted = case.payload.is_none();
         let text = case.payload.unwrap_or_else(|| "null".to_owned());
