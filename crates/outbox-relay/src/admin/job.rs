@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::{Instant, SystemTime};
 
-use outbox_core::EventId;
+use outbox_core::{Bisect, EventId};
 use outbox_pg::dead_letters::Redriven;
 use outbox_pg::history::Published;
 use outbox_pg::operator::{Changed, Operator, Selector};
@@ -43,8 +43,7 @@ pub(crate) struct Job {
     operator: Operator,
     dry_run: bool,
     ids: Redriven,
-    batch: usize,
-    max_batch: usize,
+    batch: Bisect,
     scan: Scan,
     progress: Progress,
 }
@@ -71,7 +70,7 @@ impl Job {
         let batch = change.batch_size.unwrap_or(u32::MAX).min(dead_letters::MAX_CHANGED) as usize;
         let progress = Progress { next: Some(change.after), until, ..Progress::default() };
         let (dry_run, scan) = (change.dry_run, Scan::default());
-        Ok(Self { database, action, selector, operator, dry_run, ids, batch, max_batch: batch, scan, progress })
+        Ok(Self { database, action, selector, operator, dry_run, ids, batch: Bisect::new(batch), scan, progress })
     }
 
     pub(crate) const fn progress(&self) -> &Progress {
@@ -147,14 +146,14 @@ impl Job {
     async fn redrive(&mut self, after: i64) -> Result<Changed> {
         let (conn, schema) = self.database.open().await?;
         loop {
-            let limit = u32::try_from(self.batch).unwrap_or(u32::MAX);
+            let limit = u32::try_from(self.batch.size()).unwrap_or(u32::MAX);
             let redrive = dead_letters::redrive(conn, schema, &self.selector, &self.operator, self.ids, after, limit);
             match insert(schema, redrive).await? {
                 Ok(changed) => {
-                    self.batch = self.max_batch.min(self.batch * 2);
+                    self.batch.succeeded();
                     return Ok(changed);
                 }
-                Err(_) if self.batch > 1 => self.batch /= 2,
+                Err(_) if limit > 1 => self.batch.failed(self.batch.size()),
                 Err(reason) => {
                     let rows = query(schema, dead_letters::list(conn, schema, &self.selector, after, 1)).await?;
                     self.progress.rejected.extend(rows.first().map(|row| rejection(row.event_id, &reason)));
@@ -183,12 +182,12 @@ impl Job {
         while let Some(id) = scan.pending.front().map(|row| row.id)
             && last.is_none_or(|last| last == id)
         {
-            let size = self.batch.min(scan.pending.len());
+            let size = self.batch.size().min(scan.pending.len());
             let batch = &scan.pending.make_contiguous()[..size];
             let replay = history::replay(conn, schema, &self.selector, &self.operator, self.ids, batch);
             let done = match insert(schema, replay).await? {
                 Ok(Some(count)) => {
-                    self.batch = self.max_batch.min(self.batch * 2);
+                    self.batch.succeeded();
                     affected += count as u64;
                     count
                 }
@@ -198,7 +197,7 @@ impl Job {
                     return Ok(Changed::new(affected, Some(id.saturating_sub(1))));
                 }
                 Err(_) if size > 1 => {
-                    self.batch = size / 2;
+                    self.batch.failed(size);
                     continue;
                 }
                 Err(reason) => {
