@@ -73,6 +73,12 @@ pub(crate) const STEPS: &[Step] = &[
         up: include_str!("../../migrations/20261225000002_enqueue_jsonb.up.sql"),
         down: include_str!("../../migrations/20261225000002_enqueue_jsonb.down.sql"),
     },
+    Step {
+        version: 20_261_225_000_004,
+        name: "capture",
+        up: include_str!("../../migrations/20261225000004_capture.up.sql"),
+        down: include_str!("../../migrations/20261225000004_capture.down.sql"),
+    },
 ];
 
 impl Step {

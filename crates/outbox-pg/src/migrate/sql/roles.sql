@@ -49,6 +49,7 @@ GRANT SELECT, INSERT, UPDATE, DELETE
 GRANT INSERT ON {schema}.dead_letters, {schema}.history TO {relay};
 -- To make partitions of the history and to drop old ones, without owning any.
 GRANT EXECUTE ON FUNCTION {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint) TO {relay};
+GRANT SELECT, UPDATE ON {schema}.capture_position TO {relay};
 -- To count dead letters, and to see that the tables are of the right version.
 GRANT SELECT (id) ON {schema}.dead_letters TO {relay};
 GRANT SELECT ON {schema}._sqlx_migrations TO {relay};
@@ -59,6 +60,7 @@ GRANT DELETE ON {schema}.scheduled TO {operator};
 GRANT UPDATE, DELETE ON {schema}.retries TO {operator};
 GRANT INSERT, UPDATE, DELETE ON {schema}.dead_letters TO {operator};
 GRANT DELETE ON {schema}.history TO {operator};
+GRANT INSERT, UPDATE ON {schema}.capture_position TO {operator};
 GRANT EXECUTE
   ON FUNCTION {schema}.redrive(uuid), {schema}.history_partitions(), {schema}.purge_history(timestamptz, bigint) TO {operator};
 -- When and who are not granted: they are the database's word.
@@ -68,7 +70,8 @@ GRANT INSERT (os_user, action, filter, affected, reason) ON {schema}.audit TO {r
 -- A reader sees everything and changes nothing.
 GRANT SELECT
   ON {schema}.events, {schema}.retries, {schema}.dead_letters, {schema}.history, {schema}.scheduled, {schema}.buckets,
-     {schema}.relays, {schema}.config_in_force, {schema}.audit, {schema}.all_events, {schema}._sqlx_migrations
+     {schema}.relays, {schema}.config_in_force, {schema}.audit, {schema}.all_events, {schema}._sqlx_migrations,
+     {schema}.capture_position
   TO {reader}, {operator};
 GRANT SELECT ON SEQUENCE {schema}.events_id_seq TO {reader}, {operator};
 
@@ -87,7 +90,7 @@ BEGIN
         FROM pg_catalog.pg_class AS c JOIN pg_catalog.pg_namespace AS n ON n.oid = c.relnamespace
        WHERE n.nspname = current_schema()
          AND (c.relname IN ('events', 'retries', 'dead_letters', 'history', 'scheduled', 'buckets', 'relays',
-                            'config_in_force', 'audit', 'all_events', '_sqlx_migrations')
+                            'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position')
               OR c.oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = 'history'::regclass))
       UNION ALL
       SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
