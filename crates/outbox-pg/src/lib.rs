@@ -5,6 +5,7 @@
 //! | a service that emits events | [`Outbox`], in your own transaction |
 //! | an idempotent consumer | [`inbox::Inbox`] |
 //! | a relay of your own | [`PgStore`], [`Doorbell`], [`Retention`], [`Sampler`] |
+//! | change data capture | the module `wal` (feature `wal`) |
 //! | a tool for operators | [`migrate`], [`check`], [`status`], and by state [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
 //!
 //! Events must be written on your transaction's `sqlx` connection, so the `sqlx` version is part of the public API.
@@ -18,6 +19,8 @@ pub mod migrate;
 mod producer;
 mod reader;
 mod store;
+#[cfg(feature = "wal")]
+pub mod wal;
 
 pub use admin::{blocked, check, dead_letters, history, operator, retries, scheduled, status};
 pub use db::config::PgConfig;

@@ -300,7 +300,7 @@ pub(crate) async fn audit(
     transaction: &mut PgConnection,
     schema: &SchemaName,
     action: &str,
-    selector: &Selector,
+    selector: &(impl Serialize + Sync),
     operator: &Operator,
     affected: u64,
 ) -> Result<(), sqlx::Error> {

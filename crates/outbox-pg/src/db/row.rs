@@ -11,7 +11,10 @@ use sqlx::{Row as _, ValueRef as _};
 use uuid::Uuid;
 
 /// PostgreSQL counts microseconds from 2000-01-01.
-const SECONDS_1970_TO_2000: u64 = 946_684_800;
+pub(crate) const SECONDS_1970_TO_2000: u64 = 946_684_800;
+
+/// Marks a row as unpublishable, also after a redrive. Capture sets it to `{"reason": "…"}` for malformed input.
+pub(crate) const DEFECT_HEADER: &str = "outbox-defect";
 
 /// Longer waits mean that an operator wrote `infinity` or the like; the next refresh looks again long before.
 const MAX_DUE_IN: Duration = Duration::from_secs(365 * 24 * 3600);
@@ -81,6 +84,7 @@ pub(crate) fn claimed(row: &PgRow) -> Result<Claimed, sqlx::Error> {
             BTreeMap::new()
         }),
     };
+    defects.extend(headers.get(DEFECT_HEADER).map(|value| defect_reason(value)));
     let created_at = timestamp(row, column::CREATED_AT)?.unwrap_or_else(|| {
         defects.push("created_at is not a finite time".to_owned());
         UNIX_EPOCH
@@ -100,6 +104,11 @@ pub(crate) fn claimed(row: &PgRow) -> Result<Claimed, sqlx::Error> {
         retrying: retrying(row, column::ATTEMPTS)?,
         defect: (!defects.is_empty()).then(|| defects.join("; ")),
     })
+}
+
+fn defect_reason(header: &str) -> String {
+    let value: serde_json::Value = serde_json::from_str(header).unwrap_or_default();
+    value["reason"].as_str().map_or_else(|| format!("the header {DEFECT_HEADER} is reserved"), str::to_owned)
 }
 
 /// The retry row beside an event, from the four columns from this place on: attempts, crashes, blocked, `due_in`.

@@ -48,6 +48,9 @@ pub struct Figures {
     pub oldest_xmin_age: Option<u64>,
     /// Rows of `events` that were deleted and not yet vacuumed, as the server counts them.
     pub dead_rows: Option<u64>,
+    /// The capture position and its replication slot, even if this process does not capture.
+    #[cfg(feature = "wal")]
+    pub capture: Option<crate::wal::CaptureStatus>,
 }
 
 /// Samples database gauges every 15 s on a dedicated connection.
@@ -158,6 +161,13 @@ impl Sampler {
         figures.oldest_writer_age = writers.map(|writers| self.writers.oldest(writers, Instant::now()));
         let vacuum = answer(vacuum(&mut asking, &self.schema).await, &mut refused)?;
         (figures.oldest_xmin_age, figures.dead_rows) = vacuum.unzip();
+        #[cfg(feature = "wal")]
+        if answer(may_read_capture(&mut asking, &self.schema).await, &mut refused)? == Some(true) {
+            match crate::wal::status(&mut asking, &self.schema).await {
+                Ok(status) => figures.capture = Some(status),
+                Err(error) => refused = refused.or_else(|| Some(error.to_string())),
+            }
+        }
         asking.rollback().await?;
 
         if refused != self.told {
@@ -196,6 +206,16 @@ async fn vacuum(conn: &mut PgConnection, schema: &SchemaName) -> Result<(u64, u6
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_vacuum.sql"))));
     let (age, dead): (i64, i64) = session::fetch_one(conn, query).await?;
     Ok((u64::try_from(age).unwrap_or(0), u64::try_from(dead).unwrap_or(0)))
+}
+
+/// Roles that were granted before the capture migration lack the privilege, which is not an error.
+#[cfg(feature = "wal")]
+async fn may_read_capture(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, sqlx::Error> {
+    sqlx::query_scalar(include_str!("sql/sample_capture.sql"))
+        .persistent(false)
+        .bind(schema.as_str())
+        .fetch_one(conn)
+        .await
 }
 
 /// Writers of the last round and when each was first seen.

@@ -1,0 +1,366 @@
+//! Operator commands that set up, inspect, repair and remove capture.
+
+use std::time::Duration;
+
+use outbox_core::ConfigError;
+use postgres_protocol::escape::escape_identifier;
+use serde_json::json;
+use sqlx::{PgConnection, Postgres, Transaction};
+use tokio::time::sleep;
+
+use super::backfill::Backfill;
+use super::checks::{findings, require_no_errors};
+use super::config::{CaptureConfig, TableMapping};
+use super::endpoints::Endpoints;
+use super::error::{CALL_TIMEOUT, CaptureError, Result};
+use super::position::{Lsn, Position};
+use super::source::Source;
+use super::state::{self, CaptureState, CaptureStatus, Observed, Stored, lock_row};
+use crate::admin::check::{Finding, Severity};
+use crate::admin::operator::{Operator, audit};
+use crate::db::config::PgConfig;
+use crate::db::schema::{SchemaName, filled};
+
+/// Interval between looks at a position that a command waits for.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+const DUPLICATE_OBJECT: &str = "42710";
+
+/// Where capture begins.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Start {
+    /// With the next commit. Existing rows are skipped.
+    #[default]
+    Now,
+    /// With the existing rows, copied in one transaction. The replication role must be able to read them.
+    Backfill {
+        /// The column that orders the rows of each table.
+        order_by: String,
+        /// Copies only rows in which that column is at least this value.
+        since: Option<String>,
+    },
+    /// Where the consumer of this slot stops. Events that it sent but did not confirm are delivered twice.
+    AfterSlot(String),
+}
+
+/// A step of [`CaptureAdmin::init`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum InitProgress {
+    /// A check found a risk.
+    Warning(Finding),
+    /// The slot is being created, which waits for open write transactions.
+    CreatingSlot,
+    /// The backfill has copied this many rows. They are not yet committed.
+    Copied(u64),
+    /// The other slot's consumer must keep running until it has confirmed this position.
+    AwaitingPosition(Lsn),
+    /// The other slot's consumer must now be stopped.
+    AwaitingStop,
+}
+
+/// Manages the slot and the position of one outbox. Changes are recorded in `audit`.
+///
+/// Each call opens its own connections, and can be cancelled and repeated. Calls that wait for other processes have no
+/// deadline. [`status`](Self::status), [`wait`](Self::wait) and [`remove`](Self::remove) use the stored slot, so they
+/// also work with the default [`CaptureConfig`].
+#[derive(Debug)]
+pub struct CaptureAdmin {
+    endpoints: Endpoints,
+    schema: SchemaName,
+    config: CaptureConfig,
+}
+
+impl CaptureAdmin {
+    /// Validates the connection strings. Does not connect.
+    ///
+    /// # Errors
+    /// Names the invalid field.
+    pub fn new(database: &PgConfig, config: &CaptureConfig) -> Result<Self, ConfigError> {
+        Ok(Self {
+            endpoints: Endpoints::new(database, config)?,
+            schema: database.schema.clone(),
+            config: config.clone(),
+        })
+    }
+
+    /// Returns the script that a database administrator runs before [`init`](Self::init). Does not connect.
+    ///
+    /// # Errors
+    /// Fails if the configuration is invalid.
+    pub fn setup_sql(&self) -> Result<String, CaptureError> {
+        self.config.validate()?;
+        let tables = self.config.tables.iter().map(TableMapping::quoted_name).collect::<Vec<_>>().join(", ");
+        let for_tables = if tables.is_empty() { String::new() } else { format!(" FOR TABLE {tables}") };
+        let (relay_role, wal_role) = self.endpoints.users()?;
+        let places = [
+            ("{publication}", &*escape_identifier(&self.config.slot)),
+            ("{for_tables}", &for_tables),
+            ("{relay_role}", &escape_identifier(&relay_role)),
+            ("{wal_role}", &escape_identifier(&wal_role)),
+        ];
+        let mut script = filled(self.schema.sql(include_str!("sql/setup.sql")).trim_start(), &places);
+        if self.config.message_prefix.is_some() && !self.config.public_messages {
+            script.push_str(&self.schema.sql(include_str!("sql/setup_messages.sql")));
+        }
+        Ok(script)
+    }
+
+    /// Checks both connections, the server settings, the publication, the mappings and the stored state.
+    ///
+    /// # Errors
+    /// Fails if a connection or a query fails. Other problems are returned as findings.
+    pub async fn check(&self) -> Result<Vec<Finding>, CaptureError> {
+        self.config.validate()?;
+        let (mut conn, source) = (self.endpoints.database().await?, self.endpoints.source().await?);
+        let mut found = findings(&mut conn, &self.schema, &self.config, &source.sender, Severity::Error).await?;
+        let state = self.observe(&mut conn).await.and_then(|observed| {
+            observed.require_server(&source.sender)?;
+            observed.stored.require_config(&self.config)?;
+            observed.gap(Some(&source.sender)).map_or(Ok(()), |gap| Err(CaptureError::gap(&gap.reason)))
+        });
+        found.extend(state.err().map(|error| Finding { severity: Severity::Error, text: error.to_string() }));
+        Ok(found)
+    }
+
+    /// Reads the status.
+    ///
+    /// # Errors
+    /// Fails if the connection or the query fails.
+    pub async fn status(&self) -> Result<CaptureStatus, CaptureError> {
+        state::status(&mut self.endpoints.database().await?, &self.schema).await
+    }
+
+    /// Creates the slot and turns capture on. Returns the number of backfilled rows, or `None` if it was already on.
+    ///
+    /// # Errors
+    /// Fails if a check fails, during a gap, or if the slot exists and was not created for this outbox.
+    pub async fn init(
+        &self,
+        start: &Start,
+        operator: &Operator,
+        mut progress: impl FnMut(InitProgress) + Send,
+    ) -> Result<Option<u64>, CaptureError> {
+        let Self { schema, config, .. } = self;
+        config.validate()?;
+        let (mut conn, mut source, observed) = self.connect_exclusively(Some(&config.slot)).await?;
+        if observed.stored.state != CaptureState::Off {
+            return observed.stored.require_config(config).map(|()| None);
+        }
+        observed.stored.require_slot(&config.slot)?;
+        if observed.slot.is_some() && observed.stored.slot.is_none() {
+            let problem = "exists and was not created for this outbox; choose another capture.slot";
+            return Err(CaptureError::refused(format!("replication slot {:?} {problem}", config.slot)));
+        }
+        for warning in require_no_errors(findings(&mut conn, schema, config, &source.sender, Severity::Error).await?)? {
+            progress(InitProgress::Warning(warning));
+        }
+        let mut backfill = None;
+        match start {
+            Start::Now => {}
+            Start::AfterSlot(other) => self.other_slot(&mut conn, other).await.map(drop)?,
+            Start::Backfill { order_by, since } => {
+                backfill
+                    .insert(Backfill { schema, config, order_by, since: since.as_deref() })
+                    .validate(&mut source)
+                    .await?;
+            }
+        }
+
+        let mut lsn = self.prepare_slot(&mut conn, &mut source, &observed, backfill.is_some(), &mut progress).await?;
+        if let Start::AfterSlot(other) = start {
+            lsn = self.await_handover(&mut conn, other, lsn, &mut progress).await?;
+        }
+        let timeout = if backfill.is_some() { Duration::ZERO } else { CALL_TIMEOUT };
+        let mut transaction = lock_row(&mut conn, schema, timeout).await?;
+        let copied = match backfill {
+            Some(backfill) => {
+                backfill.copy(&mut source, &mut transaction, |rows| progress(InitProgress::Copied(rows))).await?
+            }
+            None => 0,
+        };
+        let row = Stored { state: CaptureState::On, position: Position::at(lsn), ..self.new_row(&source, &observed) };
+        self.commit(transaction, "wal init", operator, &observed.stored, &row, copied).await?;
+        Ok(Some(copied))
+    }
+
+    /// Waits until everything committed before this call is copied into `events`. Needs a running [`Capture`](super::Capture).
+    ///
+    /// # Errors
+    /// Fails if capture is off or has a gap.
+    pub async fn wait(&self) -> Result<(), CaptureError> {
+        let mut conn = self.endpoints.database().await?;
+        let mut target = None;
+        loop {
+            let observed = self.observe(&mut conn).await?;
+            observed.stored.require_on()?;
+            if let Some(gap) = observed.gap(None) {
+                return Err(CaptureError::gap(&gap.reason));
+            }
+            // The insert position also covers asynchronous commits that are not yet flushed.
+            if observed.stored.position.lsn >= *target.get_or_insert(observed.inserted) {
+                return Ok(());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Accepts a gap, a changed publication or a new message prefix, and resumes at the earliest available position.
+    ///
+    /// Events within a gap are not recovered.
+    ///
+    /// # Errors
+    /// Fails if capture is off or a check fails.
+    pub async fn accept(&self, operator: &Operator) -> Result<(), CaptureError> {
+        let Self { schema, config, .. } = self;
+        config.validate()?;
+        let (mut conn, mut source, before) = self.connect_exclusively(None).await?;
+        if before.stored.state == CaptureState::Off {
+            return before.stored.require_on();
+        }
+        before.stored.require_slot(&config.slot)?;
+        require_no_errors(findings(&mut conn, schema, config, &source.sender, Severity::Warning).await?)?;
+        // Before version 18, decoding fails at any change from a period without the publication.
+        if before.slot_position().is_none() || (source.sender.major_version < 18 && before.publication_was_replaced()) {
+            if before.slot.is_some() {
+                source.drop_slot(&config.slot).await?;
+            }
+            source.create_slot(&config.slot, false).await?;
+        }
+
+        // A relay may still be advancing the position, so read it again under the lock.
+        let mut transaction = lock_row(&mut conn, schema, CALL_TIMEOUT).await?;
+        let current = self.observe(&mut transaction).await?;
+        let slot = current.slot_position().ok_or_else(|| CaptureError::unavailable("the slot was lost again"))?;
+        let mut position = Position::at(slot);
+        if before.gap(Some(&source.sender)).is_none_or(|gap| gap.position_is_valid) {
+            position = position.max(current.stored.position);
+        }
+        let row = Stored { state: CaptureState::On, position, ..self.new_row(&source, &before) };
+        self.commit(transaction, "wal accept", operator, &current.stored, &row, 0).await
+    }
+
+    /// Turns capture off and drops the slot, but not the publication. Returns `false` if capture was not set up.
+    ///
+    /// Events that are not yet copied are lost. Stop the producers and call [`wait`](Self::wait) first.
+    ///
+    /// # Errors
+    /// Fails if a connection or a statement fails.
+    pub async fn remove(&self, operator: &Operator) -> Result<bool, CaptureError> {
+        let (mut conn, mut source, observed) = self.connect_exclusively(None).await?;
+        let Some(slot) = &observed.stored.slot else { return Ok(false) };
+        // The row keeps the name until the slot is gone, so that an interrupted call can be repeated.
+        let row = Stored { slot: Some(slot.clone()), ..Stored::default() };
+        let transaction = lock_row(&mut conn, &self.schema, CALL_TIMEOUT).await?;
+        self.commit(transaction, "wal drop", operator, &observed.stored, &row, 0).await?;
+        if observed.slot.is_some() {
+            source.drop_slot(slot).await?;
+        }
+        self.save(&mut conn, &Stored::default()).await?;
+        Ok(true)
+    }
+
+    async fn connect_exclusively(&self, slot: Option<&str>) -> Result<(PgConnection, Source, Observed)> {
+        let (mut conn, mut source) = (self.endpoints.database().await?, self.endpoints.source().await?);
+        source.lock(&self.schema).await?;
+        let observed = Observed::load(&mut conn, &self.schema, slot).await?;
+        observed.require_server(&source.sender)?;
+        Ok((conn, source, observed))
+    }
+
+    async fn observe(&self, conn: &mut PgConnection) -> Result<Observed> {
+        Observed::load(conn, &self.schema, None).await
+    }
+
+    /// A row in state `off` for the current configuration, server and publication.
+    fn new_row(&self, source: &Source, observed: &Observed) -> Stored {
+        Stored {
+            slot: Some(self.config.slot.clone()),
+            prefix: self.config.message_prefix.clone(),
+            system_identifier: Some(source.sender.system_identifier.clone()),
+            fingerprint: observed.fingerprint.clone(),
+            ..Stored::default()
+        }
+    }
+
+    /// Claims the slot's name, creates the slot and returns its start.
+    async fn prepare_slot(
+        &self,
+        conn: &mut PgConnection,
+        source: &mut Source,
+        observed: &Observed,
+        use_snapshot: bool,
+        progress: &mut impl FnMut(InitProgress),
+    ) -> Result<Lsn> {
+        // An interrupted handover must keep its slot: the other consumer may already be stopped.
+        let reusable = !use_snapshot && observed.stored.fingerprint == observed.fingerprint;
+        if let Some(start) = observed.slot_position().filter(|_| reusable) {
+            return Ok(start);
+        }
+        if observed.slot.is_some() {
+            source.drop_slot(&self.config.slot).await?;
+        }
+        self.save(conn, &self.new_row(source, observed)).await?;
+        progress(InitProgress::CreatingSlot);
+        let created = source.create_slot(&self.config.slot, use_snapshot).await;
+        if created.as_ref().is_err_and(|error| error.sqlstate() == Some(DUPLICATE_OBJECT)) {
+            self.save(conn, &Stored::default()).await?;
+        }
+        created
+    }
+
+    /// Returns the other slot's final position, which is at least `start`.
+    async fn await_handover(
+        &self,
+        conn: &mut PgConnection,
+        other: &str,
+        start: Lsn,
+        progress: &mut impl FnMut(InitProgress),
+    ) -> Result<Lsn> {
+        let mut reported = None;
+        loop {
+            let step = match self.other_slot(conn, other).await? {
+                (confirmed, _) if confirmed < start => InitProgress::AwaitingPosition(start),
+                (_, true) => InitProgress::AwaitingStop,
+                (confirmed, false) => return Ok(confirmed),
+            };
+            if reported.replace(step.clone()).as_ref() != Some(&step) {
+                progress(step);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns a slot's confirmed position and whether it is active.
+    async fn other_slot(&self, conn: &mut PgConnection, name: &str) -> Result<(Lsn, bool)> {
+        let observed = Observed::load(conn, &self.schema, Some(name)).await?;
+        let confirmed = observed.slot_position().filter(|_| name != self.config.slot).ok_or_else(|| {
+            CaptureError::refused(format!("{name:?} is not a valid logical slot of another consumer in this database"))
+        })?;
+        Ok((confirmed, observed.slot.is_some_and(|slot| slot.active_pid.is_some())))
+    }
+
+    async fn save(&self, conn: &mut PgConnection, row: &Stored) -> Result<()> {
+        let mut transaction = lock_row(conn, &self.schema, CALL_TIMEOUT).await?;
+        row.save(&mut transaction, &self.schema).await?;
+        Ok(transaction.commit().await?)
+    }
+
+    /// Saves `new` with an audit record.
+    async fn commit(
+        &self,
+        mut transaction: Transaction<'_, Postgres>,
+        action: &str,
+        operator: &Operator,
+        old: &Stored,
+        new: &Stored,
+        affected: u64,
+    ) -> Result<()> {
+        new.save(&mut transaction, &self.schema).await?;
+        let details =
+            json!({ "slot": new.slot, "from": old.position.lsn, "to": new.position.lsn, "gap": old.gap_reason });
+        audit(&mut transaction, &self.schema, action, &details, operator, affected).await?;
+        Ok(transaction.commit().await?)
+    }
+}

@@ -1,0 +1,91 @@
+//! Copies existing rows from the snapshot of a new slot.
+
+use std::sync::Arc;
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+
+use super::batch::{Batch, Origin};
+use super::config::{CaptureConfig, TableMapping};
+use super::error::Result;
+use super::mapping::RowMapper;
+use super::protocol::response;
+use super::source::Source;
+use super::writer::{Parts, insert_sql};
+use crate::db::schema::{SchemaName, filled};
+
+pub(super) struct Backfill<'a> {
+    pub(super) schema: &'a SchemaName,
+    pub(super) config: &'a CaptureConfig,
+    pub(super) order_by: &'a str,
+    pub(super) since: Option<&'a str>,
+}
+
+impl Backfill<'_> {
+    /// Finds a wrong column, value or privilege before a slot exists.
+    pub(super) async fn validate(&self, source: &mut Source) -> Result<()> {
+        for table in &self.config.tables {
+            source.connection.execute(&self.select(table, "0")).await?;
+        }
+        Ok(())
+    }
+
+    /// Copies one table after another, reports the running total after each batch, and returns the total.
+    pub(super) async fn copy(
+        &self,
+        source: &mut Source,
+        transaction: &mut PgConnection,
+        mut progress: impl FnMut(u64),
+    ) -> Result<u64> {
+        let sql = insert_sql(self.schema, include_str!("sql/backfill_permit.sql"));
+        let mut origin = Origin { commit_time: source.sender.connected_at, ..Origin::default() };
+        let mut batch = Batch::default();
+        for table in &self.config.tables {
+            let description = source.connection.start_query(&self.select(table, "ALL")).await?;
+            let mapper = RowMapper::new(table, &response::columns(&description)?)?;
+            while let Some(row) = source.connection.next_row().await? {
+                origin.position.done += 1;
+                mapper.map(&response::values(&row)?, origin, &mut batch)?;
+                if batch.is_full(self.config) {
+                    insert(transaction, &sql, &mut batch).await?;
+                    progress(origin.position.done.unsigned_abs());
+                }
+            }
+        }
+        insert(transaction, &sql, &mut batch).await?;
+        source.connection.execute("COMMIT").await?;
+        Ok(origin.position.done.unsigned_abs())
+    }
+
+    /// A replication connection cannot bind parameters, so names and the value are escaped.
+    fn select(&self, table: &TableMapping, limit: &str) -> String {
+        let columns = table.columns().map(|name| escape_identifier(name)).collect::<Vec<_>>().join(", ");
+        let order_by = escape_identifier(self.order_by);
+        let filter = self.since.map(|since| format!("{order_by} >= {}", escape_literal(since)));
+        let places = [
+            ("{columns}", columns.as_str()),
+            ("{table}", &table.quoted_name()),
+            ("{filter}", filter.as_deref().unwrap_or("true")),
+            ("{order_by}", &order_by),
+            ("{limit}", limit),
+        ];
+        filled(&self.schema.sql(include_str!("sql/backfill_select.sql")), &places)
+    }
+}
+
+async fn insert(transaction: &mut PgConnection, sql: &Arc<str>, batch: &mut Batch) -> Result<()> {
+    let mut parts = Parts::of(batch);
+    while let Some(range) = parts.next() {
+        let mut savepoint = transaction.begin().await?;
+        let query = batch.bind(range.clone(), sqlx::query(AssertSqlSafe(Arc::clone(sql))).persistent(false));
+        match query.execute(&mut *savepoint).await {
+            Ok(_) => savepoint.commit().await?,
+            Err(error) => {
+                parts.retry(batch, range, error.into())?;
+                savepoint.rollback().await?;
+            }
+        }
+    }
+    batch.clear();
+    Ok(())
+}

@@ -1,0 +1,230 @@
+//! Captured events awaiting insertion. A batch keeps its values in two reusable buffers.
+
+use std::ops::Range;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use serde_json::json;
+use sha2::{Digest as _, Sha256};
+use sqlx::Postgres;
+use sqlx::postgres::PgArguments;
+use sqlx::query::Query;
+use uuid::Uuid;
+
+use super::config::CaptureConfig;
+use super::position::Position;
+use crate::db::row::DEFECT_HEADER;
+
+/// The limit of the `events` table's constraints.
+const MAX_NAME_BYTES: usize = 255;
+
+/// Buffer capacity that is kept between batches.
+const RETAINED_BYTES: usize = 1024 * 1024;
+
+/// The fields of [`Event::names`].
+pub(super) const NAMES: [&str; 3] = ["aggregate_type", "aggregate_id", "event_type"];
+
+/// Where an event is in the stream.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Origin {
+    /// The position that includes the event.
+    pub(super) position: Position,
+    /// Microseconds since 2000-01-01 UTC.
+    pub(super) commit_time: i64,
+    pub(super) xid: u32,
+}
+
+impl Origin {
+    /// An ID for an event without one. It is the same each time the event is decoded.
+    pub(super) fn event_id(&self) -> Uuid {
+        let Position { lsn, done } = self.position;
+        hashed_id(&[&lsn.0.to_be_bytes(), &done.to_be_bytes(), &self.commit_time.to_be_bytes()])
+    }
+}
+
+/// A version 8 UUID from the SHA-256 of `parts`. Consumers deduplicate by it, so it must never change.
+pub(super) fn hashed_id(parts: &[&[u8]]) -> Uuid {
+    let digest = parts.iter().fold(Sha256::new(), |hash, part| hash.chain_update(part)).finalize();
+    uuid::Builder::from_custom_bytes(std::array::from_fn(|index| digest[index])).into_uuid()
+}
+
+/// The values of one row of `events`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Event<'a> {
+    pub(super) origin: Origin,
+    pub(super) id: Uuid,
+    pub(super) names: [Option<&'a str>; 3],
+    pub(super) payload: Option<&'a str>,
+    pub(super) payload_bytes: Option<&'a [u8]>,
+    pub(super) content_type: Option<&'a str>,
+    pub(super) headers: Option<&'a str>,
+    pub(super) created_at: Option<&'a str>,
+}
+
+impl Event<'_> {
+    /// Finds the constraint violations that need no round trip.
+    pub(super) fn validate(&self) -> Result<(), String> {
+        if let Some(index) = self.names.iter().position(|name| !name.is_some_and(is_valid_name)) {
+            return Err(format!("{} must be text of 1 to {MAX_NAME_BYTES} bytes", NAMES[index]));
+        }
+        if self.content_type.is_some_and(|text| !text.is_empty() && !is_valid_name(text)) {
+            return Err(format!("content_type must be text of at most {MAX_NAME_BYTES} bytes"));
+        }
+        if self.payload.is_some() == self.payload_bytes.is_some() {
+            return Err("exactly one of payload and payload_bytes must be set".to_owned());
+        }
+        Ok(())
+    }
+
+    /// All values as strings in a JSON object, for an event whose original input is no longer available.
+    pub(super) fn dump(&self) -> String {
+        let [aggregate_type, aggregate_id, event_type] = self.names;
+        json!({
+            "aggregate_type": aggregate_type,
+            "aggregate_id": aggregate_id,
+            "event_type": event_type,
+            "payload": self.payload,
+            "payload_bytes": self.payload_bytes.map(|bytes| BASE64_STANDARD.encode(bytes)),
+            "content_type": self.content_type,
+            "headers": self.headers,
+            "created_at": self.created_at,
+        })
+        .to_string()
+    }
+}
+
+fn is_valid_name(name: &str) -> bool {
+    (1..=MAX_NAME_BYTES).contains(&name.len()) && !name.contains('\0')
+}
+
+/// A value's place in a buffer. `None` is NULL.
+type Span = Option<Range<usize>>;
+
+/// The number of text columns of an [`Event`].
+const TEXT_COLUMNS: usize = 7;
+
+#[derive(Debug, PartialEq, Eq)]
+struct Entry {
+    origin: Origin,
+    id: Uuid,
+    /// In the order of the parameters of `insert.sql`.
+    texts: [Span; TEXT_COLUMNS],
+    payload_bytes: Span,
+    is_defect: bool,
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct Batch {
+    entries: Vec<Entry>,
+    text: String,
+    binary: Vec<u8>,
+}
+
+impl Batch {
+    pub(super) fn len(&self) -> usize {
+        self.entries.len()
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        self.text.len() + self.binary.len()
+    }
+
+    pub(super) fn is_full(&self, config: &CaptureConfig) -> bool {
+        self.len() >= config.batch_size || self.bytes() >= config.max_batch_bytes
+    }
+
+    pub(super) fn defects(&self, range: Range<usize>) -> usize {
+        self.entries[range].iter().filter(|entry| entry.is_defect).count()
+    }
+
+    pub(super) fn xids(&self) -> impl Iterator<Item = u32> {
+        self.entries.iter().map(|entry| entry.origin.xid)
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.entries.clear();
+        self.text.clear();
+        self.text.shrink_to(RETAINED_BYTES);
+        self.binary.clear();
+        self.binary.shrink_to(RETAINED_BYTES);
+    }
+
+    pub(super) fn push(&mut self, event: &Event<'_>) {
+        self.append(event, false);
+    }
+
+    /// Adds an unpublishable row in place of `event`. It keeps the usable names, so routing and ordering still apply.
+    pub(super) fn push_defect(&mut self, event: &Event<'_>, input: &[u8], reason: &str) {
+        let headers = json!({ DEFECT_HEADER: { "reason": reason } }).to_string();
+        let defect = Event {
+            origin: event.origin,
+            id: event.id,
+            names: event.names.map(|name| name.filter(|name| is_valid_name(name)).or(Some("invalid"))),
+            payload_bytes: Some(input),
+            headers: Some(&headers),
+            ..Event::default()
+        };
+        self.append(&defect, true);
+    }
+
+    /// Turns an event that the server rejected into a defect.
+    pub(super) fn reject(&mut self, index: usize, reason: &str) {
+        let (event, mut replacement) = (self.get(index), Self::default());
+        replacement.push_defect(&event, event.dump().as_bytes(), reason);
+        self.append(&replacement.get(0), true);
+        self.entries.swap_remove(index);
+    }
+
+    fn append(&mut self, event: &Event<'_>, is_defect: bool) {
+        let Event {
+            names: [aggregate_type, aggregate_id, event_type], payload, content_type, headers, created_at, ..
+        } = *event;
+        let texts =
+            [aggregate_type, aggregate_id, event_type, payload, content_type, headers, created_at].map(|text| {
+                let start = self.text.len();
+                self.text.push_str(text?);
+                Some(start..self.text.len())
+            });
+        let payload_bytes = event.payload_bytes.map(|bytes| {
+            self.binary.extend_from_slice(bytes);
+            self.binary.len() - bytes.len()..self.binary.len()
+        });
+        self.entries.push(Entry { origin: event.origin, id: event.id, texts, payload_bytes, is_defect });
+    }
+
+    pub(super) fn get(&self, index: usize) -> Event<'_> {
+        let entry = &self.entries[index];
+        let [names @ .., payload, content_type, headers, created_at] =
+            entry.texts.each_ref().map(|span| self.text(span));
+        let payload_bytes = self.binary(&entry.payload_bytes);
+        Event { origin: entry.origin, id: entry.id, names, payload, payload_bytes, content_type, headers, created_at }
+    }
+
+    /// Binds the events in `range` as the ten arrays of `insert.sql`.
+    pub(super) fn bind<'q>(
+        &self,
+        range: Range<usize>,
+        mut query: Query<'q, Postgres, PgArguments>,
+    ) -> Query<'q, Postgres, PgArguments> {
+        let entries = || self.entries[range.clone()].iter();
+        for column in 0..TEXT_COLUMNS {
+            query = query.bind(Vec::from_iter(entries().map(|entry| self.text(&entry.texts[column]))));
+        }
+        query
+            .bind(Vec::from_iter(entries().map(|entry| self.binary(&entry.payload_bytes))))
+            .bind(Vec::from_iter(entries().map(|entry| entry.id)))
+            .bind(Vec::from_iter(entries().map(|entry| entry.origin.commit_time)))
+    }
+
+    fn text(&self, span: &Span) -> Option<&str> {
+        span.clone().map(|range| &self.text[range])
+    }
+
+    fn binary(&self, span: &Span) -> Option<&[u8]> {
+        span.clone().map(|range| &self.binary[range])
+    }
+}

@@ -1,0 +1,189 @@
+//! The capture task: competes for the slot, supervises the stream and records gaps.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use outbox_core::ConfigError;
+use sqlx::PgConnection;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::checks;
+use super::config::CaptureConfig;
+use super::endpoints::Endpoints;
+use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within};
+use super::health::CaptureHealth;
+use super::position::{Checkpoint, Position};
+use super::state::{CaptureState, Observed, Stored, lock_row};
+use super::stream::Reader;
+use super::writer::Writer;
+use crate::admin::check::{Finding, Severity};
+use crate::db::config::PgConfig;
+use crate::db::schema::SchemaName;
+
+/// Interval between looks at the slot, and between reconnects.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Pause after a refusal. It is longer, so that a relay with a working configuration gets the slot.
+const REFUSED_INTERVAL: Duration = Duration::from_secs(3);
+
+/// Creating a slot waits for all open write transactions.
+const REPLACE_SLOT_TIMEOUT: Duration = Duration::from_mins(10);
+
+/// Copies events from the WAL into `events`. Run one per relay; all but the slot's holder stand by.
+///
+/// Uses one connection beyond [`PgConfig::max_connections`], and a replication connection while it holds the slot.
+#[derive(Debug)]
+pub struct Capture {
+    endpoints: Endpoints,
+    schema: SchemaName,
+    config: CaptureConfig,
+    health: CaptureHealth,
+    /// The latest outage and warnings, which are not logged again.
+    outage: Option<CaptureError>,
+    warnings: Vec<Finding>,
+}
+
+impl Capture {
+    /// Validates the settings. Does not connect.
+    ///
+    /// # Errors
+    /// Names the invalid field.
+    pub fn new(database: &PgConfig, config: &CaptureConfig) -> Result<Self, ConfigError> {
+        config.validate()?;
+        Ok(Self {
+            endpoints: Endpoints::new(database, config)?,
+            schema: database.schema.clone(),
+            config: config.clone(),
+            health: CaptureHealth::default(),
+            outage: None,
+            warnings: Vec::new(),
+        })
+    }
+
+    /// Returns a handle to the counters and the halt state.
+    #[must_use]
+    pub fn health(&self) -> CaptureHealth {
+        self.health.clone()
+    }
+
+    /// Runs forever. Reconnects after an outage, and resumes after a halt once its cause is fixed.
+    ///
+    /// # Cancel safety
+    /// Dropping the future releases the slot. No event is lost or copied twice.
+    pub async fn run(mut self) -> Infallible {
+        loop {
+            let Err(error) = Box::pin(self.connect_and_capture()).await;
+            let pause = if error.kind() == CaptureErrorKind::Refused { REFUSED_INTERVAL } else { POLL_INTERVAL };
+            if error.kind() != CaptureErrorKind::Unavailable {
+                self.health.halt(&error);
+            } else if self.outage.as_ref() != Some(&error) {
+                tracing::warn!(%error, "capture interrupted; reconnecting");
+                self.outage = Some(error);
+            }
+            sleep(pause).await;
+        }
+    }
+
+    async fn connect_and_capture(&mut self) -> Result<Infallible> {
+        let mut conn = self.endpoints.database().await?;
+        loop {
+            let observed = Observed::load(&mut conn, &self.schema, None).await?;
+            if let Err(error) = observed.stored.require_config(&self.config) {
+                self.health.halt(&error);
+            } else if observed.slot.is_some_and(|slot| slot.active_pid.is_some()) {
+                self.health.running_at(observed.stored.position);
+            } else {
+                match Box::pin(self.acquire(&mut conn, &observed)).await {
+                    Err(error) if error.kind() == CaptureErrorKind::Gap => Box::pin(self.record_gap(&mut conn)).await?,
+                    result => result?,
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Streams until an error occurs. Returns `Ok` if another relay got the slot first.
+    async fn acquire(&mut self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
+        let (schema, config, health) = (&self.schema, &self.config, &self.health);
+        let mut source = self.endpoints.source().await?;
+        observed.require_server(&source.sender)?;
+        if let Some(gap) = observed.gap(Some(&source.sender)) {
+            return Err(CaptureError::gap(&gap.reason));
+        }
+        let findings = checks::findings(conn, schema, config, &source.sender, Severity::Warning).await?;
+        let warnings = checks::require_no_errors(findings)?;
+        for warning in warnings.iter().filter(|warning| !self.warnings.contains(warning)) {
+            tracing::warn!("{}", warning.text);
+        }
+        self.warnings = warnings;
+
+        let start = Checkpoint { position: observed.stored.position, barrier: observed.flushed };
+        if !source.start(&config.slot, start.position.lsn).await? {
+            return Ok(());
+        }
+        let mut writer = Writer::new(conn, schema, config, &source.sender, health, start);
+        // The row and the slot could change until the slot was acquired.
+        writer.check_if_due().await?;
+        health.running_at(start.position);
+        self.outage = None;
+        if health.halted().is_none() {
+            tracing::info!(slot = config.slot, position = %start.position.lsn, "capture started");
+        }
+
+        let ((submit, submitted), (confirm, confirmed)) = (mpsc::channel(1), mpsc::channel(1));
+        let result = tokio::select! {
+            result = writer.run(submitted, &confirm) => result,
+            Err(error) = Reader::new(source.connection, config, start).run(&submit, confirmed) => Err(error),
+        };
+        if result.as_ref().is_err_and(|error| error.kind() == CaptureErrorKind::Refused) {
+            health.stuck_at(writer.position());
+        }
+        result
+    }
+
+    /// Stores a gap if it is still there under the row lock, then replaces a lost slot so that the loss stops growing.
+    async fn record_gap(&self, conn: &mut PgConnection) -> Result<()> {
+        let mut source = self.endpoints.source().await?;
+        source.lock(&self.schema).await?;
+        let recorded = within(CALL_TIMEOUT, async {
+            let mut transaction = lock_row(conn, &self.schema, CALL_TIMEOUT).await?;
+            let observed = Observed::load(&mut transaction, &self.schema, None).await?;
+            observed.require_server(&source.sender)?;
+            observed.stored.require_config(&self.config)?;
+            let Some(gap) = observed.gap(Some(&source.sender)) else {
+                transaction.rollback().await?;
+                return Ok(None);
+            };
+            let error = CaptureError::gap(&gap.reason);
+            // A position from another WAL history would skip events once this server's WAL has passed it.
+            let position = if gap.position_is_valid { observed.stored.position } else { Position::default() };
+            let row =
+                Stored { state: CaptureState::Gap, gap_reason: Some(gap.reason), position, ..observed.stored.clone() };
+            row.save(&mut transaction, &self.schema).await?;
+            transaction.commit().await?;
+            self.health.halt(&error);
+            Ok(Some(observed))
+        });
+        let Some(observed) = recorded.await?.filter(|observed| observed.slot_position().is_none()) else {
+            return Ok(());
+        };
+        within(REPLACE_SLOT_TIMEOUT, async {
+            if observed.slot.is_some() {
+                source.drop_slot(&self.config.slot).await?;
+            }
+            let position = source.create_slot(&self.config.slot, false).await?;
+            tracing::warn!(slot = self.config.slot, %position, "replaced the lost slot; later events are retained");
+            Ok(())
+        })
+        .await
+    }
+}
+
+impl Drop for Capture {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.health.halt(&CaptureError::refused("the capture task panicked; restart the relay"));
+        }
+    }
+}

@@ -1,0 +1,47 @@
+//! The two connections of capture: replication for reading, and the outbox's own for writing.
+
+use std::time::Duration;
+
+use outbox_core::ConfigError;
+use sqlx::PgConnection;
+
+use super::config::CaptureConfig;
+use super::error::{CaptureError, Result};
+use super::source::Source;
+use crate::db::config::PgConfig;
+use crate::db::connect::Connector;
+
+#[derive(Debug)]
+pub(super) struct Endpoints {
+    database: Connector,
+    replication: Connector,
+    lease: Duration,
+}
+
+impl Endpoints {
+    pub(super) fn new(database: &PgConfig, config: &CaptureConfig) -> Result<Self, ConfigError> {
+        let replication = match &config.url {
+            Some(url) => Connector::new(url.clone(), database.ca_file.clone()),
+            None => database.listen_connector(),
+        };
+        let database = database.validated_connector()?;
+        replication.target().map_err(|problem| ConfigError::new("url", problem))?;
+        Ok(Self { database, replication, lease: config.lease })
+    }
+
+    pub(super) async fn database(&self) -> Result<PgConnection> {
+        Ok(Box::pin(self.database.connect()).await?)
+    }
+
+    pub(super) async fn source(&self) -> Result<Source> {
+        Source::open(&self.replication, self.lease).await
+    }
+
+    /// The login names for the database and for replication.
+    pub(super) fn users(&self) -> Result<(String, String)> {
+        let user = |connector: &Connector| {
+            connector.target().map(|target| target.hosts[0].get_username().to_owned()).map_err(CaptureError::refused)
+        };
+        Ok((user(&self.database)?, user(&self.replication)?))
+    }
+}

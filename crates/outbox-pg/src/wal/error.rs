@@ -1,0 +1,109 @@
+//! Capture errors and database deadlines.
+
+use std::time::Duration;
+
+use outbox_core::{ConfigError, StoreError, StoreErrorKind};
+
+use crate::db::error::{classify, store_error};
+
+/// Limit for a database call whose duration does not depend on the data.
+pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+pub(super) type Result<T, E = CaptureError> = std::result::Result<T, E>;
+
+/// Whether a [`CaptureError`] needs an operator.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum CaptureErrorKind {
+    /// A connection failed or timed out, or another process got there first. Safe to retry.
+    Unavailable,
+    /// The configuration, the privileges or the database must change. No event is lost.
+    Refused,
+    /// Events may be missing from the stream. See [`CaptureAdmin::accept`](super::CaptureAdmin::accept).
+    Gap,
+}
+
+/// A failure of capture or of one of its commands. The message contains no password.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct CaptureError {
+    kind: CaptureErrorKind,
+    message: String,
+    sqlstate: Option<String>,
+}
+
+impl CaptureError {
+    /// Returns the kind of failure.
+    #[must_use]
+    pub const fn kind(&self) -> CaptureErrorKind {
+        self.kind
+    }
+
+    /// Returns the SQLSTATE, if the server reported the error.
+    #[must_use]
+    pub fn sqlstate(&self) -> Option<&str> {
+        self.sqlstate.as_deref()
+    }
+
+    fn new(kind: CaptureErrorKind, message: &str) -> Self {
+        Self { kind, message: message.replace(char::is_control, " "), sqlstate: None }
+    }
+
+    pub(super) fn unavailable(message: impl AsRef<str>) -> Self {
+        Self::new(CaptureErrorKind::Unavailable, message.as_ref())
+    }
+
+    pub(super) fn refused(message: impl AsRef<str>) -> Self {
+        Self::new(CaptureErrorKind::Refused, message.as_ref())
+    }
+
+    pub(super) fn gap(reason: &str) -> Self {
+        let fix = "recover them, then run `outbox-relay wal accept --reason <text>`";
+        Self::new(CaptureErrorKind::Gap, &format!("capture gap: {reason}. Events may be missing; {fix}"))
+    }
+
+    pub(super) fn protocol(problem: &str) -> Self {
+        Self::refused(format!("replication protocol violation: {problem}"))
+    }
+
+    pub(super) fn server(sqlstate: &str, message: &str) -> Self {
+        Self { sqlstate: Some(sqlstate.to_owned()), ..StoreError::new(classify(sqlstate).0, message).into() }
+    }
+}
+
+impl From<StoreError> for CaptureError {
+    fn from(error: StoreError) -> Self {
+        match error.kind() {
+            StoreErrorKind::Unavailable => Self::unavailable(error.to_string()),
+            _ => Self::refused(error.to_string()),
+        }
+    }
+}
+
+impl From<sqlx::Error> for CaptureError {
+    fn from(error: sqlx::Error) -> Self {
+        let sqlstate = error.as_database_error().and_then(|error| error.code()).map(String::from);
+        Self { sqlstate, ..store_error("capture query", error).into() }
+    }
+}
+
+impl From<std::io::Error> for CaptureError {
+    fn from(error: std::io::Error) -> Self {
+        Self::unavailable(format!("replication connection: {error}"))
+    }
+}
+
+impl From<ConfigError> for CaptureError {
+    fn from(error: ConfigError) -> Self {
+        Self::refused(format!("capture.{error}"))
+    }
+}
+
+/// Bounds a call. After a timeout its connection must not be used again.
+pub(super) fn within<T>(limit: Duration, call: impl Future<Output = Result<T>>) -> impl Future<Output = Result<T>> {
+    // Driver futures are large, and would otherwise be embedded in every caller's.
+    let call = tokio::time::timeout(limit, Box::pin(call));
+    async move {
+        call.await.map_err(|_| CaptureError::unavailable(format!("no response from the database within {limit:?}")))?
+    }
+}

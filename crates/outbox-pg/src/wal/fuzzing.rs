@@ -1,0 +1,51 @@
+//! Entry points for the fuzz targets. Not part of the stable API. Each panics if a property is violated.
+
+use super::batch::{Batch, Origin};
+use super::config::{CaptureConfig, TableMapping};
+use super::decoder::Decoder;
+use super::error::Result;
+use super::position::Position;
+use super::protocol::frame::{COPY_DATA, Framer};
+use super::protocol::{pgoutput, response};
+
+/// Decodes server output. The result must not depend on read sizes, and resuming must yield the remaining events.
+pub fn stream(input: &[u8]) {
+    let decoded = |chunk_size, start| {
+        let mut batch = Batch::default();
+        (decode(input, chunk_size, start, &mut batch), batch)
+    };
+    let whole = decoded(usize::MAX, Position::default());
+    assert_eq!(whole, decoded(7, Position::default()));
+    let (_, batch) = whole;
+    assert!((0..batch.len()).all(|index| batch.get(index).validate().is_ok()));
+    if !batch.is_empty() {
+        let (_, rest) = decoded(usize::MAX, batch.get(0).origin.position);
+        assert!((1..batch.len()).map(|index| batch.get(index)).eq((0..rest.len()).map(|index| rest.get(index))));
+    }
+}
+
+/// Maps a logical message. Any content must yield exactly one insertable row, and a defect must keep the content.
+pub fn message(content: &[u8]) {
+    let mut batch = Batch::default();
+    super::message::map(content, Origin::default(), &mut batch);
+    assert_eq!((batch.len(), batch.get(0).validate()), (1, Ok(())));
+    assert!(batch.defects(0..1) == 0 || batch.get(0).payload_bytes == Some(content));
+}
+
+fn decode(input: &[u8], chunk_size: usize, start: Position, batch: &mut Batch) -> Result<Position> {
+    let table = TableMapping::new("public.outboxevent").with_headers("headers").with_tombstone_on_null(true);
+    let (config, prefix) = (CaptureConfig::new("fuzz").with_table(table), Some("outbox"));
+    let (mut framer, mut decoder) = (Framer::default(), Decoder::new(&config, start));
+    for chunk in input.chunks(chunk_size) {
+        framer.input().extend_from_slice(chunk);
+        while let Some(frame) = framer.next(prefix)? {
+            match frame.tag {
+                COPY_DATA => decoder.apply(pgoutput::parse(&frame.body, prefix)?, batch)?,
+                b'T' => drop(response::columns(&frame.body)?),
+                b'D' => drop(response::values(&frame.body)?),
+                _ => return Err(response::error(&frame.body)),
+            }
+        }
+    }
+    Ok(decoder.position())
+}

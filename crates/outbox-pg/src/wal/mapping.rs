@@ -1,0 +1,132 @@
+//! Converts table rows into events.
+
+use std::collections::BTreeMap;
+
+use serde::de::IgnoredAny;
+use uuid::Uuid;
+
+use super::batch::{Batch, Event, Origin, hashed_id};
+use super::config::TableMapping;
+use super::error::{CaptureError, Result};
+use super::protocol::response::Column;
+
+pub(super) const BYTEA_OID: u32 = 17;
+const JSON_OID: u32 = 114;
+const JSONB_OID: u32 = 3802;
+
+/// Carries a source ID that differs from the event ID.
+const ID_HEADER: &str = "outbox-id";
+const NULL_PAYLOAD_HEADER: &str = "outbox-null-payload";
+
+/// A [`TableMapping`] resolved to column indexes for one version of the table.
+pub(super) struct RowMapper<'c> {
+    table: &'c TableMapping,
+    width: usize,
+    /// Every mapped column by name.
+    mapped: Vec<(&'c str, usize)>,
+    event_id: usize,
+    names: [usize; 3],
+    payload: usize,
+    payload_type: u32,
+    created_at: Option<usize>,
+    headers: Option<usize>,
+    content_type: Option<usize>,
+    header_columns: Vec<(&'c str, usize)>,
+}
+
+impl<'c> RowMapper<'c> {
+    pub(super) fn new(table: &'c TableMapping, columns: &[Column<'_>]) -> Result<Self> {
+        let find = |name: &String| {
+            columns.iter().position(|column| column.name == name).ok_or_else(|| {
+                let table = &table.name;
+                CaptureError::refused(format!("a row of {table} has no column {name:?}; update its capture.table"))
+            })
+        };
+        let labelled = |(label, column): (&'c String, &'c String)| Ok((label.as_str(), find(column)?));
+        let payload = find(&table.payload)?;
+        Ok(Self {
+            table,
+            width: columns.len(),
+            mapped: table.columns().map(|name| labelled((name, name))).collect::<Result<_>>()?,
+            event_id: find(&table.event_id)?,
+            names: [find(&table.aggregate_type)?, find(&table.aggregate_id)?, find(&table.event_type)?],
+            payload,
+            payload_type: columns[payload].type_oid,
+            created_at: table.created_at.as_ref().map(find).transpose()?,
+            headers: table.headers.as_ref().map(find).transpose()?,
+            content_type: table.content_type.as_ref().map(find).transpose()?,
+            header_columns: table.header_columns.iter().map(labelled).collect::<Result<_>>()?,
+        })
+    }
+
+    /// Adds the row to `batch`, as a defect if it is not a valid event.
+    pub(super) fn map(&self, row: &[Option<&str>], origin: Origin, batch: &mut Batch) -> Result<()> {
+        if row.len() != self.width {
+            return Err(CaptureError::protocol("a row does not match its relation"));
+        }
+        let hashed = |id: &str| hashed_id(&[self.table.name.as_bytes(), b"\0", id.as_bytes()]);
+        let id = row[self.event_id].map(|id| Uuid::try_parse(id).unwrap_or_else(|_| hashed(id)));
+        let event = Event {
+            origin,
+            id: id.unwrap_or_else(|| origin.event_id()),
+            names: self.names.map(|index| row[index]),
+            content_type: self.content_type.and_then(|index| row[index]),
+            created_at: self.created_at.and_then(|index| row[index]),
+            ..Event::default()
+        };
+        if let Err(reason) = self.complete(event, row, batch) {
+            let input: serde_json::Value = self.mapped.iter().map(|(name, index)| (*name, row[*index])).collect();
+            batch.push_defect(&event, input.to_string().as_bytes(), &format!("row of {}: {reason}", self.table.name));
+        }
+        Ok(())
+    }
+
+    fn complete(&self, event: Event<'_>, row: &[Option<&str>], batch: &mut Batch) -> Result<(), String> {
+        let headers = self.headers(event.id, row)?;
+        let decoded;
+        let mut event = Event { headers: headers.as_deref(), ..event };
+        match (row[self.payload], self.payload_type) {
+            (None, _) => event.payload = Some("null"),
+            (Some(json), JSON_OID | JSONB_OID) => event.payload = Some(json),
+            (Some(hex), BYTEA_OID) => {
+                decoded = decode_bytea(hex).ok_or("payload is not in bytea hex format")?;
+                event.payload_bytes = Some(&decoded);
+            }
+            (Some(text), _) if serde_json::from_str::<IgnoredAny>(text).is_ok() => event.payload = Some(text),
+            (Some(text), _) => {
+                event.payload_bytes = Some(text.as_bytes());
+                event.content_type.get_or_insert("text/plain; charset=utf-8");
+            }
+        }
+        event.validate()?;
+        batch.push(&event);
+        Ok(())
+    }
+
+    /// Returns the headers as JSON. Does not allocate if there are none.
+    fn headers(&self, id: Uuid, row: &[Option<&str>]) -> Result<Option<String>, String> {
+        let source_id = row[self.event_id].ok_or("event_id is NULL")?;
+        let stored = self.headers.and_then(|index| row[index]).map(|json| outbox_core::parse_headers(json.as_bytes()));
+        let stored = stored.transpose().map_err(|error| error.to_string())?.unwrap_or_default();
+        let mut headers = BTreeMap::new();
+        headers.extend(stored.iter().map(|(name, value)| (name.as_str(), value.as_str())));
+        headers.extend(self.header_columns.iter().filter_map(|(name, index)| Some((*name, row[*index]?))));
+        if source_id != id.hyphenated().encode_lower(&mut Uuid::encode_buffer()) {
+            headers.insert(ID_HEADER, source_id);
+        }
+        if self.table.tombstone_on_null && row[self.payload].is_none() {
+            headers.insert(NULL_PAYLOAD_HEADER, "true");
+        }
+        (!headers.is_empty()).then(|| serde_json::to_string(&headers)).transpose().map_err(|error| error.to_string())
+    }
+}
+
+fn decode_bytea(text: &str) -> Option<Vec<u8>> {
+    let (pairs, []) = text.strip_prefix("\\x")?.as_bytes().as_chunks() else { return None };
+    let digit = |byte: u8| char::from(byte).to_digit(16);
+    let mut bytes = Vec::with_capacity(pairs.len());
+    for &[high, low] in pairs {
+        bytes.push(u8::try_from(digit(high)? << 4 | digit(low)?).ok()?);
+    }
+    Some(bytes)
+}

@@ -1,0 +1,212 @@
+//! A replication connection: startup, authentication, simple queries and the copy-both stream.
+
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+use bytes::{BufMut as _, BytesMut};
+use postgres_protocol::authentication::md5_hash;
+use postgres_protocol::authentication::sasl::{ChannelBinding, SCRAM_SHA_256, ScramSha256};
+use postgres_protocol::message::frontend;
+use sqlx::postgres::PgConnectOptions;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+use super::cursor::Cursor;
+use super::frame::{COPY_DATA, Frame, Framer};
+use super::response;
+use super::transport::{self, Credentials, Transport};
+use crate::db::row::SECONDS_1970_TO_2000;
+use crate::wal::error::{CaptureError, Result};
+use crate::wal::position::Lsn;
+
+/// Overrides role and database defaults that would change how values are printed, or interrupt a backfill.
+const SETTINGS: [(&str, &str); 11] = [
+    ("replication", "database"),
+    ("client_encoding", "UTF8"),
+    ("DateStyle", "ISO"),
+    ("TimeZone", "UTC"),
+    ("bytea_output", "hex"),
+    ("search_path", "pg_catalog"),
+    ("row_security", "off"),
+    ("statement_timeout", "0"),
+    ("lock_timeout", "0"),
+    ("idle_session_timeout", "0"),
+    ("idle_in_transaction_session_timeout", "0"),
+];
+
+const AUTHENTICATION: u8 = b'R';
+const COPY_BOTH_RESPONSE: u8 = b'W';
+const DATA_ROW: u8 = b'D';
+const ERROR_RESPONSE: u8 = b'E';
+const NOTICE_RESPONSE: u8 = b'N';
+const PARAMETER_STATUS: u8 = b'S';
+const READY_FOR_QUERY: u8 = b'Z';
+const ROW_DESCRIPTION: u8 = b'T';
+
+const AUTH_OK: u32 = 0;
+const AUTH_CLEARTEXT: u32 = 3;
+const AUTH_MD5: u32 = 5;
+const AUTH_SASL: u32 = 10;
+const AUTH_SASL_CONTINUE: u32 = 11;
+const AUTH_SASL_FINAL: u32 = 12;
+
+/// Must be dropped after an error or a cancelled call. Only [`Connection::fill`] is cancel safe.
+pub(in crate::wal) struct Connection {
+    transport: Box<dyn Transport>,
+    framer: Framer,
+    output: BytesMut,
+}
+
+impl Connection {
+    /// Connects. The server closes a stream whose client is silent for `sender_timeout`.
+    pub(in crate::wal) async fn open(options: &PgConnectOptions, sender_timeout: Duration) -> Result<Self> {
+        let credentials = Credentials::of(options);
+        let transport = transport::open(options, &credentials).await?;
+        let mut connection = Self { transport, framer: Framer::default(), output: BytesMut::new() };
+        let (user, timeout) = (options.get_username(), sender_timeout.as_millis().to_string());
+        let parameters = [
+            ("user", user),
+            ("database", options.get_database().unwrap_or(user)),
+            ("application_name", options.get_application_name().unwrap_or_default()),
+            ("options", options.get_options().unwrap_or_default()),
+            ("wal_sender_timeout", &timeout),
+        ];
+        frontend::startup_message(parameters.into_iter().chain(SETTINGS), &mut connection.output)?;
+        connection.authenticate(user, &credentials.password).await?;
+        while connection.receive().await?.tag != READY_FOR_QUERY {}
+        Ok(connection)
+    }
+
+    async fn authenticate(&mut self, user: &str, password: &[u8]) -> Result<()> {
+        let mut exchange: Option<ScramSha256> = None;
+        loop {
+            self.flush().await?;
+            let frame = self.receive().await?;
+            if frame.tag != AUTHENTICATION {
+                return Err(CaptureError::protocol("expected an authentication request"));
+            }
+            let mut request = Cursor(&frame.body);
+            // Once SCRAM has begun, the server must finish it to prove that it knows the password.
+            match (request.u32()?, exchange.take()) {
+                (AUTH_OK, None) => return Ok(()),
+                (AUTH_CLEARTEXT, None) => frontend::password_message(password, &mut self.output)?,
+                (AUTH_MD5, None) => {
+                    let hash = md5_hash(user.as_bytes(), password, request.array()?);
+                    frontend::password_message(hash.as_bytes(), &mut self.output)?;
+                }
+                (AUTH_SASL, None) => {
+                    let scram = exchange.insert(ScramSha256::new(password, ChannelBinding::unsupported()));
+                    frontend::sasl_initial_response(SCRAM_SHA_256, scram.message(), &mut self.output)?;
+                }
+                (AUTH_SASL_CONTINUE, Some(mut scram)) => {
+                    scram.update(request.0)?;
+                    frontend::sasl_response(exchange.insert(scram).message(), &mut self.output)?;
+                }
+                (AUTH_SASL_FINAL, Some(mut scram)) => scram.finish(request.0)?,
+                (code, _) => return Err(CaptureError::protocol(&format!("unexpected authentication request {code}"))),
+            }
+        }
+    }
+
+    /// Runs statements and discards their rows.
+    pub(in crate::wal) async fn execute(&mut self, sql: &str) -> Result<()> {
+        self.send_query(sql).await?;
+        while self.next_row().await?.is_some() {}
+        Ok(())
+    }
+
+    /// Returns the first `N` values of a query's only row. NULL becomes an empty string.
+    pub(in crate::wal) async fn query_row<const N: usize>(&mut self, sql: &str) -> Result<[String; N]> {
+        self.send_query(sql).await?;
+        let mut values = Vec::new();
+        while let Some(row) = self.next_row().await? {
+            values.extend(response::values(&row)?.iter().take(N).map(|value| value.unwrap_or_default().to_owned()));
+        }
+        values.try_into().map_err(|_| CaptureError::protocol("unexpected query result"))
+    }
+
+    /// Starts a query and returns its `RowDescription`. Call [`Connection::next_row`] until it returns `None`.
+    pub(in crate::wal) async fn start_query(&mut self, sql: &str) -> Result<BytesMut> {
+        self.send_query(sql).await?;
+        self.next_of(ROW_DESCRIPTION).await?.ok_or_else(|| CaptureError::protocol("missing row description"))
+    }
+
+    pub(in crate::wal) async fn next_row(&mut self) -> Result<Option<BytesMut>> {
+        self.next_of(DATA_ROW).await
+    }
+
+    /// Runs a command that switches the connection to streaming.
+    pub(in crate::wal) async fn start_stream(&mut self, command: &str) -> Result<()> {
+        self.send_query(command).await?;
+        self.next_of(COPY_BOTH_RESPONSE).await?.map(drop).ok_or_else(|| CaptureError::protocol("no stream started"))
+    }
+
+    /// Returns the next stream message that has already been read from the socket.
+    pub(in crate::wal) fn buffered_data(&mut self, prefix: Option<&str>) -> Result<Option<BytesMut>> {
+        match self.buffered(prefix)? {
+            Some(Frame { tag: COPY_DATA, body }) => Ok(Some(body)),
+            Some(_) => Err(CaptureError::unavailable("the server ended the replication stream")),
+            None => Ok(None),
+        }
+    }
+
+    /// Reads from the socket once and returns the number of bytes. Cancel safe.
+    pub(in crate::wal) async fn fill(&mut self) -> Result<usize> {
+        match self.transport.read_buf(self.framer.input()).await? {
+            0 => Err(CaptureError::unavailable("the server closed the replication connection")),
+            bytes => Ok(bytes),
+        }
+    }
+
+    /// Sends a standby status update. `flushed` advances the slot; `ping` requests a keepalive.
+    pub(in crate::wal) async fn send_status(&mut self, received: Lsn, flushed: Option<Lsn>, ping: bool) -> Result<()> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH + Duration::from_secs(SECONDS_1970_TO_2000));
+        let mut status = vec![b'r'];
+        status.put_u64(received.0);
+        status.put_u64(flushed.unwrap_or_default().0);
+        status.put_u64(0); // applied
+        status.put_u64(now.unwrap_or_default().as_micros().try_into().unwrap_or_default());
+        status.put_u8(ping.into());
+        frontend::CopyData::new(&status[..])?.write(&mut self.output);
+        self.flush().await
+    }
+
+    async fn send_query(&mut self, sql: &str) -> Result<()> {
+        frontend::query(sql, &mut self.output)?;
+        self.flush().await
+    }
+
+    async fn flush(&mut self) -> Result<()> {
+        self.transport.write_all_buf(&mut self.output).await?;
+        Ok(self.transport.flush().await?)
+    }
+
+    /// Skips to the next message with `tag`. Returns `None` at the end of the response.
+    async fn next_of(&mut self, tag: u8) -> Result<Option<BytesMut>> {
+        loop {
+            match self.receive().await? {
+                frame if frame.tag == tag => return Ok(Some(frame.body)),
+                frame if frame.tag == READY_FOR_QUERY => return Ok(None),
+                _ => {}
+            }
+        }
+    }
+
+    async fn receive(&mut self) -> Result<Frame> {
+        loop {
+            if let Some(frame) = self.buffered(None)? {
+                return Ok(frame);
+            }
+            self.fill().await?;
+        }
+    }
+
+    fn buffered(&mut self, prefix: Option<&str>) -> Result<Option<Frame>> {
+        while let Some(frame) = self.framer.next(prefix)? {
+            match frame.tag {
+                ERROR_RESPONSE => return Err(response::error(&frame.body)),
+                NOTICE_RESPONSE | PARAMETER_STATUS => {}
+                _ => return Ok(Some(frame)),
+            }
+        }
+        Ok(None)
+    }
+}

@@ -1,0 +1,134 @@
+//! Parses the replication stream: keepalives, and version 1 of `pgoutput` with text values.
+//!
+//! See "Logical Replication Message Formats" in the PostgreSQL manual.
+
+use super::cursor::Cursor;
+use super::response::Column;
+use crate::wal::error::{CaptureError, Result};
+use crate::wal::position::Lsn;
+
+/// `XLogData` starts with its tag, two LSNs and a timestamp.
+const XLOG_HEADER_BYTES: usize = 25;
+
+#[derive(Debug)]
+pub(in crate::wal) enum Record<'a> {
+    Keepalive {
+        lsn: Lsn,
+        reply_requested: bool,
+    },
+    Begin {
+        commit_lsn: Lsn,
+        commit_time: i64,
+        xid: u32,
+    },
+    Commit {
+        end_lsn: Lsn,
+    },
+    Relation {
+        oid: u32,
+        schema: &'a str,
+        table: &'a str,
+        columns: Vec<Column<'a>>,
+    },
+    /// A user-defined type. For a domain, the name is that of its base type. The schema is empty for `pg_catalog`.
+    Type {
+        oid: u32,
+        schema: &'a str,
+        name: &'a str,
+    },
+    Insert {
+        relation: u32,
+        values: Vec<Option<&'a str>>,
+    },
+    /// `content` is `None` if the message has another prefix.
+    Message {
+        transactional: bool,
+        content: Option<&'a [u8]>,
+    },
+    /// An origin, or an update, delete or truncate from a period in which the publication included them.
+    Ignored,
+}
+
+/// Parses the body of a `CopyData` message.
+pub(in crate::wal) fn parse<'a>(body: &'a [u8], prefix: Option<&str>) -> Result<Record<'a>> {
+    let mut cursor = Cursor(body);
+    match cursor.u8()? {
+        b'k' => {
+            let lsn = cursor.lsn()?;
+            cursor.bytes(8)?; // server time
+            Ok(Record::Keepalive { lsn, reply_requested: cursor.u8()? != 0 })
+        }
+        b'w' => {
+            cursor.bytes(XLOG_HEADER_BYTES - 1)?;
+            change(cursor, prefix)
+        }
+        _ => Err(CaptureError::protocol("unknown stream message")),
+    }
+}
+
+/// Whether the start of a `CopyData` body already shows that it is a logical message without `prefix`.
+pub(super) fn is_foreign_message(start: &[u8], prefix: Option<&str>) -> bool {
+    start.get(XLOG_HEADER_BYTES) == Some(&b'M')
+        && matches!(parse(start, prefix), Ok(Record::Message { content: None, .. }))
+}
+
+fn change<'a>(mut cursor: Cursor<'a>, prefix: Option<&str>) -> Result<Record<'a>> {
+    Ok(match cursor.u8()? {
+        b'B' => Record::Begin {
+            commit_lsn: cursor.lsn()?,
+            commit_time: i64::from_be_bytes(cursor.array()?),
+            xid: cursor.u32()?,
+        },
+        b'C' => {
+            cursor.bytes(9)?; // flags, commit LSN
+            Record::Commit { end_lsn: cursor.lsn()? }
+        }
+        b'R' => {
+            let (oid, schema, table) = (cursor.u32()?, cursor.string()?, cursor.string()?);
+            cursor.u8()?; // replica identity
+            let columns = (0..cursor.u16()?).map(|_| column(&mut cursor)).collect::<Result<_>>()?;
+            Record::Relation { oid, schema, table, columns }
+        }
+        b'Y' => Record::Type { oid: cursor.u32()?, schema: cursor.string()?, name: cursor.string()? },
+        b'I' => Record::Insert { relation: cursor.u32()?, values: tuple(&mut cursor)? },
+        b'M' => {
+            let transactional = cursor.u8()? & 1 != 0;
+            cursor.lsn()?;
+            Record::Message { transactional, content: content(&mut cursor, prefix)? }
+        }
+        b'O' | b'U' | b'D' | b'T' => Record::Ignored,
+        _ => return Err(CaptureError::protocol("unknown pgoutput message")),
+    })
+}
+
+fn column<'a>(cursor: &mut Cursor<'a>) -> Result<Column<'a>> {
+    cursor.u8()?; // flags
+    let column = Column { name: cursor.string()?, type_oid: cursor.u32()? };
+    cursor.u32()?; // type modifier
+    Ok(column)
+}
+
+fn tuple<'a>(cursor: &mut Cursor<'a>) -> Result<Vec<Option<&'a str>>> {
+    cursor.u8()?; // marks a new tuple
+    let count = cursor.u16()?;
+    let mut values = Vec::with_capacity(count.into());
+    for _ in 0..count {
+        values.push(match cursor.u8()? {
+            b'n' => None,
+            b't' => cursor.text_value()?,
+            _ => return Err(CaptureError::protocol("an inserted value is neither text nor NULL")),
+        });
+    }
+    Ok(values)
+}
+
+/// Stops at the first byte that differs from `prefix`, so it also works on a truncated foreign message.
+fn content<'a>(cursor: &mut Cursor<'a>, prefix: Option<&str>) -> Result<Option<&'a [u8]>> {
+    let Some(prefix) = prefix else { return Ok(None) };
+    for expected in prefix.bytes().chain([0]) {
+        if cursor.u8()? != expected {
+            return Ok(None);
+        }
+    }
+    cursor.value()?.map(Some).ok_or_else(|| CaptureError::protocol("negative content length"))
+}

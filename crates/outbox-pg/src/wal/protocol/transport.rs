@@ -1,0 +1,189 @@
+//! Opens the socket and negotiates TLS with the same options, and the same verification, as the driver.
+
+use std::fmt::Display;
+use std::sync::Arc;
+
+use bytes::BytesMut;
+use outbox_core::wire::percent_decode;
+use postgres_protocol::message::frontend;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
+use rustls::server::ParsedCertificate;
+use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
+use sqlx::ConnectOptions as _;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use crate::wal::error::{CaptureError, Result};
+
+pub(super) trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Transport for T {}
+
+/// Settings that sqlx resolves, also from `PG…` variables and the password file, but exposes only in a URL.
+pub(super) struct Credentials {
+    pub(super) password: Vec<u8>,
+    root: Option<String>,
+    certificate: Option<String>,
+    key: Option<String>,
+}
+
+impl Credentials {
+    pub(super) fn of(options: &PgConnectOptions) -> Self {
+        // sqlx panics on a host or user that would need escaping.
+        let url = options.clone().host("localhost").username("user").to_url_lossy();
+        let parameter = |name| url.query_pairs().find(|(key, _)| key == name).map(|(_, value)| value.into_owned());
+        Self {
+            password: percent_decode(url.password().unwrap_or_default().as_bytes()),
+            root: parameter("sslrootcert"),
+            certificate: parameter("sslcert"),
+            key: parameter("sslkey"),
+        }
+    }
+}
+
+pub(super) async fn open(options: &PgConnectOptions, credentials: &Credentials) -> Result<Box<dyn Transport>> {
+    let mut socket = socket(options).await?;
+    let mode = options.get_ssl_mode();
+    if matches!(mode, PgSslMode::Disable | PgSslMode::Allow) {
+        return Ok(socket);
+    }
+    let mut request = BytesMut::new();
+    frontend::ssl_request(&mut request);
+    socket.write_all(&request).await?;
+    // Read exactly one byte, so that no plaintext is mistaken for part of the TLS session.
+    match socket.read_u8().await? {
+        b'S' => {
+            let name = ServerName::try_from(options.get_host().to_owned()).map_err(tls_error)?;
+            let connector = TlsConnector::from(Arc::new(client_config(mode, credentials)?));
+            Ok(Box::new(connector.connect(name, socket).await?))
+        }
+        b'N' if matches!(mode, PgSslMode::Prefer) => Ok(socket),
+        _ => Err(tls_error("the server does not support it")),
+    }
+}
+
+async fn socket(options: &PgConnectOptions) -> Result<Box<dyn Transport>> {
+    let (host, port) = (options.get_host(), options.get_port());
+    #[cfg(unix)]
+    if let Some(directory) = options.get_socket().cloned().or_else(|| host.starts_with('/').then(|| host.into())) {
+        return Ok(Box::new(tokio::net::UnixStream::connect(directory.join(format!(".s.PGSQL.{port}"))).await?));
+    }
+    let socket = TcpStream::connect((host, port)).await?;
+    socket.set_nodelay(true)?;
+    Ok(Box::new(socket))
+}
+
+fn client_config(mode: PgSslMode, credentials: &Credentials) -> Result<ClientConfig> {
+    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let mut roots = RootCertStore::empty();
+    if matches!(mode, PgSslMode::VerifyCa | PgSslMode::VerifyFull) {
+        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+        roots.add_parsable_certificates(pem::<CertificateDer<'_>>("sslrootcert", credentials.root.as_deref())?);
+    }
+    let verifier = Verifier { mode, roots, algorithms: provider.signature_verification_algorithms };
+    let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
+    let builder = builder.map_err(tls_error)?.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+    let chain = pem("sslcert", credentials.certificate.as_deref())?;
+    match pem::<PrivateKeyDer<'_>>("sslkey", credentials.key.as_deref())?.into_iter().next() {
+        Some(key) => builder.with_client_auth_cert(chain, key).map_err(tls_error),
+        None => Ok(builder.with_no_client_auth()),
+    }
+}
+
+/// Reads a setting as sqlx prints it: `file: <path>`, or inline PEM. Parse errors can quote a key, so they are dropped.
+fn pem<T: PemObject>(name: &str, setting: Option<&str>) -> Result<Vec<T>> {
+    let setting = setting.unwrap_or_default();
+    let objects = match setting.strip_prefix("file: ") {
+        Some(path) => T::pem_file_iter(path).and_then(Iterator::collect),
+        None => T::pem_slice_iter(setting.as_bytes()).collect(),
+    };
+    objects.map_err(|_| tls_error(format!("cannot read `{name}` as PEM")))
+}
+
+fn tls_error(problem: impl Display) -> CaptureError {
+    CaptureError::refused(format!("replication connection: TLS: {problem}"))
+}
+
+/// Verifies as much as `sslmode` requires. The connector has already raised the mode for remote servers.
+#[derive(Debug)]
+struct Verifier {
+    mode: PgSslMode,
+    roots: RootCertStore,
+    algorithms: WebPkiSupportedAlgorithms,
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        certificate: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, rustls::Error> {
+        if matches!(self.mode, PgSslMode::VerifyCa | PgSslMode::VerifyFull) {
+            let parsed = ParsedCertificate::try_from(certificate)?;
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, self.algorithms.all)?;
+            if matches!(self.mode, PgSslMode::VerifyFull) {
+                verify_server_name(&parsed, name)?;
+            }
+        }
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls12_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
+        verify_tls13_signature(message, certificate, signature, &self.algorithms)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.algorithms.supported_schemes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_testkit::certificates::{Authority, Validity};
+
+    use super::*;
+
+    #[test]
+    fn each_sslmode_verifies_what_it_promises() {
+        let (trusted, unknown) = (Authority::new(), Authority::new());
+        let certificates = [(&trusted, "db"), (&trusted, "other"), (&unknown, "db")].map(|(authority, host)| {
+            CertificateDer::from_pem_slice(authority.issue(host, Validity::Valid).cert_pem.as_bytes()).unwrap()
+        });
+        for (mode, expected) in [
+            (PgSslMode::VerifyFull, [true, false, false]),
+            (PgSslMode::VerifyCa, [true, true, false]),
+            (PgSslMode::Require, [true, true, true]),
+        ] {
+            let mut roots = RootCertStore::empty();
+            roots.add_parsable_certificates(pem::<CertificateDer<'_>>("root", Some(&trusted.pem())).unwrap());
+            let algorithms = rustls::crypto::ring::default_provider().signature_verification_algorithms;
+            let (verifier, name) = (Verifier { mode, roots, algorithms }, "db".try_into().unwrap());
+            let accepts =
+                |certificate| verifier.verify_server_cert(certificate, &[], &name, &[], UnixTime::now()).is_ok();
+            assert_eq!(certificates.each_ref().map(accepts), expected, "{mode:?}");
+        }
+    }
+}

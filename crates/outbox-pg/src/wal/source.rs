@@ -1,0 +1,99 @@
+//! Slot commands on a replication connection, and the identity of its server.
+
+use std::time::Duration;
+
+use postgres_protocol::escape::{escape_identifier, escape_literal};
+use serde::Deserialize;
+use sqlx::Connection as _;
+
+use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
+use super::position::Lsn;
+use super::protocol::connection::Connection;
+use crate::db::connect::Connector;
+use crate::db::schema::SchemaName;
+
+const LOCK_NOT_AVAILABLE: &str = "55P03";
+const OBJECT_IN_USE: &str = "55006";
+
+/// Identifies a WAL sender and its server.
+#[derive(Debug, Deserialize)]
+pub(super) struct Sender {
+    pub(super) pid: i32,
+    /// Postmaster start time in microseconds. Unlike the system identifier, it differs between a server and its copies.
+    pub(super) server_started: i64,
+    pub(super) database: String,
+    pub(super) application_name: String,
+    pub(super) major_version: u32,
+    /// Microseconds since 2000-01-01 UTC.
+    pub(super) connected_at: i64,
+    #[serde(skip)]
+    pub(super) system_identifier: String,
+}
+
+pub(super) struct Source {
+    pub(super) connection: Connection,
+    pub(super) sender: Sender,
+}
+
+impl Source {
+    pub(super) async fn open(connector: &Connector, lease: Duration) -> Result<Self> {
+        within(CALL_TIMEOUT, async {
+            // The driver selects the host, so failover rules and login errors match those of all other connections.
+            let (probe, options) = connector.select_host().await.map_err(|error| {
+                let message = error.to_string().replace("database.url", "wal.url");
+                outbox_core::StoreError::new(error.kind(), format!("replication connection: {message}"))
+            })?;
+            probe.close().await?;
+            let mut connection = Connection::open(&options, lease).await?;
+            let [system_identifier] = connection.query_row("IDENTIFY_SYSTEM").await?;
+            let [json] = connection.query_row(include_str!("sql/sender.sql")).await?;
+            let sender = serde_json::from_str(&json).map_err(|error| CaptureError::protocol(&error.to_string()))?;
+            Ok(Self { connection, sender: Sender { system_identifier, ..sender } })
+        })
+        .await
+    }
+
+    /// Excludes other changes to this outbox's slot until the connection closes.
+    pub(super) async fn lock(&mut self, schema: &SchemaName) -> Result<()> {
+        let sql = include_str!("sql/lock.sql").replace("{name}", &escape_literal(schema.as_str()));
+        within(CALL_TIMEOUT, self.connection.execute(&sql)).await.map_err(|error| match error.sqlstate() {
+            Some(LOCK_NOT_AVAILABLE) => CaptureError::unavailable("another process is changing the replication slot"),
+            _ => error,
+        })
+    }
+
+    /// Creates a slot and returns its start. Waits for all open write transactions on the server.
+    ///
+    /// With `use_snapshot`, leaves a transaction open that sees exactly the commits before that start.
+    pub(super) async fn create_slot(&mut self, slot: &str, use_snapshot: bool) -> Result<Lsn> {
+        if use_snapshot {
+            self.connection.execute("BEGIN READ ONLY ISOLATION LEVEL REPEATABLE READ").await?;
+        }
+        let options = match (self.sender.major_version, use_snapshot) {
+            (17.., true) => "(SNAPSHOT 'use', FAILOVER)",
+            (17.., false) => "(SNAPSHOT 'nothing', FAILOVER)",
+            (_, true) => "USE_SNAPSHOT",
+            (_, false) => "NOEXPORT_SNAPSHOT",
+        };
+        let command = format!("CREATE_REPLICATION_SLOT {} LOGICAL pgoutput {options}", escape_identifier(slot));
+        let [_name, start] = self.connection.query_row(&command).await?;
+        start.parse()
+    }
+
+    /// Drops a slot, waiting for its holder to release it.
+    pub(super) async fn drop_slot(&mut self, slot: &str) -> Result<()> {
+        self.connection.execute(&format!("DROP_REPLICATION_SLOT {} WAIT", escape_identifier(slot))).await
+    }
+
+    /// Acquires the slot and starts streaming. Returns `false` if another process holds it.
+    pub(super) async fn start(&mut self, slot: &str, from: Lsn) -> Result<bool> {
+        // Messages are always requested, so that item counts do not depend on the configuration.
+        let slot = escape_identifier(slot);
+        let options = format!("proto_version '1', publication_names {}, messages 'true'", escape_literal(&slot));
+        let command = format!("START_REPLICATION SLOT {slot} LOGICAL {from} ({options})");
+        match within(CALL_TIMEOUT, self.connection.start_stream(&command)).await {
+            Err(error) if error.sqlstate() == Some(OBJECT_IN_USE) => Ok(false),
+            started => started.map(|()| true),
+        }
+    }
+}

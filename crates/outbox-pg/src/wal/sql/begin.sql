@@ -1,0 +1,11 @@
+-- Called by: every capture write. Returns the current snapshot. The commit must be durable, because the slot advances
+-- after it. A sequential scan would read every old version of the position row. Index: none. Locks: none.
+BEGIN ISOLATION LEVEL READ COMMITTED;
+SELECT pg_current_snapshot()::text,
+       set_config('enable_seqscan', 'off', true),
+       set_config('jit', 'off', true),
+       set_config('TimeZone', 'UTC', true),
+       set_config('lock_timeout', '0', true),
+       set_config('statement_timeout', '{statement_ms}', true),
+       set_config('idle_in_transaction_session_timeout', '{idle_ms}', true),
+       CASE WHEN current_setting('synchronous_commit') <> 'remote_apply' THEN set_config('synchronous_commit', 'on', true) END

@@ -1,0 +1,87 @@
+-- Called by: checks::findings. One row per finding. $1 outbox schema, $2 publication, $3 application name of the replication
+-- connection, $4 whether messages must be restricted. Per mapped column: $5 table, $6 name, $7 whether it is created_at.
+-- to_jsonb and pg_depend cover features that version 14 lacks. Index: catalogs only. Locks: none on source tables.
+WITH RECURSIVE publication AS (
+  SELECT * FROM pg_publication WHERE pubname = $2
+), member AS (
+  SELECT c.oid, n.nspname, c.relname, n.nspname || '.' || c.relname AS name,
+         coalesce(to_jsonb(r) ->> 'prqual', to_jsonb(r) ->> 'prattrs') IS NOT NULL AS filtered
+    FROM pg_publication_rel AS r JOIN pg_class AS c ON c.oid = r.prrelid JOIN pg_namespace AS n ON n.oid = c.relnamespace
+   WHERE r.prpubid = (SELECT oid FROM publication)
+), tree (oid) AS (
+  SELECT oid FROM member
+  UNION
+  SELECT i.inhrelid FROM pg_inherits AS i JOIN tree ON i.inhparent = tree.oid
+), mapped AS (
+  SELECT w.*, m.oid, a.attnum, a.attgenerated, (SELECT typcategory FROM pg_type WHERE oid = a.atttypid) AS category
+    FROM unnest($5::text[], $6::text[], $7::boolean[]) AS w (name, col, is_time)
+    LEFT JOIN member AS m ON m.name = w.name
+    LEFT JOIN pg_attribute AS a ON a.attrelid = m.oid AND a.attname = w.col AND a.attnum > 0
+)
+SELECT 'error', 'capture needs wal_level = logical; set it and restart the server'
+ WHERE current_setting('wal_level') <> 'logical'
+UNION
+SELECT 'error', format('capture needs a UTF8 database, not %s', current_setting('server_encoding'))
+ WHERE current_setting('server_encoding') <> 'UTF8'
+UNION
+SELECT 'error', format('synchronous_standby_names matches the replication connection (%s), so the relay would count as a '
+                       'synchronous standby; list the real standbys by name', $3::text)
+  FROM regexp_matches(current_setting('synchronous_standby_names'), '"((?:[^"]|"")*)"|([^[:space:],()"]+)', 'g') AS token
+ WHERE lower(coalesce(replace(token[1], '""', '"'), token[2])) IN ('*', lower($3))
+UNION
+SELECT 'error', 'every database user can write events with pg_logical_emit_message; revoke it from PUBLIC as '
+                '`outbox-relay wal sql` shows, or set capture.public_messages = true'
+  FROM pg_proc
+ WHERE $4 AND proname = 'pg_logical_emit_message' AND has_function_privilege('public', oid, 'EXECUTE')
+UNION
+SELECT 'error', format('capture lacks a privilege: GRANT SELECT, UPDATE ON %I.capture_position TO %I', n.nspname, current_user)
+  FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+ WHERE n.nspname = $1 AND c.relname = 'capture_position'
+   AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'UPDATE'))
+UNION
+SELECT 'error', format('publication %I does not exist; create it with the output of `outbox-relay wal sql`', $2)
+ WHERE NOT EXISTS (TABLE publication)
+UNION
+SELECT 'error', format('publication %I must have publish = ''insert'' and publish_via_partition_root = true', $2)
+  FROM publication WHERE NOT (pubinsert AND pubviaroot) OR pubupdate OR pubdelete OR pubtruncate
+UNION
+SELECT 'error', format('publication %I must list its tables, not all tables or a schema', $2)
+  FROM publication AS p
+ WHERE p.puballtables OR EXISTS (SELECT FROM pg_depend WHERE refclassid = 'pg_publication'::regclass AND refobjid = p.oid
+                                    AND classid = to_regclass('pg_catalog.pg_publication_namespace'))
+UNION
+SELECT 'error', format('publication %I must not have a row filter or column list for %s', $2, name) FROM member WHERE filtered
+UNION
+SELECT 'error', format('publication %I must not include the outbox''s own table %s', $2, name)
+  FROM member
+ WHERE nspname = $1 AND relname ~ ('^(events|retries|dead_letters|history(_default|_[0-9]{8})?|scheduled|buckets|relays|'
+                                   'config_in_force|audit|capture_position)$')
+UNION
+SELECT 'error', format('partition %s is unlogged, so its rows never reach the WAL', oid::regclass)
+  FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND relpersistence <> 'p'
+UNION
+SELECT 'error', format('column %I of %s is generated and cannot be captured', col, name) FROM mapped WHERE attgenerated <> ''
+UNION
+SELECT 'error', format('column %I of %s is mapped to created_at but is neither a timestamp nor text', col, name)
+  FROM mapped WHERE is_time AND category NOT IN ('D', 'S')
+UNION
+SELECT 'mismatch', format('table %s is mapped but not in publication %I, so its rows are not captured', name, $2)
+  FROM mapped WHERE oid IS NULL AND EXISTS (TABLE publication)
+UNION
+SELECT 'mismatch', format('table %s is published but not mapped; add a capture.table', name) FROM member WHERE name <> ALL ($5)
+UNION
+SELECT 'mismatch', format('table %s has no column %I; update its capture.table', name, col)
+  FROM mapped WHERE oid IS NOT NULL AND attnum IS NULL
+UNION
+SELECT 'warning', CASE size WHEN '-1' THEN 'max_slot_wal_keep_size is unlimited: WAL can fill the disk while capture is stopped'
+                  ELSE format('max_slot_wal_keep_size is %s: events can be lost if capture falls further behind', size) END
+  FROM current_setting('max_slot_wal_keep_size') AS size
+UNION
+SELECT 'warning', format('idle_replication_slot_timeout is %s: events can be lost if capture is stopped for longer', timeout)
+  FROM current_setting('idle_replication_slot_timeout', true) AS timeout WHERE timeout <> '0'
+UNION
+SELECT 'warning', 'the server has standbys but no synchronized_standby_slots (PostgreSQL 17 or later): a failover can lose events'
+ WHERE coalesce(current_setting('synchronized_standby_slots', true), '') = ''
+   AND (EXISTS (SELECT FROM pg_replication_slots WHERE slot_type = 'physical')
+        OR EXISTS (SELECT FROM pg_stat_replication AS r JOIN pg_stat_activity AS a USING (pid) WHERE a.datid IS NULL))
+ ORDER BY 1, 2

@@ -1,0 +1,32 @@
+-- Called by: Observed::load. $1 names the slot and the publication, by default the stored name. No row on a replica.
+-- The fingerprint changes if the publication is altered, a table is added, removed, renamed or replaced, or a partition is
+-- unlogged. to_jsonb reads columns that older servers lack. Index: capture_position_pkey. Locks: none on source tables.
+WITH RECURSIVE stored AS (
+  SELECT * FROM {schema}.capture_position ORDER BY lsn DESC, done DESC LIMIT 1
+), publication AS (
+  SELECT oid, xmin AS version FROM pg_publication WHERE pubname = coalesce($1, (SELECT slot FROM stored))
+), member AS (
+  SELECT oid, prrelid FROM pg_publication_rel WHERE prpubid = (SELECT oid FROM publication)
+), tree (oid) AS (
+  SELECT prrelid FROM member
+  UNION
+  SELECT i.inhrelid FROM pg_inherits AS i JOIN tree ON i.inhparent = tree.oid
+)
+SELECT json_strip_nulls(json_build_object(
+  'stored', (SELECT to_json(stored) FROM stored),
+  'slot', (SELECT json_build_object(
+                    'active_pid', s.active_pid, 'confirmed', s.confirmed_flush_lsn, 'restart', s.restart_lsn,
+                    'safe_bytes', s.safe_wal_size,
+                    'invalidated', s.wal_status IS NOT DISTINCT FROM 'lost' OR to_jsonb(s) ->> 'invalidation_reason' IS NOT NULL)
+             FROM pg_replication_slots AS s
+            WHERE s.slot_name = coalesce($1, (SELECT slot FROM stored)) AND s.database = current_database()),
+  'fingerprint', (SELECT concat_ws(' ', p.oid, p.version,
+                    (SELECT string_agg(format('%s:%s:%s.%s', m.oid, c.oid, n.nspname, c.relname), ' ' ORDER BY m.oid)
+                       FROM member AS m JOIN pg_class AS c ON c.oid = m.prrelid JOIN pg_namespace AS n ON n.oid = c.relnamespace),
+                    (SELECT 'unlogged' FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND relpersistence <> 'p' LIMIT 1))
+                    FROM publication AS p),
+  'flushed', pg_current_wal_flush_lsn(),
+  'inserted', pg_current_wal_insert_lsn(),
+  'server_started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
+  'database', current_database()))::text
+ WHERE NOT pg_is_in_recovery()

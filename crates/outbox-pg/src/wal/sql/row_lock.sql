@@ -1,0 +1,2 @@
+-- Called by: state::lock_row. Index: none. Locks: the position row.
+SELECT true FROM {schema}.capture_position FOR UPDATE

@@ -1,0 +1,2 @@
+-- Called by: state::lock_row, if a schema-only dump or TRUNCATE left the table empty. Index: none. Locks: the new row.
+INSERT INTO {schema}.capture_position DEFAULT VALUES

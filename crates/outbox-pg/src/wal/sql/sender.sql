@@ -1,0 +1,8 @@
+-- Called by: Source::open, on the replication connection. Index: none. Locks: none.
+SELECT json_build_object(
+  'pid', pg_backend_pid(),
+  'server_started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,
+  'database', current_database(),
+  'application_name', current_setting('application_name'),
+  'major_version', current_setting('server_version_num')::integer / 10000,
+  'connected_at', (extract(epoch FROM now() - timestamptz '2000-01-01 00:00+00') * 1000000)::bigint)

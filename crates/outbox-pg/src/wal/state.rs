@@ -1,0 +1,266 @@
+//! The stored capture position, and its comparison with the slot and the publication.
+
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres, Transaction};
+
+use super::config::CaptureConfig;
+use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
+use super::position::{Lsn, Position};
+use super::source::Sender;
+use crate::db::schema::SchemaName;
+use crate::db::session::looking;
+
+/// The stored state of capture.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum CaptureState {
+    /// Not initialized, or dropped.
+    #[default]
+    Off,
+    /// Relays may capture.
+    On,
+    /// Halted, because events may be missing.
+    Gap,
+}
+
+impl CaptureState {
+    /// Returns `off`, `on` or `gap`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Off => "off",
+            Self::On => "on",
+            Self::Gap => "gap",
+        }
+    }
+}
+
+/// Capture as the database sees it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct CaptureStatus {
+    /// The stored state.
+    pub state: CaptureState,
+    /// The slot's name. Also set after an interrupted `init` or `drop`.
+    pub slot: Option<String>,
+    /// The prefix of captured messages.
+    pub message_prefix: Option<String>,
+    /// All transactions that committed below this position are copied.
+    pub position: Option<Lsn>,
+    /// Bytes of WAL beyond the position.
+    pub lag_bytes: Option<u64>,
+    /// Whether a process is reading the slot.
+    pub slot_active: bool,
+    /// Bytes of WAL that the slot retains. `None` if it is missing or invalidated.
+    pub retained_bytes: Option<u64>,
+    /// Bytes of WAL that can be written before the slot risks invalidation. `None` without `max_slot_wal_keep_size`.
+    pub safe_bytes: Option<u64>,
+    /// Why events may be missing. Can be set before a relay has recorded the gap.
+    pub gap_reason: Option<String>,
+}
+
+/// Reads the status. Needs the `SELECT` privilege on `capture_position`, and no replication connection.
+///
+/// # Errors
+/// Fails on a replica, or if the query fails. Discard the connection after an `Unavailable` error.
+pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<CaptureStatus, CaptureError> {
+    Ok(Observed::load(conn, schema, None).await?.into_status())
+}
+
+/// Starts a write transaction. A zero timeout disables it.
+pub(super) fn begin_sql(statement_timeout: Duration, idle_timeout: Duration) -> String {
+    include_str!("sql/begin.sql")
+        .replace("{statement_ms}", &statement_timeout.as_millis().to_string())
+        .replace("{idle_ms}", &idle_timeout.as_millis().to_string())
+}
+
+/// Starts a transaction that holds the lock on the position row.
+pub(super) async fn lock_row<'c>(
+    conn: &'c mut PgConnection,
+    schema: &SchemaName,
+    timeout: Duration,
+) -> Result<Transaction<'c, Postgres>> {
+    let mut transaction = conn.begin_with(AssertSqlSafe(begin_sql(timeout, timeout))).await?;
+    let statement = |sql| sqlx::query(AssertSqlSafe(schema.sql(sql))).persistent(false);
+    if statement(include_str!("sql/row_lock.sql")).execute(&mut *transaction).await?.rows_affected() == 0 {
+        statement(include_str!("sql/row_restore.sql")).execute(&mut *transaction).await?;
+    }
+    Ok(transaction)
+}
+
+/// The row of `capture_position`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+pub(super) struct Stored {
+    #[serde(flatten)]
+    pub(super) position: Position,
+    pub(super) state: CaptureState,
+    pub(super) slot: Option<String>,
+    pub(super) prefix: Option<String>,
+    pub(super) system_identifier: Option<String>,
+    pub(super) fingerprint: Option<String>,
+    pub(super) gap_reason: Option<String>,
+}
+
+impl Stored {
+    /// Overwrites the row, in a transaction from [`lock_row`].
+    pub(super) async fn save(&self, transaction: &mut PgConnection, schema: &SchemaName) -> Result<()> {
+        sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/row_save.sql"))))
+            .persistent(false)
+            .bind(self.position.lsn.to_string())
+            .bind(self.position.done)
+            .bind(self.state.as_str())
+            .bind(&self.slot)
+            .bind(&self.prefix)
+            .bind(&self.system_identifier)
+            .bind(&self.fingerprint)
+            .bind(&self.gap_reason)
+            .execute(transaction)
+            .await?;
+        Ok(())
+    }
+
+    pub(super) fn require_on(&self) -> Result<()> {
+        match self.state {
+            CaptureState::On => Ok(()),
+            CaptureState::Off => Err(CaptureError::refused("capture is not initialized; run `outbox-relay wal init`")),
+            CaptureState::Gap => Err(CaptureError::gap(self.gap_reason.as_deref().unwrap_or("no reason recorded"))),
+        }
+    }
+
+    pub(super) fn require_slot(&self, configured: &str) -> Result<()> {
+        match &self.slot {
+            Some(slot) if slot != configured => Err(CaptureError::refused(format!(
+                "capture.slot is {configured:?}, but this outbox uses {slot:?}; to change it, run `outbox-relay wal drop`"
+            ))),
+            _ => Ok(()),
+        }
+    }
+
+    /// Requires that capture is on, with the configured slot and prefix.
+    pub(super) fn require_config(&self, config: &CaptureConfig) -> Result<()> {
+        self.require_on()?;
+        self.require_slot(&config.slot)?;
+        if self.prefix == config.message_prefix {
+            return Ok(());
+        }
+        let stored = self.prefix.as_ref().map_or_else(|| "none".to_owned(), |prefix| format!("{prefix:?}"));
+        Err(CaptureError::refused(format!(
+            "capture.message_prefix differs from the stored one ({stored}); to change it, run `outbox-relay wal accept`"
+        )))
+    }
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+pub(super) struct Slot {
+    pub(super) active_pid: Option<i32>,
+    /// `None` while the slot is being created.
+    pub(super) confirmed: Option<Lsn>,
+    pub(super) invalidated: bool,
+    restart: Option<Lsn>,
+    safe_bytes: Option<i64>,
+}
+
+/// Evidence that the stream may lack events.
+#[derive(Debug)]
+pub(super) struct Gap {
+    pub(super) reason: String,
+    /// Whether the stored position still refers to this server's WAL.
+    pub(super) position_is_valid: bool,
+}
+
+/// The row, the slot and the publication, read by one statement.
+#[derive(Debug, Deserialize)]
+pub(super) struct Observed {
+    /// The default if the table was truncated.
+    #[serde(default)]
+    pub(super) stored: Stored,
+    /// Only a logical slot of this database.
+    pub(super) slot: Option<Slot>,
+    pub(super) fingerprint: Option<String>,
+    pub(super) flushed: Lsn,
+    pub(super) inserted: Lsn,
+    server_started: i64,
+    database: String,
+}
+
+impl Observed {
+    /// Observes the slot and the publication called `name`, by default the stored name.
+    pub(super) async fn load(conn: &mut PgConnection, schema: &SchemaName, name: Option<&str>) -> Result<Self> {
+        within(CALL_TIMEOUT, async {
+            let mut transaction = looking(conn).await?;
+            let query = sqlx::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/observe.sql"))));
+            let json: Option<String> = query.persistent(false).bind(name).fetch_optional(&mut *transaction).await?;
+            transaction.commit().await?;
+            let json =
+                json.ok_or_else(|| CaptureError::unavailable("the server is a replica; capture needs the primary"))?;
+            serde_json::from_str(&json)
+                .map_err(|error| CaptureError::refused(format!("invalid capture state: {error}")))
+        })
+        .await
+    }
+
+    /// During a failover the two connections can briefly reach different servers, which is not a gap.
+    pub(super) fn require_server(&self, sender: &Sender) -> Result<()> {
+        if self.database != sender.database {
+            return Err(CaptureError::refused("wal.url and database.url name different databases"));
+        }
+        if self.server_started != sender.server_started {
+            return Err(CaptureError::unavailable("wal.url and database.url lead to different servers"));
+        }
+        Ok(())
+    }
+
+    /// The slot's position, if the slot is usable.
+    pub(super) fn slot_position(&self) -> Option<Lsn> {
+        self.slot.filter(|slot| !slot.invalidated)?.confirmed
+    }
+
+    /// Looks for a gap. The server reports none of these when a stream starts at the wrong position.
+    pub(super) fn gap(&self, sender: Option<&Sender>) -> Option<Gap> {
+        let lsn = self.stored.position.lsn;
+        let moved =
+            sender.is_some_and(|sender| self.stored.system_identifier.as_ref() != Some(&sender.system_identifier));
+        // Slots are not transactional: another holder may have advanced the slot since the row's snapshot.
+        let is_stable = |slot: Slot| slot.active_pid.is_none() || slot.active_pid == sender.map(|sender| sender.pid);
+        let cause = match self.slot {
+            _ if moved => "the server's system identifier changed",
+            _ if lsn > self.flushed => "the stored position is beyond the end of the WAL",
+            None => "the replication slot is missing",
+            Some(slot) if slot.invalidated => "the replication slot was invalidated",
+            Some(slot) if is_stable(slot) && slot.confirmed > Some(lsn) => {
+                "the replication slot is ahead of the stored position"
+            }
+            _ if self.fingerprint.is_none() => "the publication was dropped",
+            _ if self.fingerprint != self.stored.fingerprint => "the publication or one of its tables changed",
+            _ => return None,
+        };
+        Some(Gap { reason: format!("{cause} (position {lsn})"), position_is_valid: !moved && lsn <= self.flushed })
+    }
+
+    /// Whether the publication was dropped and created again. A fingerprint starts with the publication's OID.
+    pub(super) fn publication_was_replaced(&self) -> bool {
+        let [stored, current] = [&self.stored.fingerprint, &self.fingerprint]
+            .map(|text| text.as_deref().and_then(|text| text.split(' ').next()));
+        stored != current
+    }
+
+    pub(super) fn into_status(self) -> CaptureStatus {
+        let behind = |lsn: Lsn| self.flushed.0.saturating_sub(lsn.0);
+        let position = Some(self.stored.position.lsn).filter(|lsn| *lsn != Lsn::default());
+        let unrecorded = self.gap(None).filter(|_| self.stored.state == CaptureState::On);
+        CaptureStatus {
+            state: self.stored.state,
+            position,
+            lag_bytes: position.map(behind),
+            slot_active: self.slot.is_some_and(|slot| slot.active_pid.is_some()),
+            retained_bytes: self.slot.filter(|slot| !slot.invalidated).and_then(|slot| slot.restart).map(behind),
+            safe_bytes: self.slot.and_then(|slot| slot.safe_bytes).map(|bytes| bytes.try_into().unwrap_or(0)),
+            gap_reason: self.stored.gap_reason.or(unrecorded.map(|gap| gap.reason)),
+            slot: self.stored.slot,
+            message_prefix: self.stored.prefix,
+        }
+    }
+}

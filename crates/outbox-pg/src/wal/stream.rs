@@ -1,0 +1,188 @@
+//! Reads the replication stream into one batch while the writer stores the other, and reports progress to the server.
+
+use std::convert::Infallible;
+use std::time::Duration;
+
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::batch::Batch;
+use super::config::CaptureConfig;
+use super::decoder::Decoder;
+use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within};
+use super::position::{Checkpoint, Lsn, Position};
+use super::protocol::connection::Connection;
+use super::protocol::pgoutput::{self, Record};
+
+/// The stream is abandoned after this long without a response to pings.
+const SILENCE_LIMIT: Duration = Duration::from_secs(60);
+
+/// The server sends each record separately. With this many events waiting for the writer, a read smaller than
+/// `SMALL_READ_BYTES` is followed by `READ_PAUSE`, so that the relay is not woken once per record.
+const BUSY_EVENTS: usize = 16;
+const SMALL_READ_BYTES: usize = 4096;
+const READ_PAUSE: Duration = Duration::from_millis(1);
+
+pub(super) struct Reader<'a> {
+    connection: Connection,
+    config: &'a CaptureConfig,
+    decoder: Decoder<'a>,
+    filling: Batch,
+    /// The other batch, unless the writer has it.
+    spare: Option<Batch>,
+    /// The latest position handed to the writer.
+    submitted: Position,
+    feedback: Feedback,
+    /// An error that ends the stream once the events before it are stored.
+    halt: Option<CaptureError>,
+    next_checkpoint: Instant,
+    next_ping: Instant,
+}
+
+impl<'a> Reader<'a> {
+    pub(super) fn new(connection: Connection, config: &'a CaptureConfig, start: Checkpoint) -> Self {
+        Self {
+            connection,
+            config,
+            decoder: Decoder::new(config, start.position),
+            filling: Batch::default(),
+            spare: Some(Batch::default()),
+            submitted: start.position,
+            feedback: Feedback(Some(start)),
+            halt: None,
+            next_checkpoint: Instant::now() + config.idle_checkpoint,
+            next_ping: Instant::now(),
+        }
+    }
+
+    /// Streams until an error occurs. Ending or dropping the future releases the slot.
+    pub(super) async fn run(
+        mut self,
+        batches: &mpsc::Sender<(Batch, Position)>,
+        mut written: mpsc::Receiver<(Batch, Checkpoint)>,
+    ) -> Result<Infallible> {
+        let (mut last_heard, mut last_read) = (Instant::now(), 0);
+        loop {
+            let reply_requested = self.decode()?;
+            self.report(reply_requested).await?;
+            if let Some(batch) = self.take_batch() {
+                batches
+                    .send((batch, self.submitted))
+                    .await
+                    .map_err(|_| CaptureError::unavailable("the writer stopped"))?;
+                continue;
+            }
+            if let Some(error) = self.halt.take_if(|_| self.spare.is_some()) {
+                return Err(error);
+            }
+            let wake = if self.can_submit() { self.next_ping.min(self.next_checkpoint) } else { self.next_ping };
+            let (can_read, pause) =
+                (self.can_read(), self.filling.len() >= BUSY_EVENTS && last_read < SMALL_READ_BYTES);
+            let read = async {
+                if pause {
+                    sleep(READ_PAUSE).await;
+                }
+                self.connection.fill().await
+            };
+            tokio::select! {
+                biased;
+                Some((batch, checkpoint)) = written.recv() => {
+                    self.spare = Some(batch);
+                    self.feedback.stored(checkpoint);
+                }
+                bytes = read, if can_read => (last_heard, last_read) = (Instant::now(), bytes?),
+                () = sleep_until(wake) => {}
+            }
+            if !can_read {
+                last_heard = Instant::now();
+            } else if last_heard.elapsed() > SILENCE_LIMIT {
+                return Err(CaptureError::unavailable(format!(
+                    "the replication stream was silent for {SILENCE_LIMIT:?}"
+                )));
+            }
+        }
+    }
+
+    fn can_read(&self) -> bool {
+        self.halt.is_none() && !self.filling.is_full(self.config)
+    }
+
+    fn can_submit(&self) -> bool {
+        self.spare.is_some() && self.decoder.position() > self.submitted
+    }
+
+    /// Decodes buffered input until the batch is full. Returns whether the server requested a status update.
+    fn decode(&mut self) -> Result<bool> {
+        let prefix = self.config.message_prefix.as_deref();
+        let mut reply_requested = false;
+        while self.can_read()
+            && let Some(data) = self.connection.buffered_data(prefix).transpose()
+        {
+            let applied = data.and_then(|data| {
+                let record = pgoutput::parse(&data, prefix)?;
+                reply_requested |= matches!(record, Record::Keepalive { reply_requested: true, .. });
+                self.decoder.apply(record, &mut self.filling)
+            });
+            match applied {
+                Err(error) if error.kind() == CaptureErrorKind::Unavailable => return Err(error),
+                applied => self.halt = applied.err(),
+            }
+        }
+        Ok(reply_requested)
+    }
+
+    /// Without events, the position is stored only periodically: each write produces WAL that advances it again.
+    fn take_batch(&mut self) -> Option<Batch> {
+        let now = Instant::now();
+        let is_due = !self.filling.is_empty() || self.halt.is_some() || now >= self.next_checkpoint;
+        if !(is_due && self.can_submit()) {
+            return None;
+        }
+        (self.submitted, self.next_checkpoint) = (self.decoder.position(), now + self.config.idle_checkpoint);
+        self.spare.take().map(|spare| std::mem::replace(&mut self.filling, spare))
+    }
+
+    /// Also runs under backpressure, or the server would take the slot away.
+    async fn report(&mut self, reply_requested: bool) -> Result<()> {
+        let (now, received) = (Instant::now(), self.decoder.position().lsn);
+        let (flushed, is_due) = (self.feedback.take(received), now >= self.next_ping);
+        if is_due {
+            self.next_ping = now + self.config.lease.min(SILENCE_LIMIT) / 3;
+        }
+        if is_due || reply_requested || flushed.is_some() {
+            let ping = is_due && self.can_read();
+            within(CALL_TIMEOUT, self.connection.send_status(received, flushed, ping)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The stored position that is next to be acknowledged.
+///
+/// With `synchronized_standby_slots`, the server streams only WAL that the standbys have. So once the stream passes the
+/// barrier they have the copied events, and the slot may advance.
+struct Feedback(Option<Checkpoint>);
+
+impl Feedback {
+    /// Keeps the older checkpoint. Under load the stream would never reach the newest barrier.
+    fn stored(&mut self, checkpoint: Checkpoint) {
+        self.0.get_or_insert(checkpoint);
+    }
+
+    fn take(&mut self, received: Lsn) -> Option<Lsn> {
+        self.0.take_if(|pending| received >= pending.barrier).map(|pending| pending.position.lsn)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn position_is_acknowledged_once_and_only_after_its_barrier() {
+        let mut feedback = Feedback(None);
+        feedback.stored(Checkpoint { position: Position::at(Lsn(10)), barrier: Lsn(20) });
+        feedback.stored(Checkpoint { position: Position::at(Lsn(15)), barrier: Lsn(30) });
+        assert_eq!([19, 20, 21].map(|received| feedback.take(Lsn(received))), [None, Some(Lsn(10)), None]);
+    }
+}

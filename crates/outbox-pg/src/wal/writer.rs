@@ -1,0 +1,238 @@
+//! Copies batches into `events` together with their position.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::Bisect;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::batch::Batch;
+use super::checks;
+use super::config::CaptureConfig;
+use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
+use super::health::CaptureHealth;
+use super::position::{Checkpoint, Lsn, Position};
+use super::source::Sender;
+use super::state::{Observed, begin_sql};
+use crate::admin::check::Severity;
+use crate::db::schema::SchemaName;
+
+/// The publication and the settings are checked every `idle_checkpoint`, within these limits.
+const CHECK_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(10));
+
+/// The longest pause while waiting for a source transaction to become visible.
+const MAX_VISIBILITY_PAUSE: Duration = Duration::from_millis(200);
+
+/// Extends the timeout of a large copy.
+const MIN_BYTES_PER_SECOND: u64 = 1024 * 1024;
+
+pub(super) struct Writer<'a> {
+    conn: &'a mut PgConnection,
+    schema: &'a SchemaName,
+    config: &'a CaptureConfig,
+    sender: &'a Sender,
+    health: &'a CaptureHealth,
+    copy_sql: Arc<str>,
+    stored: Checkpoint,
+    next_check: Instant,
+}
+
+impl<'a> Writer<'a> {
+    pub(super) fn new(
+        conn: &'a mut PgConnection,
+        schema: &'a SchemaName,
+        config: &'a CaptureConfig,
+        sender: &'a Sender,
+        health: &'a CaptureHealth,
+        stored: Checkpoint,
+    ) -> Self {
+        let copy_sql = insert_sql(schema, include_str!("sql/advance.sql"));
+        Self { conn, schema, config, sender, health, copy_sql, stored, next_check: Instant::now() }
+    }
+
+    pub(super) fn position(&self) -> Position {
+        self.stored.position
+    }
+
+    /// Stores each batch and hands it back empty, until `batches` is closed.
+    ///
+    /// After an error or cancellation the outcome is unknown. Drop the connection and restart from the stored position.
+    pub(super) async fn run(
+        &mut self,
+        mut batches: mpsc::Receiver<(Batch, Position)>,
+        written: &mpsc::Sender<(Batch, Checkpoint)>,
+    ) -> Result<()> {
+        loop {
+            self.check_if_due().await?;
+            let Ok(next) = timeout_at(self.next_check, batches.recv()).await else { continue };
+            let Some((mut batch, end)) = next else { return Ok(()) };
+            self.write(&mut batch, end).await?;
+            batch.clear();
+            if written.send((batch, self.stored)).await.is_err() {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Verifies that the stream continues the stored position. The first call is always due.
+    pub(super) async fn check_if_due(&mut self) -> Result<()> {
+        if Instant::now() < self.next_check {
+            return Ok(());
+        }
+        let observed = Observed::load(self.conn, self.schema, None).await?;
+        observed.require_server(self.sender)?;
+        observed.stored.require_config(self.config)?;
+        if observed.stored.position != self.stored.position {
+            return Err(superseded());
+        }
+        if let Some(gap) = observed.gap(Some(self.sender)) {
+            return Err(CaptureError::gap(&gap.reason));
+        }
+        let findings = checks::findings(self.conn, self.schema, self.config, self.sender, Severity::Warning).await?;
+        checks::require_no_errors(findings)?;
+        self.next_check = Instant::now() + self.config.idle_checkpoint.clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1);
+        Ok(())
+    }
+
+    async fn write(&mut self, batch: &mut Batch, end: Position) -> Result<()> {
+        let timeout = CALL_TIMEOUT + Duration::from_secs(batch.bytes() as u64 / MIN_BYTES_PER_SECOND);
+        let mut parts = Parts::of(batch);
+        while let Some(range) = parts.next() {
+            let position = if range.end == batch.len() { end } else { batch.get(range.end - 1).origin.position };
+            self.begin_when_visible(batch, timeout).await?;
+            match within(timeout, self.copy(batch, range.clone(), position)).await {
+                Ok(barrier) => {
+                    self.stored = Checkpoint { position, barrier };
+                    self.health.count(range.len(), batch.defects(range));
+                    self.health.running_at(position);
+                }
+                Err(error) => {
+                    parts.retry(batch, range, error)?;
+                    self.roll_back().await?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// A commit is decoded before it is visible, indefinitely so while it waits for a synchronous standby.
+    async fn begin_when_visible(&mut self, batch: &Batch, timeout: Duration) -> Result<()> {
+        let mut pause = Duration::ZERO;
+        loop {
+            let snapshot = within(CALL_TIMEOUT, text(self.conn, begin_sql(timeout, self.config.lease))).await?;
+            if all_finished(&snapshot, batch.xids()).ok_or_else(|| CaptureError::protocol("invalid snapshot"))? {
+                return Ok(());
+            }
+            self.roll_back().await?;
+            self.check_if_due().await?;
+            sleep(pause).await;
+            pause = (2 * pause).clamp(Duration::from_millis(1), MAX_VISIBILITY_PAUSE);
+        }
+    }
+
+    /// Inserts, commits, and returns the server's flush position.
+    async fn copy(&mut self, batch: &Batch, range: Range<usize>, to: Position) -> Result<Lsn> {
+        let from = self.stored.position;
+        let query = batch
+            .bind(range, sqlx::query(AssertSqlSafe(Arc::clone(&self.copy_sql))).persistent(false))
+            .bind(from.lsn.to_string())
+            .bind(from.done)
+            .bind(to.lsn.to_string())
+            .bind(to.done)
+            .bind(self.sender.pid)
+            .bind(self.sender.server_started)
+            .bind(&self.config.message_prefix);
+        if self.conn.execute(query).await?.rows_affected() == 0 {
+            return Err(superseded());
+        }
+        text(self.conn, include_str!("sql/commit.sql").to_owned()).await?.parse()
+    }
+
+    async fn roll_back(&mut self) -> Result<()> {
+        within(CALL_TIMEOUT, async { Ok(self.conn.execute("ROLLBACK").await.map(drop)?) }).await
+    }
+}
+
+/// Prefixes `insert.sql` with a statement that defines its `permit`.
+pub(super) fn insert_sql(schema: &SchemaName, permit: &str) -> Arc<str> {
+    [schema.sql(permit), schema.sql(include_str!("sql/insert.sql"))].concat().into()
+}
+
+/// The parts of a batch that remain to be inserted, in order.
+pub(super) struct Parts {
+    /// An empty batch has one empty part, which stores its position.
+    rest: Option<Range<usize>>,
+    size: Bisect,
+}
+
+impl Parts {
+    pub(super) fn of(batch: &Batch) -> Self {
+        Self { rest: Some(0..batch.len()), size: Bisect::new(batch.len()) }
+    }
+
+    /// The part counts as inserted unless it is passed to [`Parts::retry`].
+    pub(super) fn next(&mut self) -> Option<Range<usize>> {
+        let Range { start, end } = self.rest.take()?;
+        let split = end.min(start + self.size.size());
+        self.rest = (split < end).then_some(split..end);
+        self.size.succeeded();
+        Some(start..split)
+    }
+
+    /// Halves a part with a rejected value, or turns a single event into a defect. Returns any other error.
+    pub(super) fn retry(&mut self, batch: &mut Batch, range: Range<usize>, error: CaptureError) -> Result<()> {
+        // Data exception, constraint violation, or a limit such as JSON nesting depth.
+        let rejected = matches!(error.sqlstate().and_then(|state| state.get(..2)), Some("22" | "23" | "54"));
+        if !rejected || batch.defects(range.clone()) == range.len() {
+            return Err(error);
+        }
+        if range.len() == 1 {
+            batch.reject(range.start, &error.to_string());
+        }
+        self.size.failed(range.len());
+        self.rest = Some(range.start..batch.len());
+        Ok(())
+    }
+}
+
+/// Runs statements in one round trip and returns the first value.
+async fn text(conn: &mut PgConnection, sql: String) -> Result<String> {
+    Ok(conn.fetch_one(sqlx::raw_sql(AssertSqlSafe(sql))).await?.try_get(0)?)
+}
+
+fn superseded() -> CaptureError {
+    CaptureError::unavailable("the capture position or the slot's holder changed")
+}
+
+/// Whether all transactions have finished in a snapshot of the form `xmin:xmax:running,…`.
+fn all_finished(snapshot: &str, mut xids: impl Iterator<Item = u32>) -> Option<bool> {
+    // The snapshot has 64-bit IDs, the stream only their low half.
+    let low_half = |id: &str| u32::try_from(id.parse::<u64>().ok()? & 0xFFFF_FFFF).ok();
+    let ids: Vec<u32> = snapshot.split_terminator([':', ',']).map(low_half).collect::<Option<_>>()?;
+    let [_, xmax, running @ ..] = &ids[..] else { return None };
+    Some(xids.all(|xid| xid.wrapping_sub(*xmax).cast_signed() < 0 && !running.contains(&xid)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::all_finished;
+
+    #[test]
+    fn visibility_survives_transaction_id_wraparound() {
+        let wrapped = "4294967290:4294967306:4294967290,4294967301";
+        for (snapshot, xid, finished) in [
+            ("10:10:", 9, true),
+            ("10:10:", 10, false),
+            (wrapped, 4_294_967_290, false),
+            (wrapped, 4_294_967_291, true),
+            (wrapped, 4, true),
+            (wrapped, 5, false),
+            (wrapped, 10, false),
+        ] {
+            assert_eq!(all_finished(snapshot, [xid].into_iter()), Some(finished), "{xid} in {snapshot}");
+        }
+    }
+}
