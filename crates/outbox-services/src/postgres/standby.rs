@@ -24,7 +24,7 @@ impl Postgres {
         let (host, port) = upstream
             .rsplit_once(':')
             .ok_or_else(|| ServiceError::new(format!("a standby's upstream must be host:port, got `{upstream}`")))?;
-        let follow = format!("host={host} port={port} user=postgres application_name=standby");
+        let follow = format!("host={host} port={port} user=postgres dbname=postgres application_name=standby");
         let options = self.options.clone().with_setting("primary_conninfo", &follow);
         let mut standby = Self::without_data(self.binaries.clone(), options)?;
         let mut backup = Command::new(self.binaries.path("pg_basebackup"));

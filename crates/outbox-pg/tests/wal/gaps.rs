@@ -1,0 +1,95 @@
+//! Changes that can lose events halt capture until an operator accepts them.
+
+use outbox_pg::wal::{CaptureErrorKind, CaptureState};
+
+use crate::fixture::{Fixture, TABLE, insert, logical};
+
+/// Expects a gap, and that an event written during the halt is copied once the gap is accepted.
+async fn halts_then_resumes(pg: &Fixture, reason: &str, expected: &str) {
+    let capture = pg.capture();
+    capture.halts_with(reason).await;
+    assert_eq!(pg.admin().status().await.unwrap().state, CaptureState::Gap);
+    assert_eq!(pg.admin().wait().await.unwrap_err().kind(), CaptureErrorKind::Gap);
+    pg.until("pg_replication_slots WHERE wal_status <> 'lost' AND confirmed_flush_lsn IS NOT NULL AND NOT active")
+        .await;
+    pg.sql(&insert("during")).await;
+    assert_eq!(pg.event_types().await, "");
+
+    pg.accept().await;
+    pg.expect(expected).await;
+    assert_eq!(capture.health.halted(), None);
+    let audit = pg.sql("SELECT action, reason, filter ->> 'gap' FROM outbox.audit ORDER BY id DESC LIMIT 1").await;
+    assert!(audit.starts_with("wal accept|reviewed|") && audit.contains(reason), "{audit}");
+    pg.caught_up().await;
+    drop(capture);
+    pg.until_slot_is_free().await;
+    pg.sql("DELETE FROM outbox.events").await;
+}
+
+#[tokio::test]
+async fn lost_slot_or_restored_position_is_a_gap() {
+    let Some(pg) = Fixture::initialized().await else { return };
+    for (change, reason, expected) in [
+        ("UPDATE outbox.capture_position SET lsn = 'FF/0'", "beyond the end of the WAL", "before during"),
+        ("SELECT pg_drop_replication_slot('app')", "slot is missing", "during"),
+        ("SELECT pg_replication_slot_advance('app', pg_current_wal_flush_lsn())", "slot is ahead", "during"),
+        (
+            "SELECT pg_drop_replication_slot('app'); UPDATE outbox.capture_position SET system_identifier = '1'",
+            "system identifier changed",
+            "during",
+        ),
+    ] {
+        pg.sql(&insert("before")).await;
+        pg.sql(change).await;
+        halts_then_resumes(&pg, reason, expected).await;
+    }
+}
+
+#[tokio::test]
+async fn invalidated_slot_is_a_gap() {
+    let Some(pg) = Fixture::initialized().await else { return };
+    pg.set("max_slot_wal_keep_size", "1MB").await;
+    assert!(pg.admin().status().await.unwrap().safe_bytes.is_some());
+    while pg.sql("SELECT wal_status FROM pg_replication_slots").await != "lost" {
+        pg.sql(&format!("{} SELECT pg_switch_wal(); CHECKPOINT", insert("lost"))).await;
+    }
+    halts_then_resumes(&pg, "slot was invalidated", "during").await;
+}
+
+#[tokio::test]
+async fn changed_publication_is_a_gap_even_if_changed_back() {
+    let Some(pg) = Fixture::initialized().await else { return };
+    let replace = format!("ALTER TABLE outboxevent RENAME TO former; {TABLE}");
+    for (change, repair) in [
+        ("ALTER PUBLICATION app SET (publish = '')", "ALTER PUBLICATION app SET (publish = 'insert')"),
+        ("ALTER PUBLICATION app DROP TABLE outboxevent", "ALTER PUBLICATION app ADD TABLE outboxevent"),
+        (&replace, "ALTER PUBLICATION app SET TABLE outboxevent"),
+    ] {
+        for statement in [&insert("before"), change, &insert("lost")] {
+            pg.sql(statement).await;
+        }
+        assert!(pg.admin().status().await.unwrap().gap_reason.is_some(), "{change}");
+        pg.sql(repair).await;
+        halts_then_resumes(&pg, "publication or one of its tables changed", "before during").await;
+    }
+}
+
+#[tokio::test]
+async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition() {
+    let ddl = format!("{TABLE} PARTITION BY LIST (type); CREATE TABLE rest PARTITION OF outboxevent DEFAULT");
+    let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
+    pg.init().await;
+    let capture = pg.capture();
+    pg.caught_up().await;
+    pg.sql("DROP PUBLICATION app").await;
+    pg.sql(&insert("lost")).await;
+    capture.halts_with("publication was dropped").await;
+    pg.publish().await;
+    pg.accept().await;
+    pg.sql(&insert("after")).await;
+    pg.expect("after").await;
+
+    pg.sql("CREATE UNLOGGED TABLE fast PARTITION OF outboxevent FOR VALUES IN ('fast')").await;
+    capture.halts_with("one of its tables changed").await;
+    assert!(pg.admin().accept(&Default::default()).await.unwrap_err().to_string().contains("fast is unlogged"));
+}

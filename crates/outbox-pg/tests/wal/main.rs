@@ -1,0 +1,13 @@
+//! Tests of WAL capture. Each starts its own server; `OUTBOX_TEST_PG_BIN` selects the version.
+#![cfg(feature = "wal")]
+#![allow(clippy::unwrap_used, reason = "a test may fail, also in its helper functions")]
+
+mod authentication;
+mod checks;
+mod failover;
+mod faults;
+mod fixture;
+mod gaps;
+mod mapping;
+mod parsers;
+mod starting;

@@ -1,0 +1,167 @@
+//! Which rows and messages become events, in which order and with which values.
+
+use outbox_pg::wal::TableMapping;
+use sqlx::Executor as _;
+
+use crate::fixture::{Fixture, TABLE, eventually, insert, logical};
+
+#[tokio::test]
+async fn committed_inserts_are_copied_in_commit_order() {
+    let ddl = format!(
+        "{TABLE} PARTITION BY LIST (type); CREATE TABLE rest PARTITION OF outboxevent DEFAULT; {}",
+        insert("old")
+    );
+    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    pg.config.batch_size = 2;
+    pg.init().await;
+    let _capture = pg.capture();
+
+    pg.sql(&format!(
+        "CREATE TABLE added PARTITION OF outboxevent FOR VALUES IN ('partition'); {}",
+        insert("partition")
+    ))
+    .await;
+    let mut slow = pg.session(&format!("BEGIN; {}", insert("slow"))).await;
+    pg.sql(&format!("BEGIN; {} PREPARE TRANSACTION 'p'", insert("prepared"))).await;
+    pg.sql(&format!("{} UPDATE outboxevent SET payload = '1'; DELETE FROM outboxevent", insert("deleted"))).await;
+    pg.sql(&format!("BEGIN; {} ROLLBACK", insert("aborted"))).await;
+    pg.sql(&format!("BEGIN; SAVEPOINT s; {} ROLLBACK TO s; {} COMMIT", insert("undone"), insert("kept"))).await;
+    slow.execute("COMMIT").await.unwrap();
+    let mut copy = slow.copy_in_raw("COPY outboxevent (type) FROM STDIN").await.unwrap();
+    copy.send(&b"c1\nc2\nc3\n"[..]).await.unwrap();
+    copy.finish().await.unwrap();
+    pg.sql("COMMIT PREPARED 'p'").await;
+    pg.sql("INSERT INTO outboxevent (type, payload) VALUES ('large', to_jsonb(repeat('ż', 5000000)))").await;
+
+    pg.expect("partition deleted kept slow c1 c2 c3 prepared large").await;
+    let identical = "SELECT count(*) FROM outbox.events e JOIN outboxevent s ON s.id = e.event_id
+        WHERE s.payload::text = e.payload::text AND e.headers IS NULL AND e.created_at BETWEEN pg_postmaster_start_time() AND now()";
+    assert_eq!(pg.sql(identical).await, "7");
+}
+
+#[tokio::test]
+async fn columns_are_mapped_whatever_the_session_defaults() {
+    let ddl = r#"CREATE DOMAIN blob AS bytea;
+        CREATE TABLE "Odd ""T" (n serial, a text, k int, t text, body text, at timestamp, h jsonb, tenant int);
+        CREATE TABLE blobs (id text, aggregatetype text, aggregateid text, type text, payload blob, mime text);
+        ALTER ROLE postgres SET bytea_output = 'escape'; ALTER ROLE postgres SET timezone = 'Asia/Tokyo';
+        ALTER ROLE postgres SET datestyle = 'SQL, DMY'"#;
+    let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+    let odd = TableMapping::new("public.Odd \"T").with_event_id("n").with_aggregate_type("a").with_aggregate_id("k");
+    let odd = odd.with_event_type("t").with_payload("body").with_created_at("at").with_headers("h");
+    let odd = odd.with_header_column("tenant", "tenant").with_tombstone_on_null(true);
+    pg.config.tables = vec![odd, TableMapping::new("public.blobs").with_content_type("mime")];
+    pg.init().await;
+    let _capture = pg.capture();
+    pg.sql(
+        r#"INSERT INTO "Odd ""T" (a, k, t, body, at, h, tenant) VALUES
+             ('o', 7, 'json', '{"a":  1.0}', '1970-01-02', '{"x": "y"}', 5), ('o', 7, 'text', 'hi', NULL, NULL, NULL),
+             ('o', 7, 'null', NULL, NULL, NULL, NULL);
+           INSERT INTO blobs VALUES ('1', 'o', '8', 'bytes', '\x00ff', 'image/png')"#,
+    )
+    .await;
+
+    pg.expect("json text null bytes").await;
+    let rows = "SELECT aggregate_id, payload, encode(payload_bytes, 'hex'), content_type, headers FROM outbox.events ORDER BY id";
+    let expected = [
+        r#"7|{"a":  1.0}|||{"outbox-id":"1","tenant":"5","x":"y"}"#,
+        r#"7||6869|text/plain; charset=utf-8|{"outbox-id":"2"}"#,
+        r#"7|null|||{"outbox-id":"3","outbox-null-payload":"true"}"#,
+        r#"8||00ff|image/png|{"outbox-id":"1"}"#,
+    ];
+    assert_eq!(pg.sql(rows).await, expected.join("\n"));
+    assert_eq!(pg.sql("SELECT extract(epoch FROM min(created_at))::int FROM outbox.events").await, "86400");
+    assert_eq!(
+        pg.sql("SELECT event_id FROM outbox.events WHERE event_type = 'bytes'").await,
+        "debe0319-183f-868f-b385-ac8fd21029b3"
+    );
+}
+
+#[tokio::test]
+async fn only_transactional_messages_with_the_prefix_are_copied() {
+    let Some(mut pg) = Fixture::with(logical(), "").await else { return };
+    pg.config.tables.clear();
+    pg.config.message_prefix = Some("outbox".to_owned());
+    pg.init().await;
+    let _capture = pg.capture();
+    pg.sql("SELECT pg_logical_emit_message(true, 'other', repeat('x', 2000000))").await;
+    for (transactional, prefix, event_type, rest) in [
+        (true, "outbox", "json", r#"'payload', '[1.0,  2]'::json, 'headers', '{"a":"b"}'::json"#),
+        (false, "outbox", "untransactional", "'payload', 1"),
+        (true, "outbox2", "foreign", "'payload', 1"),
+        (true, "outbox", "bytes", "'payload', NULL, 'payload_bytes', encode(repeat('x', 100)::bytea, 'base64')"),
+        (true, "outbox", "typo", "'paylod', 1"),
+        (true, "outbox", "id", "'payload', NULL, 'event_id', md5('')::uuid"),
+    ] {
+        let json = format!(
+            "json_build_object('aggregate_type', 'o', 'aggregate_id', 7, 'event_type', '{event_type}', {rest})"
+        );
+        pg.sql(&format!("SELECT pg_logical_emit_message({transactional}, '{prefix}', {json}::text)")).await;
+    }
+    pg.sql(r"SELECT pg_logical_emit_message(true, 'outbox', '\xff00'::bytea)").await;
+
+    pg.expect("json bytes typo id invalid").await;
+    let rows = "SELECT aggregate_id, payload, length(payload_bytes), event_id = md5('')::uuid,
+                       coalesce(headers #>> '{outbox-defect,reason}', headers::text) FROM outbox.events ORDER BY id";
+    let expected = [
+        r#"7|[1.0,  2]||f|{"a":"b"}"#,
+        "7||100|f|",
+        r#"7||81|f|message: unknown key "paylod""#,
+        "7|null||t|",
+        "invalid||2|f|message: not a JSON object (line 1, column 1)",
+    ];
+    assert_eq!(pg.sql(rows).await, expected.join("\n"));
+    assert_eq!(pg.sql("SELECT count(DISTINCT event_id) FROM outbox.events").await, "5");
+}
+
+#[tokio::test]
+async fn bad_rows_become_defects_in_their_place() {
+    let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD at timestamptz, ALTER payload TYPE text");
+    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    pg.config.tables[0].created_at = Some("at".to_owned());
+    pg.init().await;
+    pg.sql(
+        "INSERT INTO outboxevent (type, aggregateid, at, payload) VALUES
+           ('a', '1', NULL, '1'), ('null', NULL, NULL, '2'), ('infinite', '1', 'infinity', '3'), ('b', '1', NULL, '4'),
+           ('long', repeat('x', 256), NULL, '5'), ('deep', '1', NULL, repeat('[', 200000) || repeat(']', 200000)),
+           ('c', '1', NULL, '6')",
+    )
+    .await;
+    let capture = pg.capture();
+
+    pg.expect("a null infinite b long deep c").await;
+    let defects = "SELECT aggregate_id, left(convert_from(payload_bytes, 'UTF8')::json ->> 'payload', 1),
+                          substring(headers #>> '{outbox-defect,reason}' FROM 'aggregate_id|created_at|stack depth')
+                     FROM outbox.events WHERE headers IS NOT NULL ORDER BY id";
+    assert_eq!(
+        pg.sql(defects).await,
+        "invalid|2|aggregate_id\n1|3|created_at\ninvalid|5|aggregate_id\n1|[|stack depth"
+    );
+    eventually("the counters", async || (capture.health.events(), capture.health.defects()) == (7, 4)).await;
+}
+
+#[tokio::test]
+async fn renamed_column_halts_inside_a_transaction_and_resumes_without_loss() {
+    let Some(mut pg) = Fixture::initialized().await else { return };
+    pg.sql(&format!("{} ALTER TABLE outboxevent RENAME payload TO body; {}", insert("before"), insert("after"))).await;
+    pg.capture().halts_with("has no column \"payload\"").await;
+    assert_eq!(pg.event_types().await, "before");
+
+    pg.config.tables[0].payload = "body".to_owned();
+    let _capture = pg.capture();
+    pg.expect("before after").await;
+}
+
+#[tokio::test]
+async fn added_table_halts_until_it_is_mapped() {
+    let Some(mut pg) = Fixture::initialized().await else { return };
+    pg.sql("CREATE TABLE second (LIKE outboxevent INCLUDING ALL); ALTER PUBLICATION app ADD TABLE second").await;
+    pg.sql(&format!("{} INSERT INTO second (type) VALUES ('b'); {}", insert("a"), insert("c"))).await;
+    pg.accept().await;
+    pg.capture().halts_with("public.second is published but not mapped").await;
+    assert_eq!(pg.event_types().await, "a");
+
+    pg.config.tables.push(TableMapping::new("public.second"));
+    let _capture = pg.capture();
+    pg.expect("a b c").await;
+}

@@ -1,0 +1,5 @@
+//! Any content of a logical message: exactly one event or defect.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| outbox_pg::wal::fuzzing::message(data));

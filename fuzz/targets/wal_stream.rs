@@ -1,0 +1,5 @@
+//! Any bytes from a replication connection: framing, `pgoutput` and row mapping.
+
+#![no_main]
+
+libfuzzer_sys::fuzz_target!(|data: &[u8]| outbox_pg::wal::fuzzing::stream(data));
