@@ -13,6 +13,7 @@ use super::history::PurgeArgs;
 use super::output::Output;
 use super::retries::RetriesCommand;
 use super::scheduled::ScheduledCommand;
+use super::wal::WalCommand;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -136,6 +137,12 @@ pub(crate) enum Command {
     /// outbox_operator role.
     #[command(after_help = super::history::PURGE_EXAMPLES)]
     Purge(PurgeArgs),
+
+    /// Set up, inspect or remove change data capture from the write-ahead log
+    ///
+    /// Relays with a `[capture]` section do the capturing. Changes are recorded in the `audit` table.
+    #[command(subcommand, after_help = super::wal::EXAMPLES)]
+    Wal(WalCommand),
 
     /// Write events to the outbox in one transaction
     #[command(after_help = super::enqueue::EXAMPLES)]

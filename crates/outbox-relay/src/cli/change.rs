@@ -55,9 +55,7 @@ impl From<RepublishArgs> for Change {
 /// If the change has a batch size, applies at most that many events per second.
 pub(super) async fn apply(admin: AdminService, action: Action, change: Change, output: Output) -> Result<(), Failure> {
     let Change { dry_run, new_id, batch_size, .. } = change;
-    let user = |variable| std::env::var(variable).ok().filter(|name| !name.is_empty());
-    let actor = ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(user);
-    let mut job = admin.start(action, Change { actor, ..change }).await?;
+    let mut job = admin.start(action, Change { actor: os_user(), ..change }).await?;
     if !dry_run && job.progress().until.is_some() {
         let cutoff = rfc3339_micros(job.cutoff());
         eprintln!("selecting events before {cutoff}; if interrupted, resume with --before {cutoff}");
@@ -119,4 +117,10 @@ fn summary(job: &Job, action: Action, dry_run: bool) -> String {
         0 => text,
         count => format!("{text}, with {count} partitions"),
     }
+}
+
+/// The operating system user, for the audit record.
+pub(super) fn os_user() -> Option<String> {
+    let user = |variable| std::env::var(variable).ok().filter(|name| !name.is_empty());
+    ["SUDO_USER", "USER", "LOGNAME"].into_iter().find_map(user)
 }

@@ -4,8 +4,8 @@ use outbox_core::{Envelope, ErrorKind, NewEvent, Payload, Publisher, Routes};
 use serde::Serialize;
 
 use super::output::{Output, print};
-use crate::admin::AdminService;
 use crate::admin::check::Finding;
+use crate::admin::{AdminService, CaptureService};
 use crate::failure::Failure;
 use crate::settings::table::State;
 use crate::settings::{RouteSettings, Settings, Shown, joined};
@@ -32,7 +32,7 @@ pub(crate) async fn run(
     let publishers = crate::brokers::connect(&settings.routes)?;
     report.findings.push(Finding::new("config", "ok", "the configuration is valid".to_owned()));
     report.splits(settings);
-    let warnings = crate::settings::warnings::of_routes(&settings.routes);
+    let warnings = crate::settings::warnings::all(settings);
     report.findings.extend(warnings.into_iter().map(|text| Finding::new("config", "warning", text)));
     report.findings.extend(
         settings
@@ -43,6 +43,10 @@ pub(crate) async fn run(
     );
     if connect {
         report.findings.extend(admin.check(settings).await);
+        // Otherwise the database is unreachable, and another attempt would only repeat the error.
+        if report.findings.iter().any(|finding| (finding.about, finding.severity) == ("database", "ok")) {
+            report.findings.extend(CaptureService::new(settings)?.check().await);
+        }
         for (route, publisher) in settings.routes.iter().zip(&publishers) {
             report.broker(route, publisher.as_ref()).await;
         }

@@ -22,6 +22,7 @@ mod output;
 mod retries;
 mod scheduled;
 mod status;
+mod wal;
 
 use std::ffi::OsString;
 use std::io::Write as _;
@@ -32,7 +33,7 @@ use clap::{CommandFactory as _, Parser as _};
 
 use self::args::{Args, Command, Invocation, Migrate};
 use self::output::{Output, render_failure};
-use crate::admin::{AdminService, Limits};
+use crate::admin::{AdminService, CaptureService, Limits};
 use crate::failure::Failure;
 use crate::settings::{self, Inputs, Needs};
 
@@ -111,6 +112,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
             Command::Scheduled(command) => scheduled::run(admin, command, output).await,
             Command::Replay(args) => history::replay(admin, args, output).await,
             Command::Purge(args) => history::purge(admin, &settings, args, output).await,
+            Command::Wal(command) => Box::pin(wal::run(CaptureService::new(&settings)?, command, output)).await,
             Command::Enqueue(args) => enqueue::run(admin, &args, output).await,
         }
     });

@@ -32,7 +32,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Failure> {
     let listen = listen.map_or_else(|| "off".to_owned(), |address| address.to_string());
     let names: Vec<&str> = settings.routes.iter().map(|route| route.config.name.as_str()).collect();
     tracing::info!(routes = names.join(", "), relay = name, version, admin = listen, "starting the relay");
-    for warning in crate::settings::warnings::of_routes(&settings.routes) {
+    for warning in crate::settings::warnings::all(&settings) {
         tracing::warn!("{warning}");
     }
 
@@ -85,6 +85,9 @@ fn build_relay(settings: &Settings, traces: &Tracer) -> Result<PgRelay, Failure>
     }
     if let Some(keep) = settings.dead_letters {
         relay = relay.with_dead_letter_retention(keep);
+    }
+    if let Some(capture) = &settings.capture {
+        relay = relay.with_capture(capture.clone());
     }
     for (route, publisher) in settings.routes.iter().zip(brokers::connect(&settings.routes)?) {
         relay = relay

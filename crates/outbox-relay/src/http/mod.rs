@@ -41,6 +41,9 @@ struct Ready {
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
     routes: Vec<RouteReady>,
+    /// Why capture is halted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capture: Option<String>,
     /// The first event that matches no route. Does not affect readiness.
     #[serde(skip_serializing_if = "Option::is_none")]
     unrouted: Option<UnroutedEvent>,
@@ -123,8 +126,10 @@ async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<R
     let routes: Vec<RouteReady> = probes.relay.routes().iter().map(ready).collect();
     let unrouted = probes.relay.unrouted().map(UnroutedEvent::from);
     let stopping = probes.shutdown.is_cancelled();
-    let ready = !stopping && routes.iter().all(|route| route.ready);
-    (code(ready), Json(Ready { ready, reason: stopping.then_some("shutting down"), routes, unrouted }))
+    let capture = probes.capture_halted().map(|error| error.to_string());
+    let reason = if stopping { Some("shutting down") } else { capture.as_ref().map(|_| "capture is halted") };
+    let ready = reason.is_none() && routes.iter().all(|route| route.ready);
+    (code(ready), Json(Ready { ready, reason, routes, capture, unrouted }))
 }
 
 async fn scrape(State(probes): State<Arc<PgRelayHealth>>) -> impl IntoResponse {
@@ -156,7 +161,14 @@ mod tests {
         let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
         let sampler = outbox_pg::Sampler::new(&outbox_pg::PgConfig::new("postgres://127.0.0.1/a")).expect("valid");
         let (doorbell, figures, retention) = (None, sampler.latest(), None);
-        let probes = PgRelayHealth { relay: relay.health(), shutdown: shutdown.clone(), doorbell, figures, retention };
+        let probes = PgRelayHealth {
+            relay: relay.health(),
+            shutdown: shutdown.clone(),
+            doorbell,
+            figures,
+            retention,
+            capture: None,
+        };
         let probes = Arc::new(probes);
         let ask = async || livez(State(Arc::clone(&probes))).await;
         let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));

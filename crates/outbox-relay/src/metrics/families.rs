@@ -106,6 +106,20 @@ families! {
         "Time since this relay last completed its hourly retention run. Omitted if retention is disabled.";
     REMOVED = "outbox_retention_removed_total", Counter, ["route", "state"],
         "History rows and dead letters deleted by this relay's retention runs. Estimated for large history partitions.";
+    CAPTURED = "outbox_capture_events_total", Counter, ["route"],
+        "Events that this relay copied from the WAL, including defects.";
+    CAPTURE_DEFECTS = "outbox_capture_defects_total", Counter, ["route"],
+        "Malformed rows and messages that this relay captured as unpublishable events.";
+    CAPTURE_HALTED = "outbox_capture_halted", Gauge, ["route"],
+        "1 while capture needs an operator; /readyz gives the reason. Omitted if capture is not configured.";
+    CAPTURE_LAG = "outbox_capture_lag_bytes", Gauge, ["route"],
+        "WAL written beyond the stored capture position, including unrelated writes.";
+    WAL_RETAINED = "outbox_wal_retained_bytes", Gauge, ["route"],
+        "WAL retained by the capture slot. Reported even by relays that do not capture.";
+    WAL_SAFE = "outbox_wal_safe_bytes", Gauge, ["route"],
+        "WAL that can be written before the slot risks invalidation. Omitted without max_slot_wal_keep_size.";
+    SLOT_ACTIVE = "outbox_wal_slot_active", Gauge, ["route"],
+        "1 while a process reads the capture slot. Omitted if capture is not set up.";
     BATCH = "outbox_batch_duration_seconds", Histogram, ["route"],
         "Time from the end of a read until the results of all its events are recorded. Excludes waiting for retries.";
     DELIVERY = "outbox_delivery_latency_seconds", Histogram, ["route"],

@@ -47,6 +47,41 @@ pub struct Outside {
     pub database: DatabaseFigures,
     /// What has become of events that are older than they are kept; `None` where nothing is removed for its age.
     pub retention: Option<RetentionFigures>,
+    /// This process's WAL capture; `None` if it is not configured.
+    pub capture: Option<CaptureFigures>,
+}
+
+/// The state of this process's WAL capture.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct CaptureFigures {
+    /// Copied events, including defects.
+    pub events: u64,
+    /// Malformed rows and messages.
+    pub defects: u64,
+    /// Whether capture needs an operator.
+    pub halted: bool,
+}
+
+#[cfg(feature = "wal")]
+impl From<&outbox_pg::wal::CaptureHealth> for CaptureFigures {
+    fn from(health: &outbox_pg::wal::CaptureHealth) -> Self {
+        Self { events: health.events(), defects: health.defects(), halted: health.halted().is_some() }
+    }
+}
+
+/// The state of the capture slot.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SlotFigures {
+    /// Whether a process reads the slot.
+    pub active: bool,
+    /// WAL beyond the stored position.
+    pub lag_bytes: Option<u64>,
+    /// WAL that the slot retains.
+    pub retained_bytes: Option<u64>,
+    /// WAL that can be written before the slot risks invalidation.
+    pub safe_bytes: Option<u64>,
 }
 
 /// What this process has removed since its start.
@@ -90,6 +125,8 @@ pub struct DatabaseFigures {
     pub oldest_xmin_age: Option<u64>,
     /// Rows of events that were deleted and not yet vacuumed.
     pub dead_rows: Option<u64>,
+    /// The capture slot, if capture is set up.
+    pub slot: Option<SlotFigures>,
 }
 
 #[cfg(feature = "postgres")]
@@ -106,6 +143,15 @@ impl From<outbox_pg::Figures> for DatabaseFigures {
             oldest_writer_age: figures.oldest_writer_age,
             oldest_xmin_age: figures.oldest_xmin_age,
             dead_rows: figures.dead_rows,
+            #[cfg(feature = "wal")]
+            slot: figures.capture.filter(|status| status.slot.is_some()).map(|status| SlotFigures {
+                active: status.slot_active,
+                lag_bytes: status.lag_bytes,
+                retained_bytes: status.retained_bytes,
+                safe_bytes: status.safe_bytes,
+            }),
+            #[cfg(not(feature = "wal"))]
+            slot: None,
         }
     }
 }
@@ -133,6 +179,7 @@ pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
             text.count(&families::REMOVED, &[ALL_ROUTES, state], count);
         }
     }
+    capture(&mut text, outside.capture, outside.database.slot);
     for (family, pick) in HISTOGRAMS {
         text.family(family);
         for route in routes {
@@ -211,6 +258,20 @@ fn database(text: &mut Text, figures: &DatabaseFigures) {
         (&families::DEAD_ROWS, figures.dead_rows.map(number)),
     ] {
         text.one(family, ALL_ROUTES, value);
+    }
+}
+
+fn capture(text: &mut Text, task: Option<CaptureFigures>, slot: Option<SlotFigures>) {
+    for (family, value) in [
+        (&families::CAPTURED, task.map(|task| task.events)),
+        (&families::CAPTURE_DEFECTS, task.map(|task| task.defects)),
+        (&families::CAPTURE_HALTED, task.map(|task| task.halted.into())),
+        (&families::CAPTURE_LAG, slot.and_then(|slot| slot.lag_bytes)),
+        (&families::WAL_RETAINED, slot.and_then(|slot| slot.retained_bytes)),
+        (&families::WAL_SAFE, slot.and_then(|slot| slot.safe_bytes)),
+        (&families::SLOT_ACTIVE, slot.map(|slot| slot.active.into())),
+    ] {
+        text.one(family, ALL_ROUTES, value.map(number));
     }
 }
 

@@ -18,6 +18,8 @@ fn unit(family: &Family) -> &'static str {
     let name = family.name.strip_suffix("_total").unwrap_or(family.name);
     match name {
         _ if name.ends_with("_seconds") => "seconds",
+        _ if name.ends_with("_bytes") => "bytes",
+        "outbox_capture_halted" | "outbox_wal_slot_active" => "0, 1",
         _ if name.ends_with("_transactions") => "transactions",
         "outbox_breaker_state" => "0, 1, 2",
         "outbox_events_pending_estimated" | "outbox_listener_up" | "outbox_config_standby" => "0, 1",

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use outbox_core::units::format_duration;
 use outbox_core::{ConfigError, Errors, Publisher, Routes};
+#[cfg(feature = "wal")]
+use outbox_pg::wal::{Capture, CaptureConfig};
 use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler};
 use tokio_util::sync::CancellationToken;
 
@@ -31,6 +33,8 @@ pub struct PgRelayBuilder {
     history: Option<(Duration, Partition)>,
     dead_letters: Option<Duration>,
     database_metrics: bool,
+    #[cfg(feature = "wal")]
+    capture: Option<CaptureConfig>,
 }
 
 impl PgRelayBuilder {
@@ -44,6 +48,8 @@ impl PgRelayBuilder {
             history: None,
             dead_letters: None,
             database_metrics: true,
+            #[cfg(feature = "wal")]
+            capture: None,
         }
     }
 
@@ -105,6 +111,14 @@ impl PgRelayBuilder {
         self
     }
 
+    /// Also copies events from the write-ahead log. See [`outbox_pg::wal`] for the one-time setup.
+    #[cfg(feature = "wal")]
+    #[must_use]
+    pub fn with_capture(mut self, config: CaptureConfig) -> Self {
+        self.capture = Some(config);
+        self
+    }
+
     /// Builds the relay without connecting.
     ///
     /// # Errors
@@ -116,6 +130,8 @@ impl PgRelayBuilder {
         let sampler = Sampler::new(&self.database).map_err(single)?;
         let doorbell = self.doorbell_fallback.map(|fallback| Doorbell::new(&self.database, fallback));
         let doorbell = doorbell.transpose().map_err(single)?;
+        #[cfg(feature = "wal")]
+        let capture = self.capture().map_err(single)?;
 
         let mut relay = Relay::builder(Arc::<PgStore>::clone(&store));
         if let Some(interval) = self.doorbell_fallback.or(self.routes.first().map(|(route, _)| route.poll_interval)) {
@@ -134,8 +150,19 @@ impl PgRelayBuilder {
             doorbell: doorbell.as_ref().map(Doorbell::health),
             figures: sampler.latest(),
             retention: retention.as_ref().map(Retention::health),
+            #[cfg(feature = "wal")]
+            capture: capture.as_ref().map(Capture::health),
         };
-        Ok(PgRelay { relay, store, doorbell, sampler: self.database_metrics.then_some(sampler), retention, health })
+        Ok(PgRelay {
+            relay,
+            store,
+            doorbell,
+            sampler: self.database_metrics.then_some(sampler),
+            retention,
+            #[cfg(feature = "wal")]
+            capture,
+            health,
+        })
     }
 
     fn store(&self) -> Result<PgStore, ConfigError> {
@@ -148,6 +175,12 @@ impl PgRelayBuilder {
             store = store.with_destination(route, description);
         }
         Ok(if self.history.is_some() { store.with_history() } else { store })
+    }
+
+    #[cfg(feature = "wal")]
+    fn capture(&self) -> Result<Option<Capture>, ConfigError> {
+        let capture = self.capture.as_ref().map(|config| Capture::new(&self.database, config));
+        capture.transpose().map_err(|error| ConfigError::new(format!("capture.{}", error.field), error.problem))
     }
 
     fn retention(&self) -> Result<Option<Retention>, ConfigError> {

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+#[cfg(feature = "wal")]
+use outbox_pg::wal::{CaptureError, CaptureHealth};
 use outbox_pg::{DoorbellHealth, LatestFigures, RetentionHealth};
 use tokio_util::sync::CancellationToken;
 
@@ -21,6 +23,8 @@ pub struct PgRelayHealth {
     pub(crate) figures: LatestFigures,
     /// `None` if no retention period is set.
     pub(crate) retention: Option<RetentionHealth>,
+    #[cfg(feature = "wal")]
+    pub(crate) capture: Option<CaptureHealth>,
 }
 
 impl PgRelayHealth {
@@ -30,10 +34,21 @@ impl PgRelayHealth {
         self.shutdown.is_cancelled() || self.relay.routes().iter().all(is_route_live)
     }
 
-    /// Returns whether every route is ready and shutdown has not begun, like `/readyz`.
+    /// Returns whether every route is ready, capture is not halted and shutdown has not begun, like `/readyz`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
+        #[cfg(feature = "wal")]
+        if self.capture_halted().is_some() {
+            return false;
+        }
         !self.shutdown.is_cancelled() && self.relay.routes().iter().all(|route| route.status().not_ready().is_none())
+    }
+
+    /// Returns the reason if WAL capture needs an operator. Routes keep publishing meanwhile.
+    #[cfg(feature = "wal")]
+    #[must_use]
+    pub fn capture_halted(&self) -> Option<CaptureError> {
+        self.capture.as_ref()?.halted()
     }
 
     /// Returns the detailed status of each route.
@@ -49,6 +64,10 @@ impl PgRelayHealth {
             listener_up: self.doorbell.as_ref().map(DoorbellHealth::is_listening),
             database: self.figures.get().into(),
             retention: self.retention.as_ref().map(RetentionFigures::from),
+            #[cfg(feature = "wal")]
+            capture: self.capture.as_ref().map(Into::into),
+            #[cfg(not(feature = "wal"))]
+            capture: None,
         };
         metrics::render(&self.relay, &outside)
     }

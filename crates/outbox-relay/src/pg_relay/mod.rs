@@ -43,6 +43,8 @@ pub struct PgRelay {
     doorbell: Option<Doorbell>,
     sampler: Option<Sampler>,
     retention: Option<Retention>,
+    #[cfg(feature = "wal")]
+    capture: Option<outbox_pg::wal::Capture>,
     health: PgRelayHealth,
 }
 
@@ -93,6 +95,10 @@ impl PgRelay {
                 retention.run(),
                 "retention panicked; nothing is purged or partitioned until a restart",
             ));
+        }
+        #[cfg(feature = "wal")]
+        if let Some(capture) = self.capture {
+            jobs.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
         }
         let mut running = pin!(self.relay.run(self.health.shutdown.cancelled()));
         let result = tokio::select! {

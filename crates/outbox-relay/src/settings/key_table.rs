@@ -7,6 +7,7 @@ const RELAY: Place = Place::Table("relay");
 const BOTH: Place = Place::RelayOrRoute;
 const ROUTE: Place = Place::Table("route");
 const MATCH: Place = Place::Table("route.match");
+const CAPTURE: Place = Place::Table("capture");
 const HISTORY: Place = Place::Table("history");
 
 /// All keys except broker keys, in the order of the reference page.
@@ -199,6 +200,56 @@ pub(crate) const KEYS: &[Key] = &[
         Kind::OptionalDuration,
         Default::Is("off"),
         "Retention from the time an event is dead-lettered, 1h to 36500d. Expired dead letters are deleted permanently, so set this much longer than `history.keep`. `off`: keep them until redriven or discarded.",
+    ),
+    key(
+        Place::Table("wal"),
+        "url",
+        Kind::SecretUrl,
+        Default::Absent("`database.listen_url`, then `database.url`"),
+        "Direct connection to the same database. The role needs `REPLICATION`, which lets it read every change in the database, so use a separate login.",
+    ),
+    key(
+        CAPTURE,
+        "slot",
+        Kind::Text,
+        Default::Absent("capture is off"),
+        "Name of the replication slot and the publication: 1 to 63 lowercase letters, digits or underscores.",
+    ),
+    key(CAPTURE, "batch_size", Kind::Number, Default::Is("1000"), "Maximum events per copy, 1 to 100,000."),
+    key(
+        CAPTURE,
+        "max_batch_bytes",
+        Kind::Size,
+        Default::Is("16MiB"),
+        "A batch is full once it reaches this size, 1KiB to 256MiB. Larger events are still copied.",
+    ),
+    key(
+        CAPTURE,
+        "idle_checkpoint",
+        Kind::Duration,
+        Default::Is("10s"),
+        "Interval for storing the position while no events arrive, which releases WAL. 100ms to 1h.",
+    ),
+    key(
+        CAPTURE,
+        "message_prefix",
+        Kind::Text,
+        Default::Absent("no messages"),
+        "Captures transactional `pg_logical_emit_message` calls with exactly this prefix. Run `wal accept` after changing it.",
+    ),
+    key(
+        CAPTURE,
+        "public_messages",
+        Kind::Switch,
+        Default::Is("false"),
+        "Captures messages even if `PUBLIC` may emit them, which lets any login write events.",
+    ),
+    key(
+        CAPTURE,
+        "table",
+        Kind::Tables,
+        Default::Absent("none"),
+        "One `[[capture.table]]` per source table. As a variable or flag: a JSON array of objects.",
     ),
     key(
         Place::Table("admin"),

@@ -29,6 +29,8 @@ pub(crate) enum Kind {
     Secret,
     /// A secret table of strings. As a variable or in a `<key>_file`: a JSON object.
     SecretTable,
+    /// An array of tables. As a variable or flag: a JSON array of objects.
+    Tables,
     /// The path of a file.
     Path,
     /// `true` or `false`.
@@ -132,7 +134,7 @@ impl Key {
     /// Reads a value; `Err` says what is wrong without repeating a secret.
     pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
         match self.kind {
-            Kind::Text | Kind::Secret | Kind::Path => Ok(Value::Text(text.to_owned())),
+            Kind::Text | Kind::Secret | Kind::Path | Kind::Tables => Ok(Value::Text(text.to_owned())),
             Kind::Switch => {
                 text.parse().map(Value::Switch).map_err(|_| format!("`{text}` is neither `true` nor `false`"))
             }

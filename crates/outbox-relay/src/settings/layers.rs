@@ -210,6 +210,9 @@ impl Layers {
         for (name, value) in entries {
             let path = table.beside(format!("{}.{}", table.key, name.get_ref()));
             let raw = match value.get_ref() {
+                value if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::Tables)) => {
+                    Raw::Bare(json(value).to_string())
+                }
                 DeValue::Table(below)
                     if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::SecretTable)) =>
                 {
@@ -245,6 +248,19 @@ impl Layers {
             Some(key) => problem.remedy(format!("did you mean `{}`?", key.paths().swap_remove(0))),
             None => problem.nearest(name, self.registry.keys().map(|key| key.name)),
         });
+    }
+}
+
+/// Converts nested tables. They hold only strings and booleans, so other scalars become a number, which is then rejected.
+fn json(value: &DeValue<'_>) -> serde_json::Value {
+    match value {
+        DeValue::String(text) => text.as_ref().into(),
+        DeValue::Boolean(switch) => (*switch).into(),
+        DeValue::Array(items) => items.iter().map(|item| json(item.get_ref())).collect(),
+        DeValue::Table(table) => {
+            table.iter().map(|(key, item)| (key.get_ref().to_string(), json(item.get_ref()))).collect()
+        }
+        other => other.as_integer().and_then(|number| number.as_str().parse().ok()).unwrap_or(0_i64).into(),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The configuration: one TOML file < environment < `--set`, read into one typed model.
 
+mod capture;
 mod key_table;
 pub(crate) mod keys;
 mod layers;
@@ -23,8 +24,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use outbox_core::SecretSource;
 pub(crate) use outbox_core::units::{format_duration, parse_duration};
 use outbox_core::wire::Format;
+use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
 pub(crate) use self::keys::Value;
@@ -77,6 +80,10 @@ pub(crate) struct Settings {
     pub(crate) history: Option<History>,
     /// How long dead letters are kept; `None` is for ever.
     pub(crate) dead_letters: Option<Duration>,
+    /// `None` without `[capture]`.
+    pub(crate) capture: Option<CaptureConfig>,
+    /// `wal.url`, which `wal drop` needs even without `[capture]`.
+    pub(crate) wal_url: Option<SecretSource>,
     pub(crate) admin: Admin,
     pub(crate) log: Log,
     /// Where spans go; `None` is nowhere.

@@ -5,8 +5,10 @@ use std::time::Duration;
 
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
 use outbox_core::{Filter, InvalidRoutes, Pattern, Routes, SecretSource};
+use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
+use super::capture::parse_tables;
 use super::key_table::KEYS;
 use super::keys::{self, Field, Key, Place, Value};
 use super::layers::Layers;
@@ -52,6 +54,8 @@ impl Reader<'_> {
         let database = self.database(needs.database, all.as_ref(), problems);
         let admin = self.admin(database.as_ref(), problems);
         let traces = self.traces(problems);
+        let wal_url = self.wal_url(problems);
+        let capture = self.capture(wal_url.clone(), problems);
         Some(Settings {
             database: database?,
             name: self.text(&relay("name"))?,
@@ -66,6 +70,8 @@ impl Reader<'_> {
             },
             history: self.history(problems),
             dead_letters: self.retention("dead_letters.keep", problems),
+            capture,
+            wal_url,
             admin: admin?,
             log: Log {
                 format: match self.text(&Path::new(None, "log.format"))?.as_str() {
@@ -120,6 +126,42 @@ impl Reader<'_> {
             problems.push(self.problem(&path, problem));
         }
         Some(keep)
+    }
+
+    fn wal_url(&self, problems: &mut Vec<Problem>) -> Option<SecretSource> {
+        let path = Path::new(None, "wal.url");
+        let url = self.text(&path)?;
+        problems.extend(PgConfig::new(&url).connect_options().err().map(|error| self.problem(&path, error.problem)));
+        Some(self.source(&path).unwrap_or_else(|| SecretSource::new(move || url.clone())))
+    }
+
+    fn capture(&self, url: Option<SecretSource>, problems: &mut Vec<Problem>) -> Option<CaptureConfig> {
+        let path = |name: &str| Path::new(None, format!("capture.{name}"));
+        if !self.is_set(&path("slot")) && self.values.keys().any(|path| path.key.starts_with("capture.")) {
+            problems.push(self.missing(&path("slot"), "app_outbox"));
+        }
+        let mut config = CaptureConfig::new(self.text(&path("slot"))?);
+        (config.url, config.message_prefix) = (url, self.text(&path("message_prefix")));
+        config.public_messages = self.value(&path("public_messages")) == Some(Value::Switch(true));
+        if let Some(Value::Number(events)) = self.value(&path("batch_size")) {
+            config.batch_size = events.try_into().unwrap_or(usize::MAX);
+        }
+        if let Some(Value::Size(bytes)) = self.value(&path("max_batch_bytes")) {
+            config.max_batch_bytes = bytes;
+        }
+        if let Some(Value::Duration(interval)) = self.value(&path("idle_checkpoint")) {
+            config.idle_checkpoint = interval;
+        }
+        if let Some(json) = self.text(&path("table")) {
+            config.tables =
+                parse_tables(&json).map_err(|error| problems.push(self.problem(&path("table"), error))).ok()?;
+        }
+        problems.extend(config.validate().err().map(|error| self.problem(&path(&error.field), error.problem)));
+        // Validated with the routes, which allow longer leases than the server's timeouts do.
+        if let Some(Value::Duration(lease)) = self.value(&relay("lease")) {
+            config.lease = lease.min(Duration::from_hours(24));
+        }
+        Some(config)
     }
 
     fn traces(&self, problems: &mut Vec<Problem>) -> Option<traces::Config> {

@@ -14,6 +14,9 @@ const TABLES: &[(&str, &str)] = &[
     ("relay", "Delivery settings. Keys marked * can be overridden in each `[[route]]`."),
     ("history", "Retention of published events in the `history` table. See [history](operations/redrive.md#history)."),
     ("dead_letters", "Retention of permanently failed events. See [redrive](operations/redrive.md#dead-letters)."),
+    ("wal", "The replication connection for change data capture."),
+    ("capture", "Change data capture: copies table inserts and logical messages from the WAL into the outbox."),
+    ("capture.table", include_str!("reference_capture_table.md").trim_ascii_end()),
     ("admin", "HTTP listener for health probes, metrics and the [API](api.md)."),
     ("log", "Logs are written to stderr. Payloads and credentials are never logged."),
     (
@@ -40,7 +43,8 @@ fn tables() -> Vec<(String, &'static str)> {
 fn page() -> String {
     let mut page = HEAD.to_owned();
     for (table, about) in tables() {
-        let title = if table == "route" { "[[route]]".to_owned() } else { format!("[{table}]") };
+        let title =
+            if matches!(&*table, "route" | "capture.table") { format!("[[{table}]]") } else { format!("[{table}]") };
         let _ = write!(page, "\n## `{title}`\n\n{about}\n"); // writing to a String can't fail
         let own = |key: &Key| match key.place {
             Place::Table(place) => place == table,
@@ -77,6 +81,7 @@ fn kind(key: &Key) -> String {
         Kind::OptionalDuration => "duration or `off`".to_owned(),
         Kind::Size => "size".to_owned(),
         Kind::SecretTable => "table of strings, hidden".to_owned(),
+        Kind::Tables => "list of tables".to_owned(),
         Kind::List => "list of strings".to_owned(),
         Kind::Patterns => "list of patterns".to_owned(),
     }

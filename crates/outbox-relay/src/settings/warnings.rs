@@ -1,8 +1,19 @@
 //! Route configurations that are valid but probably not what the author meant.
 
-use crate::settings::RouteSettings;
+use crate::settings::{RouteSettings, Settings};
 
-pub(crate) fn of_routes(routes: &[RouteSettings]) -> Vec<String> {
+pub(crate) fn all(settings: &Settings) -> Vec<String> {
+    let mut warnings = of_routes(&settings.routes);
+    let marks_nulls = settings.capture.iter().flat_map(|capture| &capture.tables).any(|table| table.tombstone_on_null);
+    let sends_tombstones =
+        |route: &RouteSettings| route.broker.text("tombstone_header").as_deref() == Some("outbox-null-payload");
+    if marks_nulls && !settings.routes.iter().any(sends_tombstones) {
+        warnings.push("tombstone_on_null needs tombstone_header = \"outbox-null-payload\" on a Kafka route".to_owned());
+    }
+    warnings
+}
+
+fn of_routes(routes: &[RouteSettings]) -> Vec<String> {
     let mut warnings = Vec::new();
     for (index, route) in routes.iter().enumerate() {
         let (name, filter) = (&route.config.name, &route.config.filter);

@@ -23,5 +23,6 @@ mod run;
 mod running;
 mod scheduled;
 mod usage;
+mod wal;
 #[cfg(feature = "webhook")]
 mod webhook;

@@ -1,0 +1,106 @@
+//! Admin operations on WAL capture.
+
+use std::time::Duration;
+
+use outbox_pg::check::Severity;
+use outbox_pg::operator::Operator;
+use outbox_pg::wal::{CaptureAdmin, CaptureError, CaptureState, CaptureStatus, InitProgress, Start};
+
+use super::check::Finding;
+use super::error::{AdminError, ErrorCode, Result};
+use crate::settings::{Settings, format_duration};
+
+/// Separate from `AdminService` because it also uses a replication connection.
+#[derive(Debug)]
+pub(crate) struct CaptureService {
+    admin: CaptureAdmin,
+    is_configured: bool,
+}
+
+impl CaptureService {
+    pub(crate) fn new(settings: &Settings) -> Result<Self> {
+        let invalid = |message: String| AdminError::new(ErrorCode::Invalid, message);
+        let database = settings.database.pg.as_ref().ok_or_else(|| invalid("database.url: is missing".to_owned()))?;
+        let mut config = settings.capture.clone().unwrap_or_default();
+        config.url.clone_from(&settings.wal_url);
+        let admin = CaptureAdmin::new(database, &config).map_err(|error| invalid(error.to_string()))?;
+        Ok(Self { admin, is_configured: settings.capture.is_some() })
+    }
+
+    pub(crate) fn setup_sql(&self) -> Result<String> {
+        Ok(self.configured()?.setup_sql()?)
+    }
+
+    pub(crate) async fn status(&self) -> Result<CaptureStatus> {
+        Ok(self.admin.status().await?)
+    }
+
+    /// Returns the number of backfilled rows, or `None` if capture was already on.
+    pub(crate) async fn init(
+        &self,
+        start: &Start,
+        operator: &Operator,
+        progress: impl FnMut(InitProgress) + Send,
+    ) -> Result<Option<u64>> {
+        Ok(self.configured()?.init(start, operator, progress).await?)
+    }
+
+    pub(crate) async fn wait(&self, limit: Duration) -> Result<()> {
+        let timed_out = |_| {
+            let message = format!("capture did not catch up within {}; is a relay capturing?", format_duration(limit));
+            AdminError::new(ErrorCode::Busy, message)
+        };
+        Ok(tokio::time::timeout(limit, self.admin.wait()).await.map_err(timed_out)??)
+    }
+
+    pub(crate) async fn accept(&self, operator: &Operator) -> Result<()> {
+        if operator.reason.as_deref().is_none_or(|reason| reason.trim().is_empty()) {
+            return Err(AdminError::invalid("reason", "must not be empty"));
+        }
+        Ok(self.configured()?.accept(operator).await?)
+    }
+
+    /// With `wait`, first lets capture catch up. Returns `false` if capture was not set up.
+    pub(crate) async fn remove(&self, wait: Option<Duration>, operator: &Operator) -> Result<bool> {
+        if let Some(limit) = wait
+            && self.status().await?.state != CaptureState::Off
+        {
+            self.wait(limit).await.map_err(|error| {
+                AdminError::new(error.code, format!("{error} (nothing was dropped; --force discards uncopied events)"))
+            })?;
+        }
+        Ok(self.admin.remove(operator).await?)
+    }
+
+    pub(crate) async fn check(&self) -> Vec<Finding> {
+        let finding = |severity, text| Finding::new("capture", severity, text);
+        if !self.is_configured {
+            // The database checks report connection errors, and older roles may not read the position.
+            let slot = self.status().await.ok().and_then(|status| status.slot);
+            let text =
+                |slot| format!("slot {slot:?} retains WAL, but [capture] is not set; run `wal drop` if it is unused");
+            return Vec::from_iter(slot.map(|slot| finding("warning", text(slot))));
+        }
+        let found = match self.admin.check().await {
+            Ok(found) => found,
+            Err(error) => return vec![finding("error", error.to_string())],
+        };
+        let problems = found.into_iter().map(|problem| match problem.severity {
+            Severity::Warning => finding("warning", problem.text),
+            Severity::Error => finding("error", problem.text),
+        });
+        std::iter::once(finding("ok", "the replication connection works".to_owned())).chain(problems).collect()
+    }
+
+    fn configured(&self) -> Result<&CaptureAdmin> {
+        let missing = || AdminError::new(ErrorCode::Invalid, "capture.slot: is missing; this command needs [capture]");
+        self.is_configured.then_some(&self.admin).ok_or_else(missing)
+    }
+}
+
+impl From<CaptureError> for AdminError {
+    fn from(error: CaptureError) -> Self {
+        let code = if error.sqlstate() == Some("42501") { ErrorCode::Denied } else { ErrorCode::Unavailable };
+        Self::new(code, error.to_string())
+    }
+}
