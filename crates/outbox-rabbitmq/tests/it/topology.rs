@@ -97,6 +97,7 @@ async fn a_refused_login_is_an_outage_and_shows_no_password() {
 
 /// What `docs/brokers/rabbitmq.md` tells operators to grant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; runs with --full"]
 async fn the_right_to_write_to_the_exchange_is_enough() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
