@@ -46,6 +46,9 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let api = Client::new(&address, "Host: localhost\r\n");
 
+    assert!(api.description["components"]["schemas"]["DeadLetters"].is_object());
+    assert_eq!(api.description["paths"]["/dead-letters"]["get"]["operationId"], "listDeadLetters");
+
     let second = "00000000-0000-4000-8000-000000000002";
     for (path, args) in [
         ("/retries?kind=failed", &["retries", "list", "--kind", "failed"][..]),
@@ -96,6 +99,15 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
     let refused = api.expect(422, "GET", third, "");
     assert!(refused["error"].as_str().unwrap().contains("use `outbox-relay dead-letters show"), "{refused}");
     assert_eq!(refused["code"], "too_large");
+    for (state, code) in [("42501", "denied"), ("55P03", "busy"), ("XX000", "unavailable")] {
+        let raise = format!(
+            "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE SQLSTATE '{state}'; END$$; \
+             CREATE TRIGGER fail BEFORE DELETE ON outbox.dead_letters EXECUTE FUNCTION fail()"
+        );
+        db.psql(&raise).unwrap();
+        assert_eq!(api.expect(503, "POST", "/dead-letters/discard", r#"{"all": true, "reason": "x"}"#)["code"], code);
+        db.psql("DROP FUNCTION fail CASCADE").unwrap();
+    }
     let mut discard = json!({ "all": true, "reason": "test data" });
     let first = api.post("/dead-letters/discard", &discard.to_string());
     assert_eq!(first["affected"], 1000);

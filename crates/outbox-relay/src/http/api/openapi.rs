@@ -10,7 +10,11 @@ const TOKEN: &str = "The value of `admin.token`. Not required on a loopback list
 const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
 
 pub(super) fn complete(generated: &OpenApi) -> Value {
-    let mut document = json!(generated);
+    // Generated clients depend on the released names: utoipa's `Items_DeadLetter` is `DeadLetters`.
+    let names = generated.components.iter().flat_map(|components| components.schemas.keys());
+    let rename = |json: String, item| json.replace(&format!("Items_{item}\""), &format!("{item}s\""));
+    let json = names.filter_map(|name| name.strip_prefix("Items_")).fold(json!(generated).to_string(), rename);
+    let mut document: Value = serde_json::from_str(&json).unwrap_or_default();
     document["info"]["version"] = json!("1");
     document["info"]["description"] = json!(DESCRIPTION);
     document["servers"] = json!([{ "url": super::PREFIX }]);
