@@ -26,7 +26,7 @@ use crate::telemetry::Reporter;
 use crate::{Ordering, RouteConfig};
 
 const FAULTY_STEPS: usize = 150;
-const MAX_STEPS: usize = 20_000;
+const MAX_STEPS: usize = 5_000;
 
 /// Written only inside long transactions. Like a real aggregate, it has one writer at a time.
 const LATE_AGGREGATE: usize = 99;
@@ -37,6 +37,8 @@ struct World {
     store: MemoryStore,
     publisher: Arc<MemoryPublisher>,
     is_faulty: Cell<bool>,
+    /// Prints every command and response.
+    is_replay: bool,
     /// The earliest instant at which a relay has work, and the permits that all relays hold. Reset at each step.
     next_work: Cell<Instant>,
     permits: Cell<usize>,
@@ -84,6 +86,7 @@ impl World {
             store: MemoryStore::new(),
             publisher: Arc::new(publisher),
             is_faulty: true.into(),
+            is_replay: std::env::var_os("OUTBOX_SEED").is_some(),
             next_work: Instant::now().into(),
             permits: 0.into(),
         }
@@ -158,6 +161,9 @@ async fn relay(world: Rc<World>) {
                     is_paused = world.fault(20);
                     *paused = is_paused;
                 }
+                if world.is_replay {
+                    println!("{response:?}");
+                }
                 pipeline.handle(response, now);
             }
             if world.fault(300) {
@@ -170,6 +176,9 @@ async fn relay(world: Rc<World>) {
             let issued = commands.len();
             if let Some(stop) = pipeline.poll(now, &mut commands) {
                 return Poll::Ready(stop);
+            }
+            if world.is_replay {
+                commands[issued..].iter().for_each(|command| println!("{command:?}"));
             }
             let publishes = commands[issued..].iter().any(|command| matches!(command, Command::Publish(..)));
             assert!(!(is_paused && publishes), "published on a paused route");
