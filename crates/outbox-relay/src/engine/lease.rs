@@ -36,6 +36,8 @@ pub(super) struct Lease {
     /// Drained buckets whose release the store has not confirmed. Nothing is acquired meanwhile.
     releasing: Option<Arc<Ownership>>,
     rebalancing: bool,
+    /// A failed call may have acquired buckets. Only this relay can recover them, even if its share has shrunk since.
+    may_own_more: bool,
     resetting_crashes: bool,
     next_prune: Instant,
 }
@@ -57,6 +59,7 @@ impl Lease {
             draining: Buckets::NONE,
             releasing: None,
             rebalancing: false,
+            may_own_more: false,
             resetting_crashes: false,
             next_prune: cx.now + PRUNE_INTERVAL,
         };
@@ -156,7 +159,8 @@ impl Lease {
             self.draining = buckets.into_iter().take(self.owned.len() - share).collect();
             cx.queue.set_draining(self.draining);
         }
-        self.rebalancing = self.owned.len() < share && free > 0;
+        self.may_own_more &= free > 0;
+        self.rebalancing = self.draining.is_empty() && free > 0 && (self.owned.len() < share || self.may_own_more);
         self.rebalancing.then(|| Command::TakeMore(Arc::clone(&self.ownership)))
     }
 
@@ -211,6 +215,7 @@ impl Lease {
             // The next renewal shows whether any bucket is still free.
             Err(error) => {
                 cx.store_failed(StoreCall::Rebalance, &error);
+                self.may_own_more = true;
                 Ok(Buckets::NONE)
             }
         }

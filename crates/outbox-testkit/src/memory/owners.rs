@@ -81,7 +81,10 @@ impl Route {
 
     fn take(&mut self, mut ownership: Ownership, now: Instant) -> Acquisition {
         let missing = self.standing(&ownership, now).share.saturating_sub(ownership.tokens.len());
-        let taken: Vec<u16> = self.free(&ownership, now).take(missing).collect();
+        // Buckets from a lost response come first, even beyond the share.
+        let (mut taken, unowned): (Vec<u16>, Vec<u16>) =
+            self.free(&ownership, now).partition(|bucket| self.buckets[bucket].0 == Some(ownership.owner));
+        taken.extend(unowned.iter().take(missing.saturating_sub(taken.len())));
         for bucket in taken {
             if let Some((owner, token)) = self.buckets.get_mut(&bucket) {
                 if owner.is_some_and(|owner| owner != ownership.owner) {

@@ -224,6 +224,14 @@ pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarne
     let Acquisition::Owned(now) = second.take_more(&b).await.expect("take_more failed") else { panic!() };
     assert_eq!(now.buckets(), lost.buckets());
     assert_newer(&now, &lost);
+
+    // The relay recovers all of them even if its share has shrunk. Otherwise nobody would publish the rest.
+    let third = harness.relay().await;
+    join(&*third).await;
+    harness.age_relays(ROUTE).await;
+    assert_eq!(standing(&*second, &b).await, Standing { relays: 3, share: 21, free: 32 });
+    let Acquisition::Owned(now) = second.take_more(&b).await.expect("take_more failed") else { panic!() };
+    assert_eq!(now.buckets(), lost.buckets());
 }
 
 fn assert_newer(now: &Ownership, before: &Ownership) {

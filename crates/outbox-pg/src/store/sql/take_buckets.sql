@@ -13,8 +13,10 @@ WITH free AS MATERIALIZED (
      AND (owner IS NULL
           OR owner = $2 AND bucket <> ALL ($3::smallint[])
           OR NOT EXISTS (SELECT FROM {schema}.relays AS r WHERE r.id = f.owner))
-   ORDER BY bucket
-   LIMIT $4
+   ORDER BY owner IS DISTINCT FROM $2, bucket
+   -- Buckets from a lost response are returned even beyond the share, because no other relay can take them.
+   LIMIT greatest($4, (SELECT count(*) FROM {schema}.buckets
+                        WHERE route = $1 AND owner = $2 AND bucket <> ALL ($3::smallint[])))
      FOR UPDATE SKIP LOCKED
 )
 UPDATE {schema}.buckets AS b
