@@ -179,7 +179,7 @@ async fn no_output_holds_a_secret() {
             })
             .await;
             let told = heard.call(&config, &["retries", "list"]);
-            assert!(told.contains("it repeats the event") && told.contains("***"), "not quoted: {told}");
+            assert!(told.contains("it contains event data") && told.contains("***"), "not quoted: {told}");
             for read in READS {
                 heard.call(&config, read);
             }

@@ -73,7 +73,7 @@ async fn it_tells_why_events_wait() {
         assert_eq!((&orders["standby"], &orders["config"]), (&json!(false), &last["config_in_force"]));
         let stands_by = told(&last, "orders", "second");
         assert_ne!(stands_by["config"], last["config_in_force"]);
-        assert_eq!(stands_by["condition"]["difference"], "`carts` is gone (everything)");
+        assert_eq!(stands_by["condition"]["difference"], "`carts` was removed (everything)");
 
         let text = String::from_utf8(second.call(&["status"]).stdout).unwrap();
         for part in ["scheduled       3\n", "breaker ", "1 paused, including topic `no-queue.cart`", "standby"] {

@@ -142,7 +142,7 @@ impl PublishReport {
             .into_iter()
             .map(|slot| {
                 slot.unwrap_or_else(|| {
-                    let detail = "the publisher gave no outcome for this event";
+                    let detail = "the publisher returned no outcome for this event";
                     Err(PublishError::new(ErrorKind::Unconfirmed, detail))
                 })
             })

@@ -78,8 +78,7 @@ pub enum TopicError {
     },
     /// A placeholder that does not exist.
     #[error(
-        "unknown placeholder `{{{name}}}` in a topic template; known are {{event_type}}, \
-         {{aggregate_type}}, {{aggregate_id}} and {{header:NAME}}, each with an optional `:tokens`"
+        "unknown placeholder `{{{name}}}` in a topic template; expected one of {{event_type}}, {{aggregate_type}}, {{aggregate_id}} and {{header:NAME}}, each with an optional `:tokens`"
     )]
     UnknownPlaceholder {
         /// What stood between the braces.
@@ -349,7 +348,7 @@ mod tests {
         check("a}b", "unbalanced braces in topic template `a}b`");
         check(
             "{evnt}",
-            "unknown placeholder `{evnt}` in a topic template; known are {event_type}, {aggregate_type}, {aggregate_id} and {header:NAME}, each with an optional `:tokens`",
+            "unknown placeholder `{evnt}` in a topic template; expected one of {event_type}, {aggregate_type}, {aggregate_id} and {header:NAME}, each with an optional `:tokens`",
         );
         check("orders.#", "topic template `orders.#` contains '#', which is reserved for subscribers or unprintable");
         check(&"x".repeat(41), "the topic has 41 bytes, the broker allows 40");

@@ -108,7 +108,7 @@ pub fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, 
     impl<'de> Visitor<'de> for Texts {
         type Value = Vec<String>;
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-            f.write_str("a list of texts, or one text with commas between them")
+            f.write_str("a list of strings, or a comma-separated string")
         }
         fn visit_str<E: Error>(self, text: &str) -> Result<Vec<String>, E> {
             Ok(split(text))

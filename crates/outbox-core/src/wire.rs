@@ -66,7 +66,7 @@ pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type:tokens}";
 
 /// A text that names no [`Format`].
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("unknown format `{given}`; known are `plain`, `cloudevents`, `cloudevents-structured` and `debezium`")]
+#[error("unknown format `{given}`; expected one of `plain`, `cloudevents`, `cloudevents-structured` and `debezium`")]
 pub struct UnknownFormat {
     given: String,
 }

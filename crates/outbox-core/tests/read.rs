@@ -63,10 +63,10 @@ fn what_is_wrong_is_named_and_its_value_is_not_shown() {
     for (name, _) in PLAIN.iter().filter(|(name, _)| *name != "content-type") {
         check(name, None, "is missing");
         check(name, Some(b""), "is missing");
-        check(name, Some(b"secret\xff"), "is no text in UTF-8");
+        check(name, Some(b"secret\xff"), "is not valid UTF-8");
     }
-    check("event-id", Some(b"secret"), "is no UUID");
-    check("created-at", Some(b"secret"), "is no time of RFC 3339");
+    check("event-id", Some(b"secret"), "is not a UUID");
+    check("created-at", Some(b"secret"), "is not an RFC 3339 timestamp");
 
     let check = |headers: &[(&str, &str)], problem: &str| {
         let error = format("cloudevents").read(headers.iter().copied(), Bytes::new(), "ce_").unwrap_err();
@@ -74,11 +74,11 @@ fn what_is_wrong_is_named_and_its_value_is_not_shown() {
     };
     check(&PLAIN, "the header `ce_specversion` is missing");
     check(&[("ce_specversion", "0.3")], "the header `ce_specversion` is not 1.0");
-    check(&[("ce_specversion", "1.0"), ("ce_id", "1")], "the header `ce_id` is no UUID");
+    check(&[("ce_specversion", "1.0"), ("ce_id", "1")], "the header `ce_id` is not a UUID");
     let batch = [("content-type", "application/cloudevents-batch+json")];
-    check(&batch, "the body is a batch of CloudEvents: the relay writes one in each message");
+    check(&batch, "the body is a batch of CloudEvents; expected one event per message");
     let error = format("debezium").read(PLAIN, Bytes::new(), "").unwrap_err().to_string();
-    assert!(error.starts_with("the format `debezium` does not say what an event is about"), "{error}");
+    assert!(error.starts_with("the format `debezium` does not identify the aggregate"), "{error}");
 }
 
 #[test]
@@ -100,11 +100,11 @@ fn a_structured_event_is_read_from_its_body() {
     let check = |read: Result<Received, Unreadable>, problem: &str| assert_eq!(read.unwrap_err().to_string(), problem);
     check(with(r#""data":1"#), "the attribute `aggregatetype` in the body is missing");
     check(with(r#""data":1,"data_base64":"""#), "the body has both `data` and `data_base64`");
-    check(with(r#""data_base64":"secret""#), "`data_base64` in the body is no base64");
-    check(with(r#""time":"now","aggregatetype":"c""#), "the attribute `time` in the body is no time of RFC 3339");
-    check(with(r#""id":"again""#), "the body is no CloudEvent in JSON");
-    check(structured("{"), "the body is no CloudEvent in JSON");
-    check(structured(r#"{"specversion":1}"#), "the body is no CloudEvent in JSON");
+    check(with(r#""data_base64":"secret""#), "`data_base64` in the body is not valid base64");
+    check(with(r#""time":"now","aggregatetype":"c""#), "the attribute `time` in the body is not an RFC 3339 timestamp");
+    check(with(r#""id":"again""#), "the body is not a JSON CloudEvent");
+    check(structured("{"), "the body is not a JSON CloudEvent");
+    check(structured(r#"{"specversion":1}"#), "the body is not a JSON CloudEvent");
 }
 
 /// An event's own headers may be named as those of another format: they don't choose who it is.
@@ -133,7 +133,7 @@ fn headers_are_found_in_any_case_and_foreign_ones_do_no_harm() {
     assert_eq!(event.header("traceparent"), Some("00-1"));
     assert_eq!((event.headers.len(), event.header("binary")), (1, None));
     assert_eq!(event.json::<BTreeMap<&str, u32>>().unwrap()["total"], 110);
-    assert_eq!(event.json::<u32>().unwrap_err().to_string(), "the payload is not the JSON that is expected");
+    assert_eq!(event.json::<u32>().unwrap_err().to_string(), "the payload is not the expected JSON");
     assert!(!format!("{event:?}").contains("110"));
 }
 

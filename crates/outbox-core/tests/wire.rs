@@ -59,7 +59,7 @@ fn each_text_makes_its_format_and_an_unknown_one_lists_them() {
     let error = "Plain".parse::<Format>().unwrap_err().to_string();
     assert_eq!(
         error,
-        "unknown format `Plain`; known are `plain`, `cloudevents`, `cloudevents-structured` and `debezium`"
+        "unknown format `Plain`; expected one of `plain`, `cloudevents`, `cloudevents-structured` and `debezium`"
     );
     assert!(FORMATS.iter().all(|name| error.contains(&format!("`{name}`"))));
     assert!(serde_json::from_str::<Format>("\"xml\"").unwrap_err().to_string().contains("unknown format `xml`"));

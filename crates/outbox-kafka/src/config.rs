@@ -392,16 +392,16 @@ impl KafkaConfig {
         let count = self.brokers.len();
         need((1..=MAX_BROKERS).contains(&count), "brokers", format!("must be 1 to {MAX_BROKERS} brokers, got {count}"));
         for (at, broker) in self.brokers.iter().enumerate() {
-            need(is_host_and_port(broker), "brokers", format!("number {} must look like host:port", at + 1));
+            need(is_host_and_port(broker), "brokers", format!("entry {} must look like host:port", at + 1));
         }
         for (field, file) in [("ca_file", &self.ca_file), ("cert_file", &self.cert_file), ("key_file", &self.key_file)]
         {
             need(file.is_none() || self.tls, field, "needs `tls = true`".to_owned());
             let readable = file.as_ref().is_none_or(|file| file.to_str().is_some());
-            need(readable, field, "must be a path in UTF-8".to_owned());
+            need(readable, field, "must be a UTF-8 path".to_owned());
         }
         let both = self.cert_file.is_some() == self.key_file.is_some();
-        need(both, "cert_file", "goes with key_file: set both or none".to_owned());
+        need(both, "cert_file", "must be set together with key_file".to_owned());
         errors.extend(check_sasl(self));
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
@@ -433,8 +433,8 @@ fn check_sasl(config: &KafkaConfig) -> Vec<ConfigError> {
         _ => "is not used by the configured authentication method",
     };
     for (field, value, used, missing) in [
-        ("username", &config.username, password, "is needed by `sasl`"),
-        ("password", &config.password, password, "is needed by `sasl`"),
+        ("username", &config.username, password, "is required by `sasl`"),
+        ("password", &config.password, password, "is required by `sasl`"),
         ("token", &config.token, oauth && !oidc, "is required unless `oauth_token_url` is set"),
         ("oauth_client_id", &config.oauth_client_id, oidc, "is required with `oauth_token_url`"),
         ("oauth_client_secret", &config.oauth_client_secret, oidc, "is required with `oauth_token_url`"),

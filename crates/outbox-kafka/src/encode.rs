@@ -46,7 +46,7 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
         .map(|(name, value)| (name.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes()))))
         .collect();
     if headers.len() > MAX_HEADERS {
-        return Err(rejected(format!("the event has {} headers, at most {MAX_HEADERS} are sent", headers.len())));
+        return Err(rejected(format!("the event has {} headers, at most {MAX_HEADERS} are allowed", headers.len())));
     }
     let mut record = Record::new(topic, message.body).key(config.key_converter.key(&event.aggregate_id));
     record.headers = headers;

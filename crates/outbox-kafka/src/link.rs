@@ -84,7 +84,7 @@ impl Session {
         let make = || async {
             let builder = common(&self.kafka, config).linger(Duration::ZERO).batch_size(1);
             let built = builder.delivery_timeout(config.confirm_timeout).build();
-            bounded(built, config.connect_timeout, "no producer for single events").await
+            bounded(built, config.connect_timeout, "cannot create a producer for individual events").await
         };
         self.alone.get_or_try_init(make).await
     }
@@ -125,7 +125,7 @@ impl Session {
     ) -> Result<Vec<(String, Result<(), PublishError>)>, PublishError> {
         let options = DescribeTopicsOptions::default().timeout(config.connect_timeout);
         let asked = self.admin.describe_topics(topics, options);
-        let found = bounded(asked, config.connect_timeout, "the cluster did not say which topics it has").await;
+        let found = bounded(asked, config.connect_timeout, "cannot fetch topic metadata").await;
         let found = found.inspect_err(|_| self.doubt())?;
         let judged = |(topic, found): (String, krafka::Result<_>)| {
             let found = found.map(drop).map_err(|error| self.not_usable(&topic, error));
@@ -372,8 +372,7 @@ impl fmt::Debug for Link {
 /// request, and the client library may report no more than a closed connection.
 fn explained(error: PublishError, config: &KafkaConfig) -> PublishError {
     if config.tls && error.report().ends_with("connection closed") {
-        let detail = "no connection to kafka: closed right after the TLS handshake, as a broker does that does not \
-                      accept the client certificate, or wants one";
+        let detail = "no connection to kafka: closed right after the TLS handshake; the client certificate may be missing or rejected";
         return unavailable(detail).with_source(error);
     }
     error

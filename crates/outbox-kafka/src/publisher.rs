@@ -139,7 +139,7 @@ impl Publisher for KafkaPublisher {
         let outcomes = match timeout_at(deadline + self.shared.config.connect_timeout, sending).await {
             Ok(Ok(outcomes)) => outcomes,
             Ok(Err(_)) | Err(_) => {
-                let detail = "the task that was sending it gave no answer";
+                let detail = "the send task ended without a result";
                 vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); indices.len()]
             }
         };

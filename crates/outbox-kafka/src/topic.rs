@@ -23,11 +23,11 @@ pub(crate) fn parse(template: &str) -> Result<TopicTemplate, String> {
     let parsed = TopicTemplate::parse(template, SYNTAX).map_err(|error| error.to_string())?;
     if let Some(illegal) = parsed.literals().flat_map(str::chars).find(|c| !is_legal(*c)) {
         return Err(format!(
-            "`{template}` contains {illegal:?}, and Kafka's topics hold only a-z, A-Z, 0-9, `.`, `_` and `-`"
+            "`{template}` contains {illegal:?}; Kafka topics allow only a-z, A-Z, 0-9, `.`, `_` and `-`"
         ));
     }
     if matches!(template, "" | "." | "..") {
-        return Err(format!("must be a topic's name, and `{template}` is none"));
+        return Err(format!("`{template}` is not a valid topic name"));
     }
     Ok(parsed)
 }
@@ -136,12 +136,12 @@ mod tests {
     #[test]
     fn bad_templates_and_events_are_named() {
         let check = |template: &str, problem: &str| assert_eq!(parse(template).unwrap_err(), problem);
-        check("", "must be a topic's name, and `` is none");
-        check("..", "must be a topic's name, and `..` is none");
+        check("", "`` is not a valid topic name");
+        check("..", "`..` is not a valid topic name");
         check("{x", "unbalanced braces in topic template `{x`");
-        let rest = "and Kafka's topics hold only a-z, A-Z, 0-9, `.`, `_` and `-`";
-        check("orders.*", &format!("`orders.*` contains '*', {rest}"));
-        check("zamówienia", &format!("`zamówienia` contains 'ó', {rest}"));
+        let rest = "Kafka topics allow only a-z, A-Z, 0-9, `.`, `_` and `-`";
+        check("orders.*", &format!("`orders.*` contains '*'; {rest}"));
+        check("zamówienia", &format!("`zamówienia` contains 'ó'; {rest}"));
         check(&"x".repeat(250), "the topic has 250 bytes, the broker allows 249");
         let error = render(&parse("{aggregate_id}").unwrap(), &event(&"é".repeat(42)), &Format::Plain).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected);

@@ -73,7 +73,9 @@ impl Call<'_> {
             }
             let outcome = match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
                 Ok(outcome) => outcome.map_err(|error| self.not_queued(&error, record)),
-                Err(_) => Err(PublishError::new(ErrorKind::Throttled, "no room in the client's buffer in time")),
+                Err(_) => {
+                    Err(PublishError::new(ErrorKind::Throttled, "timed out waiting for space in the producer buffer"))
+                }
             };
             if let Err(error) = &outcome {
                 match error.kind() {
@@ -109,7 +111,7 @@ impl Call<'_> {
             }
             Err(_) => {
                 self.session.doubt();
-                let detail = "queued, and no answer came in time";
+                let detail = "queued, but the acknowledgement timed out";
                 (Err(PublishError::new(ErrorKind::Unconfirmed, detail)), false)
             }
         }
@@ -121,7 +123,7 @@ impl Call<'_> {
         let producer = match self.session.alone(self.config).await {
             Ok(producer) => producer,
             Err(error) => {
-                tracing::debug!(%error, "events of a refused batch could not be sent one by one");
+                tracing::debug!(%error, "events of a rejected batch could not be resent individually");
                 return;
             }
         };
@@ -168,15 +170,15 @@ impl Call<'_> {
         let detail = match verdict.kind {
             ErrorKind::Misconfigured if verdict.only_topic => {
                 self.session.forget(topic);
-                format!("topic `{topic}` refused it")
+                format!("topic `{topic}` rejected the event")
             }
             ErrorKind::Rejected => {
                 format!("rejected a record of {} bytes for topic `{topic}`", crate::encode::batch_bytes(record))
             }
-            ErrorKind::Throttled => format!("topic `{topic}` takes no more now"),
-            ErrorKind::Unconfirmed => format!("sent to topic `{topic}`, and no answer tells what became of it"),
+            ErrorKind::Throttled => format!("topic `{topic}` is throttled"),
+            ErrorKind::Unconfirmed => format!("sent to topic `{topic}`, but not acknowledged"),
             ErrorKind::Unavailable => format!("not sent to topic `{topic}`"),
-            _ => format!("topic `{topic}` did not take it"),
+            _ => format!("topic `{topic}` did not accept the event"),
         };
         let publish_error = PublishError::new(verdict.kind, detail).with_source(with_remedy(error));
         if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }

@@ -33,7 +33,7 @@ pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Login>), String> {
     let (mut addresses, mut schemes, mut login) = (Vec::new(), Vec::new(), None);
     for url in urls.split(',').map(str::trim) {
         if !outbox_core::is_percent_encoded(url) {
-            let problem = "has a `%` that is not followed by two hexadecimal digits; write `%25` for the sign itself";
+            let problem = "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`";
             return Err(problem.to_owned());
         }
         let (scheme, _) = url.split_once("://").ok_or(EXPECTED)?;

@@ -300,7 +300,7 @@ impl NatsConfig {
             need(
                 !stream.is_empty() && stream.chars().all(fits),
                 "expected_stream",
-                "must be a stream's name: printable ASCII without blanks, `.`, `*`, `>`, `/` and `\\`".to_owned(),
+                "must be a stream name: printable ASCII without spaces, `.`, `*`, `>`, `/` and `\\`".to_owned(),
             );
         }
         let topic = TopicTemplate::parse(&self.topic, SUBJECT);
@@ -309,7 +309,7 @@ impl NatsConfig {
             Ok(_) => need(
                 has_no_empty_token(&self.topic),
                 "topic",
-                format!("must hold no empty token (no `.` at its ends, no `..`), got `{}`", self.topic),
+                format!("must not contain an empty token (a leading or trailing `.`, or `..`), got `{}`", self.topic),
             ),
         }
         match topic {
@@ -337,7 +337,7 @@ impl NatsConfig {
             }
         }
         if self.cert_file.is_some() != self.key_file.is_some() {
-            refuse("cert_file", "goes with key_file: set both or none");
+            refuse("cert_file", "must be set together with key_file");
         }
         let is_literal =
             |token: &str| !token.is_empty() && token.chars().all(|c| c.is_ascii_graphic() && !"*>".contains(c));
@@ -366,7 +366,7 @@ impl NatsConfig {
                 Some(Login::Password { user: user.clone(), password: password.clone() })
             }
             (Some(user), None, Some(file)) => Some(Login::PasswordFile { user: user.clone(), file: file.clone() }),
-            _ => return Err(("user", "goes with either password or password_file".to_owned())),
+            _ => return Err(("user", "must be set together with either password or password_file".to_owned())),
         };
         let token = self.token.clone().map(Login::Token);
         let token_file = self.token_file.clone().map(Login::TokenFile);
@@ -377,7 +377,7 @@ impl NatsConfig {
             ("token", token),
             ("token_file", token_file),
             ("nkey", self.nkey.clone().map(Login::Nkey)),
-            ("the login in `url`", in_url),
+            ("the credentials in `url`", in_url),
         ];
         let mut given = all.into_iter().filter_map(|(name, login)| Some((name, login?))).collect::<Vec<_>>();
         match given.as_slice() {
@@ -386,7 +386,7 @@ impl NatsConfig {
             // The first of them is a field of its own: only one can stand in the URL.
             [(first, _), others @ ..] => {
                 let others: Vec<_> = others.iter().map(|(name, _)| *name).collect();
-                Err((first, format!("is one login and {} another; keep one of them", others.join(" and "))))
+                Err((first, format!("conflicts with {}; use one authentication method", others.join(" and "))))
             }
         }
     }

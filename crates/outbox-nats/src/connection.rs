@@ -54,7 +54,7 @@ impl Link {
     pub(crate) async fn session(&self, config: &NatsConfig) -> Result<Arc<Session>, PublishError> {
         let asked = Instant::now();
         let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await else {
-            return Err(unreachable("another attempt to connect to nats is still going on"));
+            return Err(unreachable("another attempt to connect to nats is still in progress"));
         };
         if let Some((_, error)) = state.failed.as_ref().filter(|(at, _)| *at >= asked) {
             return Err(error.clone());
@@ -120,7 +120,7 @@ async fn open(access: &Access, config: &NatsConfig) -> Result<Session, PublishEr
         Ok(Err(Problem::Subscribe(error))) => Err(unreachable(&failed()).with_source(error)),
         Err(_) => {
             let waited = config.connect_timeout;
-            Err(unreachable(&format!("{}: no answer within connect_timeout ({waited:?})", failed())))
+            Err(unreachable(&format!("{}: no response within connect_timeout ({waited:?})", failed())))
         }
     }
 }
@@ -171,10 +171,10 @@ async fn over(client: Client, config: &NatsConfig) -> Result<Session, PublishErr
     let waited = config.connect_timeout;
     match timeout(waited, opened).await {
         Ok(Ok(session)) => Ok(session),
-        Ok(Err(error)) => Err(unreachable("the client that was handed over is closed").with_source(error)),
-        Err(_) => Err(unreachable(&format!(
-            "the client that was handed over has no connection for {waited:?} (connect_timeout)"
-        ))),
+        Ok(Err(error)) => Err(unreachable("the supplied client is closed").with_source(error)),
+        Err(_) => {
+            Err(unreachable(&format!("the supplied client has had no connection for {waited:?} (connect_timeout)")))
+        }
     }
 }
 

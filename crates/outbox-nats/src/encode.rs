@@ -76,9 +76,7 @@ impl Encoder {
         let subject = self.topic.render(event).map_err(|error| rejected(error.to_string()).with_source(error))?;
         if belongs_to_server(&subject) && !belongs_to_server(self.topic.as_str()) {
             let shown = shown(&subject);
-            return Err(rejected(format!(
-                "the subject {shown} begins as those of the server do, by data of the event"
-            )));
+            return Err(rejected(format!("event data gives the subject {shown} a prefix reserved for the server")));
         }
         let rendered = self.format.render(event, ATTRIBUTE_PREFIX);
         if rendered.body.len() > self.max_message_bytes {
@@ -110,7 +108,7 @@ impl Encoder {
         if headers.bytes > MAX_HEADER_BYTES {
             let (bytes, body) = (headers.bytes, rendered.body.len());
             return Err(rejected(format!(
-                "the headers take {bytes} bytes (beside {body} of the body), JetStream allows {MAX_HEADER_BYTES}"
+                "the headers take {bytes} bytes (body: {body}), JetStream allows {MAX_HEADER_BYTES}"
             )));
         }
         Ok(Message { subject, headers: headers.map, header_bytes: headers.bytes, body: rendered.body })
@@ -146,17 +144,16 @@ impl Headers {
         let bad = name.char_indices().find(|(_, c)| !c.is_ascii_graphic() || *c == ':');
         if let Some((at, c)) = bad {
             return Err(rejected(format!(
-                "the header name {} ({} bytes) can't be carried: {c:?} at byte {at}; NATS takes printable ASCII \
-                 without blanks and `:`",
+                "the header name {} ({} bytes) is invalid: {c:?} at byte {at}; NATS allows printable ASCII except spaces and `:`",
                 shown(name),
                 name.len()
             )));
         }
         if name.is_empty() {
-            return Err(rejected("a header has an empty name (0 bytes), which NATS can't carry".to_owned()));
+            return Err(rejected("a header has an empty name (0 bytes), which NATS does not allow".to_owned()));
         }
         self.bytes += name.len() + value.len() + EACH_HEADER_BYTES;
-        let refused = |problem: String| rejected(format!("the header {} can't be carried: {problem}", shown(name)));
+        let refused = |problem: String| rejected(format!("the header {} is invalid: {problem}", shown(name)));
         let key: HeaderName = name.parse().map_err(|_| refused("its name".to_owned()))?;
         let value: HeaderValue = value.parse().map_err(|_| refused("its value".to_owned()))?;
         self.map.insert(key, value);

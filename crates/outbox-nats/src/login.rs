@@ -43,7 +43,7 @@ impl Login {
                 let text = text_of(&file).await?;
                 // The library's error may quote what it read.
                 options.credentials(&text).map_err(|_| {
-                    let problem = format!("{} holds no user JWT with its seed", file.display());
+                    let problem = format!("{} does not contain a user JWT and seed", file.display());
                     std::io::Error::new(std::io::ErrorKind::InvalidData, problem)
                 })?
             }

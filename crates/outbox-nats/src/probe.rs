@@ -51,7 +51,7 @@ pub(crate) async fn probe(session: &Session, subject: Option<&str>, config: &Nat
             None => {
                 session.give_up();
                 let waited = config.connect_timeout;
-                Err(unreachable(&format!("nats did not answer within connect_timeout ({waited:?})")))
+                Err(unreachable(&format!("nats did not respond within connect_timeout ({waited:?})")))
             }
         },
     }
@@ -74,7 +74,7 @@ pub(crate) async fn explain_silence(session: &Session, subject: &str, by: Instan
     let question = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
     match ask(session, STREAM_NAMES, question, by).await {
         Ok(Some(Reply::PublishDenied(_))) => Silence::OfStream(
-            "; whether a stream takes the subject is not known: allow this user to publish on `$JS.API.STREAM.NAMES`",
+            "; cannot check that a stream captures the subject: allow this user to publish on `$JS.API.STREAM.NAMES`",
         ),
         Ok(Some(reply)) => match judge(reply, Some(subject), session, config) {
             Err(problem) if problem.kind() == classify(Fault::NoStream).kind => Silence::NoStream(problem.report()),
@@ -93,7 +93,7 @@ async fn ask(session: &Session, subject: &str, body: Bytes, by: Instant) -> Resu
     }
     match timeout_at(by, wait.reply()).await {
         Ok(Some(reply)) => Ok(Some(reply)),
-        Ok(None) => Err(unreachable(&format!("the connection to nats broke{}", session.because()))),
+        Ok(None) => Err(unreachable(&format!("the connection to nats was lost{}", session.because()))),
         Err(_) => Ok(None),
     }
 }
@@ -120,12 +120,12 @@ async fn echo(session: &Session, by: Instant) -> Result<Option<Reply>, PublishEr
 
 /// What is wrong, and who can mend it.
 pub(crate) fn no_stream(subject: &str) -> String {
-    format!("no stream takes the subject `{subject}`; add it to the subjects of a stream")
+    format!("no stream captures the subject `{subject}`; add it to the subjects of a stream")
 }
 
 fn down(fault: Fault<'_>, session: &Session) -> PublishError {
     let what = match fault {
-        Fault::AnswersDenied => "no permission to receive answers",
+        Fault::AnswersDenied => "no permission to receive replies",
         _ => "the connection to nats is down",
     };
     PublishError::new(classify(fault).kind, format!("{what}{}", session.because()))
@@ -145,7 +145,7 @@ fn judge(reply: Reply, subject: Option<&str>, session: &Session, config: &NatsCo
     let problem = match &config.expected_stream {
         _ if streams.is_empty() => no_stream(subject),
         Some(expected) if !streams.contains(expected) => format!(
-            "the subject `{subject}` is taken by stream `{}`, not by `{expected}` (expected_stream)",
+            "the subject `{subject}` is captured by stream `{}`, not by `{expected}` (expected_stream)",
             streams.join("`, `")
         ),
         _ => return Ok(()),

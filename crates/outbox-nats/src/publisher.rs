@@ -195,9 +195,9 @@ impl NatsPublisher {
             Fault::TooLarge => return too_large(message, session.max_payload()),
             Fault::Unreachable => format!("the connection to nats is down{}", session.because()),
             Fault::WindowFull => format!("max_in_flight was reached for {limit:?} (confirm_timeout); nothing was sent"),
-            Fault::Stuck => format!("the connection took nothing for {limit:?} (confirm_timeout); nothing was sent"),
+            Fault::Stuck => format!("the connection was blocked for {limit:?} (confirm_timeout); nothing was sent"),
             Fault::TimedOut => format!("no acknowledgement within confirm_timeout ({limit:?}){}", session.because()),
-            Fault::Lost => format!("the connection broke before the acknowledgement came{}", session.because()),
+            Fault::Lost => format!("the connection was lost before the acknowledgement{}", session.because()),
             Fault::NoStream => no_stream(subject),
             Fault::Refused(refusal) => {
                 let (code, text) = (refusal.err_code, &refusal.description);
@@ -209,7 +209,7 @@ impl NatsPublisher {
                     }
                     _ => String::new(),
                 };
-                format!("jetstream refused it on `{subject}`: {text} ({code}){figures}")
+                format!("jetstream rejected the event on `{subject}`: {text} ({code}){figures}")
             }
             Fault::PublishDenied => format!("no permission to publish on `{subject}`{}", session.because()),
             Fault::AnswersDenied => format!("no permission to receive acknowledgements{}", session.because()),

@@ -118,7 +118,7 @@ impl Session {
 
     /// The server's last words, as the end of a sentence.
     pub(crate) fn because(&self) -> String {
-        self.watch.last_words().map_or_else(String::new, |words| format!("; the server said: {words}"))
+        self.watch.last_words().map_or_else(String::new, |words| format!("; server error: {words}"))
     }
 
     /// Begins to wait for an answer to what is sent next on a subject.

@@ -262,7 +262,7 @@ impl RabbitMqConfig {
             errors.push(ConfigError::new(field, problem));
         };
         if !outbox_core::is_percent_encoded(&self.url) {
-            refuse("url", "has a `%` that is not followed by two hexadecimal digits; write `%25` for the sign itself");
+            refuse("url", "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`");
         }
         let uris = parse_urls(&self.url);
         if uris.is_none() {
@@ -280,7 +280,10 @@ impl RabbitMqConfig {
                 refuse("url", "must be amqps:// when ca_file, cert_file or key_file is set");
             }
             if uri.query.heartbeat.is_some() || uri.query.connection_timeout.is_some() {
-                refuse("url", "must not set heartbeat or connection_timeout; use the fields of these names");
+                refuse(
+                    "url",
+                    "must not set heartbeat or connection_timeout; use the `heartbeat` and `connect_timeout` keys",
+                );
             }
             // The parser takes `[::1]` for a missing host and would quietly connect to localhost.
             if self.url.contains("//[") || self.url.contains("@[") {
@@ -289,7 +292,7 @@ impl RabbitMqConfig {
         }
 
         if self.cert_file.is_some() != self.key_file.is_some() {
-            refuse("cert_file", "goes with key_file: set both or none");
+            refuse("cert_file", "must be set together with key_file");
         }
         let whole = self.heartbeat.subsec_nanos() == 0;
         let heartbeat = u16::try_from(self.heartbeat.as_secs()).ok().filter(|s| whole && (1..=3600).contains(s));
@@ -355,11 +358,11 @@ mod tests {
         );
         check(
             RabbitMqConfig::new("amqp://relay:hunter2%zz@broker:5672/%2f", "x"),
-            &["url: has a `%` that is not followed by two hexadecimal digits; write `%25` for the sign itself"],
+            &["url: has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`"],
         );
         check(
             RabbitMqConfig::new(format!("{secret}?heartbeat=5"), "x"),
-            &["url: must not set heartbeat or connection_timeout; use the fields of these names"],
+            &["url: must not set heartbeat or connection_timeout; use the `heartbeat` and `connect_timeout` keys"],
         );
         check(
             RabbitMqConfig::new(secret, "x").with_client_certificate("c.pem", "k.pem"),

@@ -23,8 +23,8 @@ const REPLY_SUCCESS: u16 = 200;
 
 const NO_CHANNEL: &str = "a channel could not be opened";
 
-const TOO_FEW_CHANNELS: &str = "rabbitmq allows this connection fewer channels than `channels` has: lower that, or raise the broker's \
-                                channel_max";
+const TOO_FEW_CHANNELS: &str =
+    "`channels` exceeds the connection's channel limit: lower it, or raise the broker's channel_max";
 
 /// A live connection.
 pub(crate) struct Session {
@@ -197,7 +197,7 @@ impl Session {
             }
             Err(_) if self.blocked() => Err(blocked()),
             Err(_) if excuse.is_behind || self.confirms.load(Ordering::Relaxed) != excuse.confirms => {
-                let detail = format!("{what}: the connection is still busy with messages that came before");
+                let detail = format!("{what}: the connection is still busy with earlier messages");
                 Err(PublishError::new(ErrorKind::Throttled, detail))
             }
             Err(_) => {
@@ -258,13 +258,13 @@ impl Link {
     pub(crate) async fn session(&self, config: &RabbitMqConfig) -> Result<Arc<Session>, PublishError> {
         let asked = Instant::now();
         let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await else {
-            return Err(unavailable("another attempt to connect to rabbitmq is still going on"));
+            return Err(unavailable("another attempt to connect to rabbitmq is still in progress"));
         };
         if let Some(session) = state.session.as_ref().filter(|session| session.alive()) {
             return Ok(Arc::clone(session));
         }
         if state.nodes.is_empty() {
-            return Err(unavailable("the connection that was handed over is closed and can't be opened again here"));
+            return Err(unavailable("the supplied connection is closed and cannot be reopened by the publisher"));
         }
         if let Some((_, error)) = state.failed.as_ref().filter(|(at, _)| *at >= asked) {
             return Err(error.clone());
@@ -317,5 +317,5 @@ pub(crate) fn unavailable(detail: &str) -> PublishError {
 
 pub(crate) fn blocked() -> PublishError {
     let kind = classify(Fault::Blocked, Stage::Opening, None).kind;
-    PublishError::new(kind, "rabbitmq blocks connections that publish (memory or disk alarm)")
+    PublishError::new(kind, "rabbitmq is blocking publishers (memory or disk alarm)")
 }

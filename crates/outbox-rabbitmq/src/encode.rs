@@ -75,7 +75,9 @@ pub(crate) fn encode(
     };
     for (name, value) in rendered.own {
         if ROUTING_HEADERS.iter().any(|reserved| reserved.eq_ignore_ascii_case(name)) {
-            return Err(rejected(format!("header `{name}` would change the route: RabbitMQ sends copies by it")));
+            return Err(rejected(format!(
+                "header `{name}` is not allowed: RabbitMQ uses it for additional routing keys"
+            )));
         }
         insert(name, value)?;
     }

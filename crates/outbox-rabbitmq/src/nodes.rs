@@ -10,8 +10,8 @@ use tokio::time::{Instant, timeout};
 use crate::config::RabbitMqConfig;
 use crate::socket::{self, Failure, SocketGuard, Tried};
 
-const AFTER_TLS: &str = ": it ended the connection right after the TLS handshake, as a broker does that refuses the client's \
-                         certificate (cert_file) or wants one";
+const AFTER_TLS: &str =
+    ": connection closed right after the TLS handshake; the client certificate (cert_file) may be missing or rejected";
 
 const EMPTY_VHOST: &str =
     " (a URL ending in `/` selects an empty virtual host; end it with `/%2f` for the default one)";
@@ -54,7 +54,7 @@ impl Nodes {
                     redactor.add(&uri.authority.userinfo.password);
                     format!("can't connect to rabbitmq at {node}{hint}: {}", redactor.redact(&error.to_string()))
                 }
-                Err(_) => format!("rabbitmq at {node} did not answer within connect_timeout ({total:?})"),
+                Err(_) => format!("rabbitmq at {node} did not respond within connect_timeout ({total:?})"),
             });
             self.0.rotate_left(1);
         }

@@ -95,7 +95,7 @@ impl RabbitMqPublisher {
         let outcomes = match timeout_at(deadline, &mut part.answers).await {
             Ok(Ok(outcomes)) => outcomes,
             Ok(Err(_)) => {
-                let detail = "the task that was sending it ended before its answer came";
+                let detail = "the send task ended without a result";
                 vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); part.indices.len()]
             }
             Err(_) if self.shared.queue.withdraw(part.ticket) => {
@@ -103,7 +103,7 @@ impl RabbitMqPublisher {
                 vec![Err(PublishError::new(ErrorKind::Throttled, detail)); part.indices.len()]
             }
             Err(_) => {
-                let detail = format!("no answer within {:?}", self.patience());
+                let detail = format!("no response within {:?}", self.patience());
                 vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); part.indices.len()]
             }
         };
@@ -253,7 +253,7 @@ impl Shared {
         let too_large = |message: &Message| {
             let bytes = message.header_frame_bytes;
             (bytes > frame_max).then(|| {
-                rejected(format!("headers and names take {bytes} bytes, a frame of this broker holds {frame_max}"))
+                rejected(format!("headers and names take {bytes} bytes, the broker's frame_max allows {frame_max}"))
             })
         };
         let refused: Vec<Option<PublishError>> = messages.iter().map(too_large).collect();
@@ -264,7 +264,7 @@ impl Shared {
         let fitting: Vec<Message> =
             messages.into_iter().zip(&refused).filter(|(_, refused)| refused.is_none()).map(|(m, _)| m).collect();
         let mut sent = transmit(&session, channel, &self.exchange, &fitting, &self.config).await.into_iter();
-        let missing = || Err(PublishError::new(ErrorKind::Unconfirmed, "the answer to this event is missing"));
+        let missing = || Err(PublishError::new(ErrorKind::Unconfirmed, "no outcome was recorded for this event"));
         refused.into_iter().map(|refused| refused.map_or_else(|| sent.next().unwrap_or_else(missing), Err)).collect()
     }
 }

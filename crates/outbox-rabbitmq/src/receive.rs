@@ -89,7 +89,7 @@ mod tests {
         table.insert("event-id".into(), AMQPValue::LongString("x".into()));
         let error =
             receive(&Format::Plain, &delivery(BasicProperties::default().with_headers(table), b"")).unwrap_err();
-        assert_eq!(error.to_string(), "the header `event-id` is no UUID");
+        assert_eq!(error.to_string(), "the header `event-id` is not a UUID");
         let error = receive(&Format::Plain, &delivery(BasicProperties::default(), b"")).unwrap_err();
         assert_eq!(error.to_string(), "the header `event-id` is missing");
     }

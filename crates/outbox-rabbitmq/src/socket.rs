@@ -122,7 +122,7 @@ impl Tried {
         self.addresses.retain(|tried| addresses.contains(tried));
         addresses.sort_by_key(|address| self.addresses.iter().position(|tried| tried == address));
         let share = timeout / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
-        let mut reached = Err(io::Error::new(io::ErrorKind::NotFound, "the name has no address"));
+        let mut reached = Err(io::Error::new(io::ErrorKind::NotFound, "the hostname resolved to no addresses"));
         for (failed, address) in addresses.into_iter().enumerate() {
             self.addresses.retain(|tried| *tried != address);
             reached = bounded(share, connect(address)).await;

@@ -160,11 +160,11 @@ impl Judge<'_> {
             Answer::Ack(_) if self.all_told => Ok(Receipt::confirmed()),
             Answer::Ack(None) if slot.trusted => Ok(Receipt::confirmed()),
             Answer::Ack(_) => {
-                let detail = "confirmed, but answers are missing that would tell whether it was returned";
+                let detail = "confirmed, but other confirms are missing, so the event may have been returned";
                 Err(PublishError::new(ErrorKind::Unconfirmed, detail))
             }
             Answer::Nack(_) => {
-                Err(fault(message, Fault::Nacked, stage, "rabbitmq refused it: the queue is full or failed"))
+                Err(fault(message, Fault::Nacked, stage, "rabbitmq nacked the event: the queue is full or failed"))
             }
             Answer::Error(_) | Answer::None => Err(self.unanswered(message, stage)),
         }
@@ -175,14 +175,14 @@ impl Judge<'_> {
             let cause = Fault::of(error);
             // Not sent, but meant for the channel that the broker closed: its words hold for this one as well.
             let stage = if matches!(cause, Fault::Closed(..)) { Stage::Sent } else { stage };
-            return fault(message, cause, stage, "the channel broke before the confirm came")
+            return fault(message, cause, stage, "the channel failed before the confirm arrived")
                 .with_source(error.clone());
         }
         if stage != Stage::Sent {
-            return fault(message, Fault::Lost, stage, "the channel was closed before it was sent");
+            return fault(message, Fault::Lost, stage, "the channel was closed before the event was sent");
         }
         if self.end == End::Blocked {
-            let detail = "sent, and no confirm came before rabbitmq blocked the connection (memory or disk alarm)";
+            let detail = "sent, but not confirmed before rabbitmq blocked the connection (memory or disk alarm)";
             return fault(message, Fault::Blocked, stage, detail);
         }
         let (waited, topic) = (self.config.confirm_timeout, message.routing_key.as_str());
@@ -191,9 +191,8 @@ impl Judge<'_> {
             return fault(message, Fault::TimedOut, stage, &detail);
         }
         // No event's fault, and no reason to keep what goes to other queues.
-        let detail = format!(
-            "{detail}, though rabbitmq answers otherwise: a queue that `{topic}` leads to may have no majority of its members"
-        );
+        let detail =
+            format!("{detail}, although rabbitmq is responsive: a queue bound to `{topic}` may have lost its quorum");
         fault(message, Fault::TimedOut, stage, &detail).with_topic(topic)
     }
 
@@ -209,7 +208,7 @@ fn fault(message: &Message, fault: Fault<'_>, stage: Stage, detail: &str) -> Pub
     let verdict = classify(fault, stage, Some(suspect));
     let error = if verdict.kind == ErrorKind::Rejected {
         let bytes = message.body.len();
-        PublishError::new(verdict.kind, format!("the payload has {bytes} bytes, more than the broker takes"))
+        PublishError::new(verdict.kind, format!("the payload has {bytes} bytes, more than the broker accepts"))
     } else {
         PublishError::new(verdict.kind, detail)
     };

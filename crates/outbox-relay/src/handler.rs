@@ -96,7 +96,7 @@ impl HandlerPublisher {
         let _turn = match tokio::time::timeout_at(turn_by, self.turns.acquire()).await {
             Ok(Ok(turn)) => turn,
             Ok(Err(_)) => return refused(ErrorKind::Unavailable, "the publisher is closed"),
-            Err(_) => return refused(ErrorKind::Throttled, "the handler is slower than events come"),
+            Err(_) => return refused(ErrorKind::Throttled, "the handler cannot keep up with incoming events"),
         };
         // The call itself may panic too, before there is a future.
         let handling = AssertUnwindSafe(async { (self.handler)(event.clone()).await }).catch_unwind();

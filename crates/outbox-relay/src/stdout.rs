@@ -310,17 +310,17 @@ fn breaks_off(file: &mut Box<dyn Written>) -> io::Result<bool> {
 }
 
 fn stuck(timeout: Duration) -> PublishError {
-    PublishError::new(ErrorKind::Unavailable, format!("the reader of the output did not read for {timeout:?}"))
+    PublishError::new(ErrorKind::Unavailable, format!("the output was blocked by its reader for {timeout:?}"))
 }
 
 /// For what comes after an event that can't be written: whether that one is given up or waits is not decided yet.
 fn out_of_turn() -> PublishError {
-    PublishError::new(ErrorKind::Unavailable, "not begun: an earlier event of its aggregate can't be written")
+    PublishError::new(ErrorKind::Unavailable, "skipped: an earlier event of its aggregate can't be written")
 }
 
 fn unconfirmed(cause: Option<&PublishError>) -> PublishError {
     let why = cause.map_or_else(String::new, |error| format!(": {}", error.report()));
-    PublishError::new(ErrorKind::Unconfirmed, format!("the line was begun and may have been written{why}"))
+    PublishError::new(ErrorKind::Unconfirmed, format!("the write started and may have completed{why}"))
 }
 
 #[derive(Serialize)]
@@ -352,7 +352,7 @@ fn encode(event: &Envelope, line: &mut Vec<u8>) -> Result<(), PublishError> {
     match &event.payload {
         Payload::Json(json) => {
             let value: &RawValue =
-                serde_json::from_slice(json).map_err(|_| rejected("the payload is not the text of one JSON value"))?;
+                serde_json::from_slice(json).map_err(|_| rejected("the payload is not a single JSON value"))?;
             line.extend_from_slice(b",\"payload\":");
             line.extend(value.get().bytes().map(|byte| if matches!(byte, b'\n' | b'\r') { b' ' } else { byte }));
         }

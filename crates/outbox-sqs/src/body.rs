@@ -36,7 +36,7 @@ pub(crate) enum Content {
 /// `Rejected` for an empty one, which base64 can't mend.
 pub(crate) fn body(bytes: &[u8], content: Content) -> Result<Body, PublishError> {
     if bytes.is_empty() {
-        return Err(rejected("the payload is empty, SQS takes no empty message".to_owned()));
+        return Err(rejected("the payload is empty; SQS does not accept empty messages".to_owned()));
     }
     let text = match (std::str::from_utf8(bytes), content) {
         (Ok(text), _) if text.chars().all(is_xml) => Some(text.to_owned()),
@@ -86,7 +86,7 @@ mod tests {
     fn an_empty_body_is_rejected() {
         for content in [Content::Json, Content::Opaque] {
             let error = body(b"", content).unwrap_err();
-            assert_eq!(error.to_string(), "rejected: the payload is empty, SQS takes no empty message");
+            assert_eq!(error.to_string(), "rejected: the payload is empty; SQS does not accept empty messages");
         }
     }
 }

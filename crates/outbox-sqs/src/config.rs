@@ -266,20 +266,20 @@ impl SqsConfig {
                 None
             }
             (Some(given), Some(found)) if given != found => {
-                refuse("region", format!("must be that of queue_url, `{found}`, got `{given}`"));
+                refuse("region", format!("must match the region in queue_url, `{found}`, got `{given}`"));
                 None
             }
             // A URL that can't be read is told by `check_publishing`.
             (None, None) if queue.as_ref().is_none_or(|url| url.last_segment.is_empty()) => None,
             (None, None) => {
-                refuse("region", "must be set, for queue_url does not tell it".to_owned());
+                refuse("region", "must be set because queue_url contains no region".to_owned());
                 None
             }
             (given, found) => given.or(found).map(str::to_owned),
         };
         let endpoint = match &self.endpoint_url {
             Some(url) if Url::parse(url).is_none() => {
-                let problem = "must look like https://host:port, without user, password or blanks";
+                let problem = "must look like https://host:port, without user, password or spaces";
                 refuse("endpoint_url", problem.to_owned());
                 None
             }
@@ -291,10 +291,10 @@ impl SqsConfig {
             refuse("ca_file", "must not be set for an http:// endpoint".to_owned());
         }
         if self.access_key_id.is_some() != self.secret_access_key.is_some() {
-            refuse("access_key_id", "goes with secret_access_key: set both or none".to_owned());
+            refuse("access_key_id", "must be set together with secret_access_key".to_owned());
         }
         if self.session_token.is_some() && self.access_key_id.is_none() {
-            refuse("session_token", "goes with access_key_id and secret_access_key".to_owned());
+            refuse("session_token", "requires access_key_id and secret_access_key".to_owned());
         }
         match region {
             Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain }),

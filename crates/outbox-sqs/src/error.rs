@@ -225,12 +225,12 @@ where
 {
     let detail = match fault_of(&error) {
         Fault::Refused { status, code, message } => {
-            format!("{what}: sqs answered {}", said(code.unwrap_or(&format!("HTTP status {status}")), message))
+            format!("{what}: sqs returned {}", said(code.unwrap_or(&format!("HTTP status {status}")), message))
         }
         Fault::NoCredentials => format!("{what}: no credentials"),
         Fault::NotConnected => format!("{what}: no connection to sqs"),
-        Fault::NoAnswer => format!("{what}: sqs gave no answer that tells what became of it"),
-        Fault::Unbuildable | Fault::Entry { .. } => format!("{what}: the client could not make a request"),
+        Fault::NoAnswer => format!("{what}: no conclusive response from sqs"),
+        Fault::Unbuildable | Fault::Entry { .. } => format!("{what}: the client could not build the request"),
     };
     let refused = matches!(fault_of(&error), Fault::Refused { .. });
     let error_out = PublishError::new(kind, detail);

@@ -30,7 +30,8 @@ impl LostAnswers {
     pub(crate) fn check(&self) -> Result<(), PublishError> {
         let lost = self.in_a_row.load(Ordering::Relaxed);
         if self.is_untold.swap(false, Ordering::Relaxed) && lost > 1 {
-            let detail = format!("it answers, but has taken no event since {lost} answers in a row were lost");
+            let detail =
+                format!("sqs is reachable, but has accepted no event since {lost} consecutive responses were lost");
             return Err(PublishError::new(ErrorKind::Unavailable, detail));
         }
         Ok(())

@@ -55,7 +55,7 @@ impl SqsPublisher {
         credentials: impl ProvideCredentials + 'static,
     ) -> Result<Self, Errors<ConfigError>> {
         if config.access_key_id.is_some() || config.secret_access_key.is_some() {
-            let problem = "must be absent when a provider gives the credentials".to_owned();
+            let problem = "must not be set when a credentials provider is used".to_owned();
             return Err(vec![ConfigError::new("access_key_id", problem)].into());
         }
         Self::over(config, Some(SharedCredentialsProvider::new(credentials)))
@@ -81,7 +81,7 @@ impl SqsPublisher {
                 Ok(Self::new(client, config))
             }
             (Ok(_), None) => {
-                let problem = "must be set together with secret_access_key, or a provider must give the credentials";
+                let problem = "must be set together with secret_access_key, unless a credentials provider is used";
                 errors.push(ConfigError::new("access_key_id", problem));
                 Err(errors.into())
             }
@@ -112,7 +112,7 @@ impl SqsPublisher {
             Ok(_) => return all(closed()),
             Err(_) => {
                 let waited = self.config.request_timeout;
-                let detail = format!("no slot of max_in_flight was free within {waited:?}; nothing was sent");
+                let detail = format!("max_in_flight was reached for {waited:?}; nothing was sent");
                 return all(PublishError::new(ErrorKind::Throttled, detail));
             }
         };

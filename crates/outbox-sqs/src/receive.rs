@@ -33,13 +33,13 @@ pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadabl
     if attributes.get(CONTENT_ENCODING) == Some(&BASE64) {
         attributes.remove(CONTENT_ENCODING);
         let decoded = STANDARD.decode(body);
-        body =
-            decoded.map_err(|error| Unreadable::new("the body", "is no base64, as it should be").with_source(error))?;
+        body = decoded.map_err(|error| Unreadable::new("the body", "is not valid base64").with_source(error))?;
     }
     // Their values are exact, those of attributes are encoded.
     let rest = attributes.remove(HEADERS).map(serde_json::from_str::<BTreeMap<String, String>>).transpose();
-    let rest = rest
-        .map_err(|error| Unreadable::new("the attribute `headers`", "is no JSON object of texts").with_source(error))?;
+    let rest = rest.map_err(|error| {
+        Unreadable::new("the attribute `headers`", "is not a JSON object of strings").with_source(error)
+    })?;
     let attributes =
         attributes.into_iter().map(|(name, value)| (name.to_owned(), decode_header(name, value.as_bytes())));
     let rest = rest.into_iter().flatten().map(|(name, value)| (name, value.into_bytes()));
@@ -87,8 +87,8 @@ mod tests {
             let message = message([(name.to_owned(), value.to_owned())], "?".to_owned());
             assert_eq!(receive(&Format::Plain, &message).unwrap_err().to_string(), problem);
         };
-        check("content-encoding", "base64", "the body is no base64, as it should be");
-        check("headers", "[1]", "the attribute `headers` is no JSON object of texts");
+        check("content-encoding", "base64", "the body is not valid base64");
+        check("headers", "[1]", "the attribute `headers` is not a JSON object of strings");
         check("x", "y", "the header `event-id` is missing");
         assert!(receive(&Format::Plain, &Message::builder().build()).is_err());
     }

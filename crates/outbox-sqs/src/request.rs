@@ -56,7 +56,7 @@ impl Queue {
         let mut all = Vec::with_capacity(messages.len());
         for message in messages {
             if Instant::now() >= deadline {
-                let detail = "refused together with others, and no time was left to send it alone";
+                let detail = "the batch was rejected, and no time was left to resend the event alone";
                 all.push(Err(PublishError::new(ErrorKind::Throttled, detail)));
                 continue;
             }
@@ -78,7 +78,7 @@ impl Queue {
                 let verdict = classify(Fault::Unbuildable, Stage::Sending);
                 return Reply::Whole(
                     verdict,
-                    PublishError::new(verdict.kind, format!("{what}: no request can be made of it")).with_source(error),
+                    PublishError::new(verdict.kind, format!("{what}: cannot build the request")).with_source(error),
                 );
             }
         };
@@ -93,7 +93,7 @@ impl Queue {
             Err(_) => {
                 let verdict = classify(Fault::NoAnswer, Stage::Sending);
                 let waited = config.request_timeout;
-                let detail = format!("sqs gave no answer within request_timeout ({waited:?})");
+                let detail = format!("sqs did not respond within request_timeout ({waited:?})");
                 Reply::Whole(verdict, PublishError::new(verdict.kind, detail))
             }
         }
@@ -131,8 +131,7 @@ impl Queue {
         {
             tracing::warn!(
                 queue = %config.queue_url,
-                "the queue takes messages of {limit} bytes (MaximumMessageSize), max_message_bytes allows {allowed}: \
-                 larger events will be rejected by SQS"
+                "the queue limits messages to {limit} bytes (MaximumMessageSize), max_message_bytes allows {allowed}: larger events will be rejected by SQS"
             );
         }
     }

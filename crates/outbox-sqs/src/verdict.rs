@@ -21,8 +21,8 @@ pub(crate) fn outcomes(count: usize, answer: &SendMessageBatchOutput) -> Vec<Out
         let refusal = answer.failed().iter().find(|entry| entry.id() == id);
         match (taken, refusal) {
             (true, None) => Ok(Receipt::confirmed()),
-            (true, Some(_)) => Err(unconfirmed("sqs names it among the successful and among the failed")),
-            (false, None) => Err(unconfirmed("sqs names it neither among the successful nor among the failed")),
+            (true, Some(_)) => Err(unconfirmed("sqs reported the event as both successful and failed")),
+            (false, None) => Err(unconfirmed("sqs reported the event as neither successful nor failed")),
             (false, Some(entry)) => {
                 let (code, message) = (entry.code(), entry.message().unwrap_or_default());
                 let verdict =

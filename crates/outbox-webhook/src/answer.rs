@@ -35,7 +35,7 @@ pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<
     // As it will be shown: more blanks than were sent would hide a secret from the search, and not from readers.
     let mut line = on_one_line(&text);
     if repeats(text.as_bytes(), event) || repeats(line.as_bytes(), event) {
-        return Some("its text is not shown: it repeats the event".to_owned());
+        return Some("response body omitted because it contains event data".to_owned());
     }
     for secret in secrets.into_iter().map(|secret| on_one_line(secret)).filter(|text| text.len() >= MIN_SECRET_BYTES) {
         line = line.replace(&secret, "***");
@@ -103,7 +103,7 @@ mod tests {
         check(b"amount must\r\nbe\x1b[31m positive", b"{}", Some("\"amount must be [31m positive\""));
         check(b"bad key sk-hunter2hunter2 for v1", b"{}", Some("\"bad key *** for v1\""));
         check(b"\xff\xfenot utf-8", b"{}", Some("\"not utf-8\""));
-        let hidden = Some("its text is not shown: it repeats the event");
+        let hidden = Some("response body omitted because it contains event data");
         check(b"unexpected '4111 1111 1111 1111' here", br#"{"card":"4111 1111 1111 1111"}"#, hidden);
         check(b"unexpected pin-7788 here", b"pin-7788", hidden);
         check(b"unexpected pin", br#"{"pin":7788}"#, Some("\"unexpected pin\""));

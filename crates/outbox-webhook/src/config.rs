@@ -308,14 +308,14 @@ impl WebhookConfig {
                 }
             }
             if let Some(what) = endpoint.address().and_then(|address| reach.refuses(address)) {
-                refuse(&mut errors, "url", format!("is at {what}, which private_addresses = \"refuse\" excludes"));
+                refuse(&mut errors, "url", format!("points to {what}, which private_addresses = \"refuse\" excludes"));
             }
         }
         let identity = match (&self.cert_file, &self.key_file) {
             (Some(cert), Some(key)) => Some((cert.clone(), key.clone())),
             (None, None) => None,
             _ => {
-                refuse(&mut errors, "cert_file", "goes with key_file: set both or none".to_owned());
+                refuse(&mut errors, "cert_file", "must be set together with key_file".to_owned());
                 None
             }
         };
@@ -336,9 +336,10 @@ impl WebhookConfig {
     fn own_headers(&self) -> Result<HeaderMap, String> {
         let mut headers = HeaderMap::new();
         for (name, text) in &self.headers {
-            let parsed = HeaderName::from_bytes(name.as_bytes()).map_err(|_| format!("`{name}` is no header name"))?;
+            let parsed =
+                HeaderName::from_bytes(name.as_bytes()).map_err(|_| format!("`{name}` is not a valid header name"))?;
             if parsed == hyper::header::AUTHORIZATION {
-                return Err(format!("`{name}` stands in the field `authorization`"));
+                return Err(format!("`{name}` must be set with the key `authorization`"));
             }
             if is_set_here(parsed.as_str()) {
                 return Err(format!("`{name}` is set by the publisher"));
@@ -346,10 +347,10 @@ impl WebhookConfig {
             // Gateways (CGI, WSGI) give both forms to an application under one name.
             let dashed = parsed.as_str().replace('_', "-");
             if dashed == "authorization" || is_set_here(&dashed) {
-                return Err(format!("`{name}` is the same as `{dashed}` to many receivers, which the publisher sets"));
+                return Err(format!("many receivers treat `{name}` as `{dashed}`, which the publisher sets"));
             }
             if headers.contains_key(&parsed) {
-                return Err(format!("`{name}` stands there twice"));
+                return Err(format!("`{name}` is set twice"));
             }
             headers.insert(parsed, header_value(text).map_err(|problem| format!("the value of `{name}` {problem}"))?);
         }

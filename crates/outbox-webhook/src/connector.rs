@@ -42,7 +42,7 @@ pub(crate) enum ConnectError {
     Lookup { host: String, source: io::Error },
     #[error("{host} has no address")]
     NoAddress { host: String },
-    #[error("{host} is at {address}, {what}, which {option} does not allow")]
+    #[error("{host} resolves to {address}, {what}, which {option} does not allow")]
     Forbidden { host: String, address: SocketAddr, what: &'static str, option: &'static str },
     #[error("can't connect to {address}")]
     Tcp { address: SocketAddr, source: io::Error },
@@ -174,7 +174,7 @@ async fn wait_for_verdict(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
         match Pin::new(&mut *stream).poll_read(context, &mut buffer) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             Poll::Ready(Ok(())) => {
-                let what = if buffer.filled().is_empty() { "closed" } else { "spoke before it was asked" };
+                let what = if buffer.filled().is_empty() { "closed" } else { "sent unsolicited data" };
                 Poll::Ready(Err(io::Error::other(format!("{what} after the certificates were exchanged"))))
             }
             Poll::Pending if stream.get_ref().1.tls13_tickets_received() > 0 => Poll::Ready(Ok(())),

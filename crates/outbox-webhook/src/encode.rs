@@ -102,7 +102,7 @@ pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, Publis
         return Err(rejected(format!("the body has {bytes} bytes, max_message_bytes allows {allowed}")));
     }
     let uri = rules.endpoint.uri(event);
-    let uri = uri.map_err(|problem| rejected(format!("this event can't have a url: {problem}")))?;
+    let uri = uri.map_err(|problem| rejected(format!("cannot build a url for this event: {problem}")))?;
     let id = event.event_id.to_string();
 
     let mut headers = HeaderMap::with_capacity(24);
@@ -149,13 +149,14 @@ fn bounded(uri: &Uri, headers: &HeaderMap) -> Result<(), PublishError> {
 fn name(name: &str) -> Result<HeaderName, PublishError> {
     HeaderName::from_bytes(name.as_bytes()).map_err(|error| {
         let shown: String = name.chars().take(40).collect();
-        rejected(format!("the header name {shown:?} of {} bytes is none in HTTP", name.len())).with_source(error)
+        rejected(format!("the header name {shown:?} of {} bytes is not valid in HTTP", name.len())).with_source(error)
     })
 }
 
 fn value(text: &str) -> Result<HeaderValue, PublishError> {
     // Everything that could fail has been encoded before.
-    HeaderValue::from_str(text).map_err(|error| rejected("a header's value is none in HTTP".into()).with_source(error))
+    HeaderValue::from_str(text)
+        .map_err(|error| rejected("a header value is not valid in HTTP".into()).with_source(error))
 }
 
 fn rejected(detail: String) -> PublishError {

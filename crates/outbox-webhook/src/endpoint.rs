@@ -47,10 +47,10 @@ impl Endpoint {
         let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
         let (authority, rest) = rest.split_at(end);
         if authority.contains(['{', '}']) {
-            return Err("must name one host: fields of the event are allowed in the path only".to_owned());
+            return Err("must name one host: placeholders are allowed in the path only".to_owned());
         }
         if authority.contains('@') {
-            return Err("must not hold a user or password; set `authorization`".to_owned());
+            return Err("must not contain a user or password; set `authorization`".to_owned());
         }
         let authority = authority.parse::<Authority>().map_err(|_| SHAPE)?;
         let endpoint = Self { scheme, authority, path: Vec::new(), query: String::new() };
@@ -67,7 +67,7 @@ impl Endpoint {
         }
         let (path, query) = rest.split_once('?').map_or((rest, ""), |(path, query)| (path, query));
         if query.contains(['{', '}']) {
-            return Err("must not have fields of the event in its query: they are allowed in the path only".to_owned());
+            return Err("must not have placeholders in its query: they are allowed in the path only".to_owned());
         }
         let path = parts(if path.is_empty() { "/" } else { path })?;
         let literals = path.iter().filter_map(|part| match part {
@@ -141,9 +141,7 @@ impl Endpoint {
             return Err(format!("its path has {} bytes, {MAX_PATH_BYTES} are allowed", path.len()));
         }
         if climbs(&path) {
-            return Err(
-                "it would make `.` or `..` a segment of the path, which receivers take for a step up".to_owned()
-            );
+            return Err("the path would contain a `.` or `..` segment, which allows path traversal".to_owned());
         }
         let path: PathAndQuery = path.parse().map_err(|_| "its path is not valid in a URL".to_owned())?;
         let uri = Uri::builder().scheme(self.scheme.clone()).authority(self.authority.clone()).path_and_query(path);

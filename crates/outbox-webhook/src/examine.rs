@@ -40,11 +40,11 @@ pub(crate) async fn speaks_http(socket: Socket, authority: &str, origin: &str) -
     match timeout(PATIENCE, asking).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => {
-            let detail = format!("what listens at {origin} is no HTTP server: it did not answer `OPTIONS *` as one");
+            let detail = format!("{origin} is not an HTTP server: invalid response to `OPTIONS *`");
             Err(PublishError::new(ErrorKind::Misconfigured, detail).with_source(error))
         }
         Err(_) => {
-            let detail = format!("what listens at {origin} did not answer `OPTIONS *` within {PATIENCE:?}");
+            let detail = format!("{origin} did not respond to `OPTIONS *` within {PATIENCE:?}");
             Err(PublishError::new(ErrorKind::Unconfirmed, detail))
         }
     }

@@ -223,7 +223,7 @@ impl Exchanged {
         let detail = match (self.end, &self.detail) {
             (End::Answered { status, .. }, Detail::Answer { text, elsewhere }) => {
                 let name = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
-                let mut detail = format!("{origin} answered {status}");
+                let mut detail = format!("{origin} returned {status}");
                 let parts = [
                     name.map(|name| format!(" {name}")),
                     sizes.map(|sizes| format!(" ({sizes})")),
@@ -234,10 +234,10 @@ impl Exchanged {
                 detail
             }
             (End::Unanswered, Detail::TimedOut(after)) => {
-                format!("sent to {origin}, no answer within {after:?}")
+                format!("sent to {origin}, no response within {after:?}")
             }
             (_, Detail::TimedOut(after)) => format!("no connection to {origin} within {after:?}"),
-            (End::Unanswered, _) => format!("sent to {origin}, and the connection ended without an answer"),
+            (End::Unanswered, _) => format!("sent to {origin}, but the connection closed without a response"),
             _ => format!("no connection to {origin}"),
         };
         let error = PublishError::new(kind, detail);
@@ -250,7 +250,7 @@ impl Exchanged {
 
 fn redirected(elsewhere: Option<&str>) -> String {
     let place = elsewhere.map_or(String::new(), |place| format!(" to {place}"));
-    format!(": a redirect{place}, which is not followed; set url to where the endpoint is now")
+    format!(": a redirect{place}, which is not followed; set url to the new location")
 }
 
 fn is_forbidden(error: &hyper_util::client::legacy::Error) -> bool {

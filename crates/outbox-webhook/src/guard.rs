@@ -23,7 +23,7 @@ impl Reach {
         match self {
             Self::Anywhere => None,
             Self::Public => not_public(address),
-            Self::Loopback => (!is_loopback(address)).then_some("an address of another machine"),
+            Self::Loopback => (!is_loopback(address)).then_some("a non-loopback address"),
         }
     }
 }
@@ -48,18 +48,18 @@ const AZURE_PLATFORM: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
 
 fn not_public_v4(address: Ipv4Addr) -> Option<&'static str> {
     if address == AZURE_PLATFORM {
-        return Some("the address of a cloud's own service for its machines");
+        return Some("a cloud provider's internal service address");
     }
     let [a, b, c, _] = address.octets();
     Some(match (a, b, c) {
-        (0, ..) => "an address of this network (0.0.0.0/8)",
+        (0, ..) => "a current-network address (0.0.0.0/8)",
         (10, ..) | (172, 16..=31, _) | (192, 168, _) => "a private address",
-        (100, 64..=127, _) => "a shared address of a carrier (100.64.0.0/10)",
+        (100, 64..=127, _) => "a carrier-grade NAT address (100.64.0.0/10)",
         (127, ..) => "a loopback address",
         (169, 254, _) => "a link-local address, such as that of a cloud's metadata service",
-        (192, 0, 0) | (192, 88, 99) => "an address for protocols",
-        (192, 0, 2) | (198, 51, 100) | (203, 0, 113) => "an address for documentation",
-        (198, 18..=19, _) => "an address for benchmarks",
+        (192, 0, 0) | (192, 88, 99) => "a protocol-reserved address",
+        (192, 0, 2) | (198, 51, 100) | (203, 0, 113) => "a documentation address",
+        (198, 18..=19, _) => "a benchmarking address",
         (224..=239, ..) => "a multicast address",
         (240.., ..) => "a reserved address",
         _ => return None,
@@ -78,12 +78,12 @@ fn not_public_v6(address: Ipv6Addr) -> Option<&'static str> {
         // IPv4 in IPv6 (mapped) and behind a translator (NAT64) is judged as IPv4.
         (0, 0, 0, 0, 0, 0xffff) | (0x64, 0xff9b, 0, 0, 0, 0) => embedded(g, h),
         // 6to4 carries the IPv4 address after its prefix.
-        (0x2002, ..) => embedded(b, c).or(Some("an address for protocols (2002::/16)")),
+        (0x2002, ..) => embedded(b, c).or(Some("a protocol-reserved address (2002::/16)")),
         (0xfc00..=0xfdff, ..) => Some("a unique local address (fc00::/7)"),
         (0xfe80..=0xfebf, ..) => Some("a link-local address"),
         (0xff00.., ..) => Some("a multicast address"),
-        (0x2001, 0..=0x01ff, ..) => Some("an address for protocols (2001::/23)"),
-        (0x2001, 0x0db8, ..) | (0x3fff, 0..=0x0fff, ..) => Some("an address for documentation"),
+        (0x2001, 0..=0x01ff, ..) => Some("a protocol-reserved address (2001::/23)"),
+        (0x2001, 0x0db8, ..) | (0x3fff, 0..=0x0fff, ..) => Some("a documentation address"),
         // Only 2000::/3 is given to the public Internet.
         (0x2000..=0x3fff, ..) => None,
         _ => Some("a reserved address"),
@@ -104,8 +104,8 @@ mod tests {
             }
         };
         for (address, what) in [
-            ("0.0.0.0", "this network"),
-            ("0.1.2.3", "this network"),
+            ("0.0.0.0", "current-network"),
+            ("0.1.2.3", "current-network"),
             ("10.0.0.1", "private"),
             ("100.64.0.1", "carrier"),
             ("100.127.255.255", "carrier"),
@@ -115,10 +115,10 @@ mod tests {
             ("169.254.169.254", "metadata"),
             ("172.16.0.1", "private"),
             ("172.31.255.255", "private"),
-            ("192.0.0.1", "protocols"),
+            ("192.0.0.1", "protocol-reserved"),
             ("192.0.2.1", "documentation"),
             ("192.168.1.1", "private"),
-            ("198.19.0.1", "benchmarks"),
+            ("198.19.0.1", "benchmarking"),
             ("224.0.0.1", "multicast"),
             ("239.255.255.255", "multicast"),
             ("240.0.0.1", "reserved"),
@@ -132,10 +132,10 @@ mod tests {
             ("64:ff9b::10.0.0.1", "private"),
             ("64:ff9b:1::1", "reserved"),
             ("100::1", "reserved"),
-            ("2001::1", "protocols"),
+            ("2001::1", "protocol-reserved"),
             ("2001:db8::1", "documentation"),
             ("2002:7f00:1::", "loopback"),
-            ("2002:808:808::", "protocols"),
+            ("2002:808:808::", "protocol-reserved"),
             ("3fff::1", "documentation"),
             ("5f00::1", "reserved"),
             ("fc00::1", "unique local"),

@@ -87,15 +87,13 @@ impl Health {
     fn waiting(&self, now: Instant) -> Option<PublishError> {
         let left =
             self.wait_until.and_then(|until| until.checked_duration_since(now)).filter(|left| !left.is_zero())?;
-        let detail = format!("the endpoint asked to wait (Retry-After); nothing is sent for another {left:.0?}");
+        let detail = format!("the endpoint requested a delay (Retry-After); paused for another {left:.0?}");
         Some(PublishError::new(ErrorKind::Throttled, detail))
     }
 
     fn in_trouble(&self) -> PublishError {
-        let detail = format!(
-            "the endpoint took none of the last {} requests (5xx, 408 or no answer); nothing is sent for up to {REST:?}",
-            self.troubles
-        );
+        let detail =
+            format!("the last {} requests failed (5xx, 408 or no response); paused for up to {REST:?}", self.troubles);
         PublishError::new(ErrorKind::Unavailable, detail)
     }
 }

@@ -95,7 +95,7 @@ impl WebhookPublisher {
     {
         let mut errors = Vec::new();
         if options.private_addresses == PrivateAddresses::Refuse {
-            let problem = "can't be refused over a client that makes its own connections; let its connector do it";
+            let problem = "cannot be enforced for a supplied client; filter addresses in its connector";
             errors.push(ConfigError::new("private_addresses", problem));
         }
         match options.check_requests() {
@@ -180,7 +180,7 @@ impl WebhookPublisher {
         // A turn that is free at once is given however late it is.
         let (Ok(turn), true) = (turn, Instant::now() < batch.begin_by) else {
             let detail = format!(
-                "{} requests at once left no room within {TURN_PATIENCE:?}; nothing was sent",
+                "max_in_flight ({}) was reached for {TURN_PATIENCE:?}; nothing was sent",
                 self.config.max_in_flight
             );
             return Err(PublishError::new(ErrorKind::Throttled, detail));

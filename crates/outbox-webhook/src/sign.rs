@@ -20,7 +20,7 @@ impl Keys {
     pub(crate) fn parse(secrets: &str) -> Result<Self, String> {
         let keys: Vec<_> = secrets.split_whitespace().map(key).collect::<Result<_, _>>()?;
         if keys.is_empty() || keys.len() > MAX_KEYS {
-            return Err(format!("must hold 1 to {MAX_KEYS} secrets, got {}", keys.len()));
+            return Err(format!("must contain 1 to {MAX_KEYS} secrets, got {}", keys.len()));
         }
         Ok(Self(keys))
     }
@@ -46,7 +46,7 @@ fn key(secret: &str) -> Result<hmac::Key, String> {
     let key = STANDARD.decode(encoded).map_err(|_| format!("must be base64 with padding after `{PREFIX}`"))?;
     if !KEY_BYTES.contains(&key.len()) {
         let (min, max) = (KEY_BYTES.start(), KEY_BYTES.end());
-        return Err(format!("must hold a key of {min} to {max} bytes, got {}", key.len()));
+        return Err(format!("must contain a key of {min} to {max} bytes, got {}", key.len()));
     }
     Ok(hmac::Key::new(hmac::HMAC_SHA256, &key))
 }
@@ -89,14 +89,14 @@ mod tests {
         let check = |secrets: &str, problem: &str| {
             assert_eq!(Keys::parse(secrets).err().as_deref(), Some(problem), "{secrets}");
         };
-        check(" \n", "must hold 1 to 8 secrets, got 0");
-        check(&format!("{SECRET} ").repeat(9), "must hold 1 to 8 secrets, got 9");
+        check(" \n", "must contain 1 to 8 secrets, got 0");
+        check(&format!("{SECRET} ").repeat(9), "must contain 1 to 8 secrets, got 9");
         let prefix = "must begin with `whsec_`: only symmetric secrets of Standard Webhooks are supported";
         check("MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", prefix);
         check("whsk_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw", prefix);
         check("whsec_hunter2", "must be base64 with padding after `whsec_`");
-        check("whsec_aHVudGVyMg==", "must hold a key of 24 to 64 bytes, got 7");
-        check(&format!("whsec_{}", "AAAA".repeat(22)), "must hold a key of 24 to 64 bytes, got 66");
+        check("whsec_aHVudGVyMg==", "must contain a key of 24 to 64 bytes, got 7");
+        check(&format!("whsec_{}", "AAAA".repeat(22)), "must contain a key of 24 to 64 bytes, got 66");
         assert!(Keys::parse(&format!("{SECRET} {OTHER}")).is_ok());
     }
 }

@@ -47,10 +47,10 @@ impl Serialize for Routes {
 #[non_exhaustive]
 pub enum InvalidRoutes {
     /// There is none.
-    #[error("there is no route")]
+    #[error("at least one route is required")]
     None,
     /// More than [`MAX_ROUTES`].
-    #[error("{routes} routes are too many: at most {MAX_ROUTES}")]
+    #[error("too many routes: {routes}, at most {MAX_ROUTES}")]
     TooMany {
         /// How many.
         routes: usize,
@@ -66,7 +66,7 @@ pub enum InvalidRoutes {
         name: String,
     },
     /// More than [`MAX_PATTERNS`] in one list.
-    #[error("{patterns} patterns in one list are too many: at most {MAX_PATTERNS}")]
+    #[error("too many patterns in one list: {patterns}, at most {MAX_PATTERNS}")]
     Patterns {
         /// The route, counted from 0.
         route: usize,
@@ -74,7 +74,7 @@ pub enum InvalidRoutes {
         patterns: usize,
     },
     /// Earlier routes take everything that it matches.
-    #[error("can never get an event: {by} {verb} everything that it matches", by = taken_by(.by), verb = if .by.len() == 1 { "takes" } else { "take" })]
+    #[error("is unreachable: {by} {verb} everything that it matches", by = taken_by(.by), verb = if .by.len() == 1 { "takes" } else { "take" })]
     Unreachable {
         /// The route, counted from 0.
         route: usize,
@@ -198,10 +198,10 @@ impl Routes {
         }
         for Named { name, filter } in &*in_force.0 {
             if !self.0.iter().any(|route| route.name == *name) {
-                parts.push(format!("`{name}` is gone ({filter})"));
+                parts.push(format!("`{name}` was removed ({filter})"));
             }
         }
-        if parts.is_empty() { "the same routes in another order".to_owned() } else { parts.join("; ") }
+        if parts.is_empty() { "the same routes in a different order".to_owned() } else { parts.join("; ") }
     }
 }
 
@@ -321,26 +321,23 @@ mod tests {
         let check = |list: &[(&str, &[&str], &[&str])], expected: &[&str]| {
             assert_eq!(routes(list).err().unwrap_or_default(), expected);
         };
-        check(&[], &["there is no route"]);
+        check(&[], &["at least one route is required"]);
         check(&[("a", &["x"], &[]), ("b", &[], &[])], &[]);
         check(
             &[("a", &[], &[]), ("b", &["x"], &[]), ("a", &["y"], &["z"])],
             &[
-                "can never get an event: `a` takes everything that it matches",
+                "is unreachable: `a` takes everything that it matches",
                 "`a` is the name of an earlier route",
-                "can never get an event: `a` takes everything that it matches",
+                "is unreachable: `a` takes everything that it matches",
             ],
         );
         check(
             &[("a", &["x*"], &[]), ("b", &[], &["y"]), ("c", &["xz", "w"], &["y"])],
-            &["can never get an event: `a` and `b` take everything that it matches"],
+            &["is unreachable: `a` and `b` take everything that it matches"],
         );
         check(&[("a", &["x"], &["y"]), ("b", &["x"], &["y", "z"]), ("c", &["x"], &["*"])], &[]);
-        check(
-            &[("a", &["*"], &["**"]), ("b", &[], &[])],
-            &["can never get an event: `a` takes everything that it matches"],
-        );
-        check(&[("a", &["x"; 101], &[])], &["101 patterns in one list are too many: at most 100"]);
+        check(&[("a", &["*"], &["**"]), ("b", &[], &[])], &["is unreachable: `a` takes everything that it matches"]);
+        check(&[("a", &["x"; 101], &[])], &["too many patterns in one list: 101, at most 100"]);
         let many = Routes::new((0..33).map(|number| (format!("r{number}"), filter(&[&format!("t{number}")], &[]))));
         assert_eq!(many.unwrap_err(), vec![InvalidRoutes::TooMany { routes: 33 }].into());
     }
@@ -369,15 +366,15 @@ mod tests {
         );
         check(
             &[("c", &["x"], &[]), ("b", &[], &[])],
-            "`c` is new (aggregate_type = [\"x\"]); `a` is gone (aggregate_type = [\"x\"])",
+            "`c` is new (aggregate_type = [\"x\"]); `a` was removed (aggregate_type = [\"x\"])",
         );
         check(
             &[("b", &["x"], &[])],
-            "`b` matches aggregate_type = [\"x\"] instead of everything; `a` is gone (aggregate_type = [\"x\"])",
+            "`b` matches aggregate_type = [\"x\"] instead of everything; `a` was removed (aggregate_type = [\"x\"])",
         );
         let (one, other) =
             (routes(&[("a", &["x"], &[]), ("b", &["y"], &[])]), routes(&[("b", &["y"], &[]), ("a", &["x"], &[])]));
-        assert_eq!(one.unwrap().difference(&other.unwrap()), "the same routes in another order");
+        assert_eq!(one.unwrap().difference(&other.unwrap()), "the same routes in a different order");
     }
 
     #[test]

@@ -18,16 +18,16 @@ pub struct Pattern(String);
 #[non_exhaustive]
 pub enum InvalidPattern {
     /// It is empty, and names never are.
-    #[error("is empty, and no name is; use `*` for all")]
+    #[error("is empty; use `*` to match all names")]
     Empty,
     /// It is longer than a name may be, so it could match none.
-    #[error("has {bytes} bytes, and no name has more than {MAX_NAME_BYTES}")]
+    #[error("has {bytes} bytes; names are limited to {MAX_NAME_BYTES}")]
     Long {
         /// Its length.
         bytes: usize,
     },
     /// It holds NUL, which no name in PostgreSQL does.
-    #[error("holds a NUL, and no name does")]
+    #[error("must not contain NUL")]
     Nul,
 }
 

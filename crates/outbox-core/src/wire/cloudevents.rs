@@ -91,13 +91,15 @@ pub enum InvalidSource {
         bytes: usize,
     },
     /// It holds a character that a URI can't have there.
-    #[error("the source must be a URI or a path such as `/orders`; {found:?} can't stand there, write it as %XX")]
+    #[error("the source must be a URI or a path such as `/orders`; {found:?} must be percent-encoded as %XX")]
     Character {
         /// The first such character.
         found: char,
     },
     /// What stands before the first colon is no scheme.
-    #[error("the source must be a URI or a path such as `/orders`; what stands before its first `:` is no scheme")]
+    #[error(
+        "the source must be a URI or a path such as `/orders`; the part before its first `:` is not a valid scheme"
+    )]
     Scheme,
 }
 

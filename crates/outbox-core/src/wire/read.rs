@@ -60,7 +60,7 @@ impl Received {
     /// [`Unreadable`] when it is not the JSON of a `T`; the source says where.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Unreadable> {
         let read = serde_json::from_slice(&self.payload);
-        read.map_err(|error| Unreadable::new("the payload", "is not the JSON that is expected").with_source(error))
+        read.map_err(|error| Unreadable::new("the payload", "is not the expected JSON").with_source(error))
     }
 }
 
@@ -131,12 +131,12 @@ pub(super) fn message(
             })
         }
         Format::CloudEvents(_) if is_batch => {
-            Err(Unreadable::new("the body", "is a batch of CloudEvents: the relay writes one in each message"))
+            Err(Unreadable::new("the body", "is a batch of CloudEvents; expected one event per message"))
         }
         Format::CloudEvents(_) if is_structured(&content_type) => {
             let attributes = serde_json::from_slice::<Attributes<'_>>(&body);
             let attributes = attributes
-                .map_err(|error| Unreadable::new("the body", "is no CloudEvent in JSON").with_source(error))?;
+                .map_err(|error| Unreadable::new("the body", "is not a JSON CloudEvent").with_source(error))?;
             let (content_type, payload) = attributes.data(&body)?;
             attributes.event(|name| format!("the attribute `{name}` in the body"), parts, content_type, payload)
         }
@@ -148,7 +148,7 @@ pub(super) fn message(
         }
         Format::Debezium => Err(Unreadable::new(
             "the format `debezium`",
-            "does not say what an event is about: read its headers `id` and `eventType`, and the message's key",
+            "does not identify the aggregate: read its headers `id` and `eventType`, and the message's key",
         )),
     }
 }
@@ -162,7 +162,7 @@ impl Parts {
         let found = find_header(&self.0, name).map(|(name, _)| name.clone());
         let value = found.and_then(|name| self.0.remove(&name));
         let text = value.map(String::from_utf8).transpose();
-        text.map_err(|error| Unreadable::new(header(name), "is no text in UTF-8").with_source(error.utf8_error()))
+        text.map_err(|error| Unreadable::new(header(name), "is not valid UTF-8").with_source(error.utf8_error()))
     }
 
     /// What is left.
@@ -226,7 +226,8 @@ impl Attributes<'_> {
             }
             (None, Some(text)) => {
                 let bytes = STANDARD.decode(text);
-                let refused = |error| Unreadable::new("`data_base64` in the body", "is no base64").with_source(error);
+                let refused =
+                    |error| Unreadable::new("`data_base64` in the body", "is not valid base64").with_source(error);
                 Ok((told.unwrap_or_default(), bytes.map_err(refused)?.into()))
             }
             (None, None) => Ok((told.unwrap_or_default(), Bytes::new())),
@@ -279,10 +280,10 @@ fn required((name, value): Part) -> Result<String, Unreadable> {
 
 fn id((name, value): Part) -> Result<EventId, Unreadable> {
     let id = required((name.clone(), value))?.parse();
-    id.map(EventId::from_uuid).map_err(|error: uuid::Error| Unreadable::new(name, "is no UUID").with_source(error))
+    id.map(EventId::from_uuid).map_err(|error: uuid::Error| Unreadable::new(name, "is not a UUID").with_source(error))
 }
 
 fn time((name, value): Part) -> Result<SystemTime, Unreadable> {
     let text = required((name.clone(), value))?;
-    parse_rfc3339(&text).ok_or_else(|| Unreadable::new(name, "is no time of RFC 3339"))
+    parse_rfc3339(&text).ok_or_else(|| Unreadable::new(name, "is not an RFC 3339 timestamp"))
 }

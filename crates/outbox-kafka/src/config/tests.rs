@@ -22,18 +22,18 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     let brokers = |text: &str| KafkaConfig::new(text);
     let sasl = |mechanism| brokers("a:1").with_sasl(mechanism, "relay", "hunter2");
     check(brokers(""), &["brokers: must be 1 to 100 brokers, got 0"]);
-    check(brokers("a"), &["brokers: number 1 must look like host:port"]);
+    check(brokers("a"), &["brokers: entry 1 must look like host:port"]);
     check(
         brokers("a:1,,b:2,"),
-        &["brokers: number 2 must look like host:port", "brokers: number 4 must look like host:port"],
+        &["brokers: entry 2 must look like host:port", "brokers: entry 4 must look like host:port"],
     );
-    check(brokers("a:1,kafka://b:2"), &["brokers: number 2 must look like host:port"]);
+    check(brokers("a:1,kafka://b:2"), &["brokers: entry 2 must look like host:port"]);
     check(
         brokers("a:1,b:0, c:99999"),
-        &["brokers: number 2 must look like host:port", "brokers: number 3 must look like host:port"],
+        &["brokers: entry 2 must look like host:port", "brokers: entry 3 must look like host:port"],
     );
     check(brokers("[::1]:9092,a_b.c-d:1"), &[]);
-    check(brokers("[x]:9092"), &["brokers: number 1 must look like host:port"]);
+    check(brokers("[x]:9092"), &["brokers: entry 1 must look like host:port"]);
     check(sasl(SaslMechanism::ScramSha256), &[]);
     check(
         sasl(SaslMechanism::None),
@@ -41,7 +41,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     );
     check(
         KafkaConfig { password: Some(String::new()), ..sasl(SaslMechanism::Plain) },
-        &["password: is needed by `sasl`"],
+        &["password: is required by `sasl`"],
     );
     check(
         KafkaConfig { tls: false, ..brokers("a:1").with_client_certificate("c.pem", "k.pem") },
@@ -49,7 +49,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     );
     check(
         KafkaConfig { key_file: None, ..brokers("a:1").with_client_certificate("c.pem", "k.pem") },
-        &["cert_file: goes with key_file: set both or none"],
+        &["cert_file: must be set together with key_file"],
     );
     check(
         brokers("a:1")
@@ -60,7 +60,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
         &[
             "connect_timeout: must be 100ms to 1h, got 0s",
             "max_message_bytes: must be 2KiB to 256MiB, got 100 bytes",
-            "topic: `orders/{event_type}` contains '/', and Kafka's topics hold only a-z, A-Z, 0-9, `.`, `_` and `-`",
+            "topic: `orders/{event_type}` contains '/'; Kafka topics allow only a-z, A-Z, 0-9, `.`, `_` and `-`",
         ],
     );
     check(
@@ -86,7 +86,7 @@ fn it_reads_units_and_lists_and_refuses_unknown_keys() {
         (r#"{"broker":"a:1"}"#, "unknown field `broker`"),
         (r#"{"acks":"1"}"#, "unknown field `acks`"),
         (r#"{"format":"plain"}"#, "unknown field `format`"),
-        (r#"{"brokers":7}"#, "a list of texts, or one text with commas"),
+        (r#"{"brokers":7}"#, "a list of strings, or a comma-separated string"),
         (r#"{"confirm_timeout":2}"#, "a duration with its unit"),
         (r#"{"compression":"zstd"}"#, "unknown variant `zstd`"),
         (r#"{"sasl":"gssapi"}"#, "unknown variant `gssapi`"),

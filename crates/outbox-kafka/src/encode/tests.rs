@@ -115,7 +115,7 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     );
     check(
         &|event| event.headers = (0..10_000).map(|number| (format!("{number}"), String::new())).collect(),
-        "the event has 10006 headers, at most 10000 are sent",
+        "the event has 10006 headers, at most 10000 are allowed",
     );
     check(&|event| event.event_type = "é".repeat(41), "the topic has 252 bytes, the broker allows 249");
     let mut largest = event();

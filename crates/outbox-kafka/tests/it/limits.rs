@@ -40,7 +40,7 @@ async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
     let size = "with key and headers the message has 1100292 bytes, max_message_bytes allows 1048576";
     check(0, headers, None, size).await;
     let many = (0..10_000).map(|number| (number.to_string(), String::new())).chain([prefix()]).collect();
-    check(99, many, None, "the event has 10007 headers, at most 10000 are sent").await;
+    check(99, many, None, "the event has 10007 headers, at most 10000 are allowed").await;
     let missing = "the topic template needs header `prefix`, which the event does not have";
     check(50, Headers::new(), None, missing).await;
     let headers = Headers::from([("prefix".into(), long(240))]);

@@ -170,7 +170,7 @@ async fn a_client_certificate_opens_what_is_closed_without() {
         secured.trusting(&authority).with_client_certificate(cert, secured.file("client.key", &identity.key_pem))
     };
     // The client library loses the alert now and then.
-    let lost = "does not accept the client certificate, or wants one";
+    let lost = "the client certificate may be missing or rejected";
     let required = ["CertificateRequired", lost];
     secured.refuses(secured.trusting(&authority), ErrorKind::Unavailable, &required).await;
     let stranger = Authority::new().issue("relay", Validity::Valid);

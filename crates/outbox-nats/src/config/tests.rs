@@ -29,15 +29,15 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     );
     let mut half = NatsConfig::new("tls://server", "orders");
     half.cert_file = Some("c.pem".into());
-    check(half, &["cert_file: goes with key_file: set both or none"]);
-    let one_login = "creds_file: is one login and the login in `url` another; keep one of them";
+    check(half, &["cert_file: must be set together with key_file"]);
+    let one_login = "creds_file: conflicts with the credentials in `url`; use one authentication method";
     check(NatsConfig::new(url, "orders").with_creds_file("relay.creds"), &[one_login]);
     let two = NatsConfig::default().with_user_and_password("relay", "hunter2").with_token("hunter2");
-    check(two, &["user: is one login and token another; keep one of them"]);
-    let stray = "url: has a `%` that is not followed by two hexadecimal digits; write `%25` for the sign itself";
+    check(two, &["user: conflicts with token; use one authentication method"]);
+    let stray = "url: has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`";
     check(NatsConfig::new("nats://relay:hunter2%zz@h:4222", "orders"), &[stray]);
     let no_user = NatsConfig { password: Some("hunter2".to_owned()), ..NatsConfig::default() };
-    check(no_user, &["user: goes with either password or password_file"]);
+    check(no_user, &["user: must be set together with either password or password_file"]);
     check(
         NatsConfig::new(url, "orders.>")
             .with_confirm_timeout(Duration::ZERO)
@@ -48,7 +48,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
             "confirm_timeout: must be 100ms to 1h, got 0s",
             "max_message_bytes: must be 1B to 64MiB, got 0 bytes",
             "max_in_flight: must be 1 to 65536, got 0",
-            "expected_stream: must be a stream's name: printable ASCII without blanks, `.`, `*`, `>`, `/` and `\\`",
+            "expected_stream: must be a stream name: printable ASCII without spaces, `.`, `*`, `>`, `/` and `\\`",
             "topic: topic template `orders.>` contains '>', which is reserved for subscribers or unprintable",
         ],
     );

@@ -133,8 +133,8 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     large.payload = Payload::raw_json("x".repeat(1001));
     check(&large, "the body has 1001 bytes, max_message_bytes allows 1000");
     let name = |name: &str, shown: &str, problem: &str| {
-        let carries = "NATS takes printable ASCII without blanks and `:`";
-        let text = format!("the header name `{shown}` ({} bytes) can't be carried: {problem}; {carries}", name.len());
+        let carries = "NATS allows printable ASCII except spaces and `:`";
+        let text = format!("the header name `{shown}` ({} bytes) is invalid: {problem}; {carries}", name.len());
         check(&own(name, "v"), &text);
     };
     name("bad name", "bad name", "' ' at byte 3");
@@ -142,7 +142,7 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     name("ключ", "ключ", "'к' at byte 0");
     name("a\r\nb", "a\\r\\nb", "'\\r' at byte 1");
     name("a\0", "a\\0", "'\\0' at byte 1");
-    check(&own("", "v"), "a header has an empty name (0 bytes), which NATS can't carry");
+    check(&own("", "v"), "a header has an empty name (0 bytes), which NATS does not allow");
     assert!(encode(&own(&"n".repeat(300), "v")).is_ok());
     let mut long = event();
     long.aggregate_type = "*".repeat(1400);
@@ -150,10 +150,7 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     // 321 bytes of other headers, the name of this one, a colon, a blank and the line's end.
     let room = MAX_HEADER_BYTES - encode(&own("h", "")).unwrap().header_bytes;
     assert_eq!(encode(&own("h", &"v".repeat(room))).unwrap().header_bytes, MAX_HEADER_BYTES);
-    check(
-        &own("h", &"v".repeat(room + 1)),
-        "the headers take 65536 bytes (beside 15 of the body), JetStream allows 65535",
-    );
+    check(&own("h", &"v".repeat(room + 1)), "the headers take 65536 bytes (body: 15), JetStream allows 65535");
 }
 
 #[test]
@@ -164,7 +161,7 @@ fn data_can_not_name_a_subject_of_the_server() {
         encoder(NatsConfig::default().with_topic(template)).encode(&event).map(|message| message.subject)
     };
     let report = |template: &str, aggregate_type: &str| subject(template, aggregate_type).unwrap_err().report();
-    let text = "the subject `$JS.placed` begins as those of the server do, by data of the event";
+    let text = "event data gives the subject `$JS.placed` a prefix reserved for the server";
     assert_eq!(report("{aggregate_type}.{event_type}", "$JS"), text);
     assert!(subject("{aggregate_type}.x", "_INBOX").is_err());
     assert_eq!(subject("x.{aggregate_type}", "$JS").unwrap(), "x.$JS");

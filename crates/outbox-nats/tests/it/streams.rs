@@ -22,7 +22,7 @@ async fn a_missing_stream_stops_the_topic_until_it_is_created() {
             let error = error(&outcome);
             let subject = place.subject();
             assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(subject.as_str())));
-            let expected = format!("no stream takes the subject `{subject}`; add it to the subjects of a stream");
+            let expected = format!("no stream captures the subject `{subject}`; add it to the subjects of a stream");
             assert_eq!(error.report(), expected);
             assert_eq!(error.topic(), Some(&*publisher.topic(&batch[0])));
         }
@@ -155,7 +155,7 @@ async fn a_subject_with_an_ordinary_subscriber_instead_of_a_stream_is_misconfigu
             let (error, subject) = (error(&outcome), alone.topic(event));
             assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(&*subject)), "{words:?}");
             let expected = format!(
-                "no acknowledgement within confirm_timeout (500ms): no stream takes the subject `{subject}`; add it to the subjects of a stream"
+                "no acknowledgement within confirm_timeout (500ms): no stream captures the subject `{subject}`; add it to the subjects of a stream"
             );
             assert_eq!(error.report(), expected);
         }

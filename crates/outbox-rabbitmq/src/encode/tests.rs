@@ -162,7 +162,7 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
             &|event| {
                 event.headers.insert(name.into(), "other".into());
             },
-            &format!("header `{name}` would change the route: RabbitMQ sends copies by it"),
+            &format!("header `{name}` is not allowed: RabbitMQ uses it for additional routing keys"),
         );
     }
 }

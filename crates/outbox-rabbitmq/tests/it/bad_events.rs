@@ -32,7 +32,7 @@ async fn one_bad_event_of_each_kind_in_a_hundred_is_rejected_alone_over_one_conn
             |event| drop(event.headers.insert("n".repeat(300), "v".into())),
             "the header name `nnnnnnnnnnnnnnnnnnnnnnnnnn",
         ),
-        (|event| drop(event.headers.insert("Bcc".into(), "elsewhere".into())), "header `Bcc` would change the route"),
+        (|event| drop(event.headers.insert("Bcc".into(), "elsewhere".into())), "header `Bcc` is not allowed"),
         (|event| drop(event.headers.insert("padding".into(), "p".repeat(200_000))), "headers and names take 2003"),
         (|event| event.event_type = "#".repeat(100), "the topic has 306 bytes, the broker allows 255"),
         (

@@ -75,7 +75,7 @@ async fn own_broker_a_queue_that_is_silent_is_told_by_its_topic() {
     for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
         let error = error(&outcome);
         assert_eq!((error.kind(), error.topic()), (ErrorKind::Unconfirmed, Some(&*publisher.topic(event))));
-        assert!(error.report().contains("may have no majority"), "{}", error.report());
+        assert!(error.report().contains("may have lost its quorum"), "{}", error.report());
     }
     // To see whether it is well again, the relay sends an event. Others of the same moment don't wait for its confirm.
     let well = Broker::bare(&node.url()).await;

@@ -18,7 +18,7 @@ use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish};
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// The alert that says more (`CertificateRequired`, `CertificateExpired`, `UnknownCA`) may be lost in a reset.
-const REFUSED: &str = "refuses the client's certificate";
+const REFUSED: &str = "the client certificate (cert_file) may be missing or rejected";
 
 /// A node with a certificate for `localhost`, and files for clients.
 struct Secured {

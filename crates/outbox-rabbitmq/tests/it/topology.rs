@@ -68,7 +68,7 @@ async fn a_broker_that_allows_few_channels_is_no_outage() {
     let throttled = publish(&publisher, &batch).await.into_iter().filter_map(Result::err);
     for error in throttled {
         assert_eq!(error.kind(), ErrorKind::Throttled, "{}", error.report());
-        assert!(error.report().contains("lower that"), "{}", error.report());
+        assert!(error.report().contains("lower it"), "{}", error.report());
     }
     publisher.check().await.unwrap();
     assert!(publish(&publisher, &events(50)).await.iter().all(Result::is_ok));

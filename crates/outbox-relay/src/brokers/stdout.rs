@@ -24,7 +24,7 @@ fn check(_table: &Table, _route: &RouteSettings) -> Vec<(&'static str, String)> 
 fn connect(table: &Table, _route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
     let path = table.path();
     if stdout_was_closed() {
-        let problem = "stdout is closed, so every event would be lost; give it a reader, a file or a pipe";
+        let problem = "stdout is closed, so every event would be lost; redirect it to a file or a pipe";
         return Err(Failure::Failed(format!("{path}: {problem}")));
     }
     let closed = |error| Failure::Failed(format!("{path}: stdout can't be used: {error}"));

@@ -132,7 +132,7 @@ fn matches_are_lists_of_patterns() {
     check(&of("{ aggregate_type = [] }"), &[empty]);
     check(
         &of("{ aggregate_type = ['x', ''] }"),
-        &["route[0].match.aggregate_type (outbox.toml:5): `` is empty, and no name is; use `*` for all"],
+        &["route[0].match.aggregate_type (outbox.toml:5): `` is empty; use `*` to match all names"],
     );
     check(
         &of("{ aggregat_type = ['x'] }"),
@@ -141,9 +141,9 @@ fn matches_are_lists_of_patterns() {
     let patterns = vec!["'x'"; 101].join(",");
     check(
         &of(&format!("{{ event_type = [{patterns}] }}")),
-        &["route[0].match.event_type (outbox.toml:5): 101 patterns in one list are too many: at most 100; use `*`"],
+        &["route[0].match.event_type (outbox.toml:5): too many patterns in one list: 101, at most 100; use `*`"],
     );
-    assert!(problems(&format!("{DATABASE}{}{REST}", of("{}")), &[], &[])[0].contains("can never get an event"));
+    assert!(problems(&format!("{DATABASE}{}{REST}", of("{}")), &[], &[])[0].contains("is unreachable"));
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn contradictions_between_routes_are_found() {
     check(
         &format!("{REST}{CARTS}"),
         &[
-            "route[1].match.aggregate_type (outbox.toml:10): can never get an event: `rest` takes everything that it matches; narrow the earlier routes, or put it first",
+            "route[1].match.aggregate_type (outbox.toml:10): is unreachable: `rest` takes everything that it matches; narrow the earlier routes, or put it first",
         ],
     );
     check(
@@ -173,7 +173,7 @@ fn contradictions_between_routes_are_found() {
     );
     let many: String =
         (0..33).map(|n| REST.replace("'rest'", &format!("'r{n}'\nmatch = {{ event_type = ['e{n}'] }}"))).collect();
-    check(&many, &["route: 33 routes are too many: at most 32; combine several event types in one route"]);
+    check(&many, &["route: too many routes: 33, at most 32; combine several event types in one route"]);
 }
 
 #[test]

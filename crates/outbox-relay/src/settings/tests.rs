@@ -391,13 +391,13 @@ fn all_problems_of_a_brokers_table_are_told_at_once_with_their_places() {
             "route[0].rabbitmq.confirm_timeout (outbox.toml:7): confirm_timeout + 3 × connect_timeout (86415s) must be less than publish_timeout (30s)",
             "route[0].rabbitmq.channels (outbox.toml:8): must be 1 to 64, got 0",
             "route[0].rabbitmq.confirm_timeout (outbox.toml:7): must be 100ms to 1h, got 24h",
-            "route[0].rabbitmq.url (outbox.toml:5): has a `%` that is not followed by two hexadecimal digits; write `%25` for the sign itself",
+            "route[0].rabbitmq.url (outbox.toml:5): has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`",
         ],
     );
     check(
         "nats]\nurl = 'nats://h'\nuser = 'relay'\npassword = 'geheim'",
         &[("OUTBOX__ROUTE__0__NATS__TOKEN", "geheim")],
-        &["route[0].nats.user (outbox.toml:6): is one login and token another; keep one of them"],
+        &["route[0].nats.user (outbox.toml:6): conflicts with token; use one authentication method"],
     );
     check(
         "sqs]\nqueue_url = 'orders'\nconnect_timeout = '0s'",

@@ -65,7 +65,7 @@ mod tests {
         check(
             &[("ENDPOINT", "http://collector:4318"), login],
             &[
-                "traces.authorization (OUTBOX__TRACES__AUTHORIZATION): would be sent unencrypted to another machine; use an endpoint with `https://`",
+                "traces.authorization (OUTBOX__TRACES__AUTHORIZATION): would be sent unencrypted to a remote host; use an endpoint with `https://`",
             ],
         );
         check(

@@ -54,7 +54,7 @@ impl RouteStatus {
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         if self.ended {
-            return Some("the route has ended".to_owned());
+            return Some("the route has stopped".to_owned());
         }
         if let Some(error) = &self.store_error {
             return Some(format!("database: {error}"));

@@ -88,7 +88,7 @@ pub(crate) struct Reporter {
 impl Reporter {
     pub(crate) fn new(route: &str) -> Self {
         // Not ready until the database has answered once.
-        let unreached = "not reached yet".to_owned();
+        let unreached = "not connected yet".to_owned();
         let connecting = RouteStatus { store_error: Some(unreached.clone()), ..RouteStatus::default() };
         Self {
             route: route.to_owned(),
@@ -185,8 +185,7 @@ impl Reporter {
         }
         if events > 0 && is_full {
             let text = format!(
-                "{events} events that were sent can't be deleted, and nothing else has room: another session has locked them, or \
-                 the database refuses it"
+                "{events} sent events can't be deleted and fill the in-flight window: another session has locked them, or the database rejects the deletion"
             );
             self.failing.insert(StoreCall::Locked, text);
             self.tell_store();

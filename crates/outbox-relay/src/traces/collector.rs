@@ -69,7 +69,7 @@ impl Collector {
     /// Hands over a request and tells how many of its spans were left out.
     pub(super) async fn post(&self, body: Bytes) -> Result<u64, Refused> {
         let asked = timeout(REQUEST_TIMEOUT, self.exchange(body)).await;
-        let late = |_| Refused::ForNow(format!("no answer within {REQUEST_TIMEOUT:?}"));
+        let late = |_| Refused::ForNow(format!("no response within {REQUEST_TIMEOUT:?}"));
         let (status, answer) = asked.map_err(late)?.map_err(Refused::ForNow)?;
         judge(status, &answer)
     }
@@ -97,7 +97,7 @@ fn judge(status: StatusCode, answer: &[u8]) -> Result<u64, Refused> {
         let left_out = ExportTraceServiceResponse::decode(answer).ok().and_then(|answer| answer.partial_success);
         return Ok(left_out.map_or(0, |left_out| left_out.rejected_spans.try_into().unwrap_or(0)));
     }
-    let text = format!("it answers {status}");
+    let text = format!("the collector returned {status}");
     Err(match status.as_u16() {
         429 | 502 | 503 | 504 => Refused::ForNow(text),
         _ => Refused::ForGood(text),

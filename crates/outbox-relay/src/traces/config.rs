@@ -85,7 +85,7 @@ impl TracesConfig {
             }
         });
         if self.authorization.is_some() && uri.as_ref().is_some_and(|uri| !is_private(uri)) {
-            wrong("authorization", "would be sent unencrypted to another machine; use an endpoint with `https://`");
+            wrong("authorization", "would be sent unencrypted to a remote host; use an endpoint with `https://`");
         }
         match uri {
             Some(uri) if errors.is_empty() => Ok(Target { uri, authorization }),
@@ -98,16 +98,16 @@ fn address(endpoint: &str) -> Result<Uri, &'static str> {
     const SHAPE: &str = "must be a URL such as `http://127.0.0.1:4318`";
     // Of the whole text: the parser drops what follows a `#`, and takes a login with `/` or `#` in it for a host and a path.
     if endpoint.contains('@') {
-        return Err("must hold no login: that is what `authorization` is for");
+        return Err("must not contain credentials; use `authorization`");
     }
     if endpoint.contains(['?', '#']) {
-        return Err("must end with its path, without a `?` or `#`");
+        return Err("must not contain a query (`?`) or fragment (`#`)");
     }
     let uri: Uri = endpoint.parse().map_err(|_| SHAPE)?;
     let authority = uri.authority().filter(|authority| !authority.host().is_empty()).ok_or(SHAPE)?;
     match uri.scheme_str() {
         Some("http" | "https") => {}
-        Some(_) => return Err("must begin with `http://` or `https://`: OTLP over gRPC is not spoken"),
+        Some(_) => return Err("must begin with `http://` or `https://`: OTLP over gRPC is not supported"),
         None => return Err(SHAPE),
     }
     // It takes anything for a port, too.

@@ -50,8 +50,7 @@ async fn a_window_full_of_locked_events_is_not_ready() {
     insert(&store, 0..100);
     let session = lock(&store, 1..=50);
     let running = run(config, &store, &publisher);
-    let full = "database: 20 events that were sent can't be deleted, and nothing else has room: another session has locked \
-                them, or the database refuses it";
+    let full = "database: 20 sent events can't be deleted and fill the in-flight window: another session has locked them, or the database rejects the deletion";
     running.status(|status| status.not_ready().as_deref() == Some(full)).await;
     assert_eq!(publisher.delivered().len(), 20, "copies after a crash stay within the window");
     session.rollback();

@@ -15,7 +15,7 @@ async fn not_ready_until_both_sides_have_answered_and_whenever_one_is_away() {
     store.set_down(StoreErrorKind::Unavailable);
     publisher.set_down();
     let running = run(config(), &store, &publisher);
-    assert_eq!(running.health.status().not_ready().as_deref(), Some("database: not reached yet"));
+    assert_eq!(running.health.status().not_ready().as_deref(), Some("database: not connected yet"));
     let not_ready = |reason: &'static str| {
         move |status: &outbox_relay::RouteStatus| status.not_ready().is_some_and(|text| text.contains(reason))
     };
@@ -38,7 +38,7 @@ async fn not_ready_until_both_sides_have_answered_and_whenever_one_is_away() {
     running.status(|status| status.not_ready().is_none()).await;
     let health = running.health.clone();
     running.stop().await;
-    assert_eq!(health.status().not_ready().as_deref(), Some("the route has ended"));
+    assert_eq!(health.status().not_ready().as_deref(), Some("the route has stopped"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -326,8 +326,8 @@ fn what_is_wrong_is_told_for_all_routes_at_once() {
         "route[0].window: must be at least 1, got 0",
         "route[0].batch_size: must be at least 1, got 0",
         "route[2].name: `b` is the name of an earlier route",
-        "route[2].match: can never get an event: `b` takes everything that it matches",
+        "route[2].match: is unreachable: `b` takes everything that it matches",
     ];
     assert_eq!(all, expected);
-    assert_eq!(build(Vec::new()).unwrap_err(), ["route: there is no route"]);
+    assert_eq!(build(Vec::new()).unwrap_err(), ["route: at least one route is required"]);
 }

@@ -30,7 +30,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     };
     let url_of_a_queue =
         "queue_url: must be the URL of a queue such as https://sqs.eu-west-1.amazonaws.com/123456789012/orders";
-    let no_region = "region: must be set, for queue_url does not tell it";
+    let no_region = "region: must be set because queue_url contains no region";
     let logins = ["https://u:hunter2@host/1/q", "https://u:1/hunter2@host/1/q"];
     for url in ["", "orders", "https://", "ftp://host/1/q", "https://host/", "http://h/a b"].into_iter().chain(logins) {
         check(SqsConfig { region: Some("eu-west-1".into()), ..SqsConfig::new(url) }, &[url_of_a_queue]);
@@ -46,10 +46,13 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     );
     check(SqsConfig::new("http://localhost:4566/000000000000/orders"), &[no_region]);
     check(config().with_region(""), &["region: must not be empty"]);
-    check(config().with_region("us-east-1"), &["region: must be that of queue_url, `eu-west-1`, got `us-east-1`"]);
+    check(
+        config().with_region("us-east-1"),
+        &["region: must match the region in queue_url, `eu-west-1`, got `us-east-1`"],
+    );
     check(
         config().with_endpoint_url("localhost:4566"),
-        &["endpoint_url: must look like https://host:port, without user, password or blanks"],
+        &["endpoint_url: must look like https://host:port, without user, password or spaces"],
     );
     check(
         config().with_endpoint_url("http://localhost:4566").with_ca_file("ca.pem"),
@@ -58,8 +61,8 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     check(
         SqsConfig { access_key_id: None, session_token: Some("token-hunter".into()), ..config() },
         &[
-            "access_key_id: goes with secret_access_key: set both or none",
-            "session_token: goes with access_key_id and secret_access_key",
+            "access_key_id: must be set together with secret_access_key",
+            "session_token: requires access_key_id and secret_access_key",
         ],
     );
     check(

@@ -79,9 +79,9 @@ async fn a_refused_request_is_called_by_its_code_and_never_sent_again() {
         (Answer::Status(404, "<html>".into()), both(Misconfigured), "404"),
         (Answer::error(500, "InternalFailure"), (Unconfirmed, Unavailable), "InternalFailure"),
         (Answer::Status(502, String::new()), (Unconfirmed, Unavailable), "502"),
-        (Answer::Status(200, "<html>".into()), (Unconfirmed, Unavailable), "no answer that tells"),
-        (Answer::Broken, (Unconfirmed, Unavailable), "no answer that tells"),
-        (Answer::Silence, (Unconfirmed, Unavailable), "no answer within request_timeout (800ms)"),
+        (Answer::Status(200, "<html>".into()), (Unconfirmed, Unavailable), "no conclusive response"),
+        (Answer::Broken, (Unconfirmed, Unavailable), "no conclusive response"),
+        (Answer::Silence, (Unconfirmed, Unavailable), "did not respond within request_timeout (800ms)"),
     ] {
         check(answer, kind, at_check, told).await;
     }
@@ -111,7 +111,7 @@ async fn a_queue_that_takes_nothing_is_no_events_fault() {
             assert_eq!(send().await, Err(ErrorKind::Unconfirmed));
             let check = publisher.check().await.unwrap_err();
             assert_eq!(check.kind(), ErrorKind::Unavailable);
-            assert!(check.report().contains("has taken no event since"), "{}", check.report());
+            assert!(check.report().contains("has accepted no event since"), "{}", check.report());
             publisher.check().await.unwrap(); // so that it is tried again
         }
     }

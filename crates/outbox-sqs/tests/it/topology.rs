@@ -88,10 +88,9 @@ async fn a_provider_without_credentials_is_an_outage() {
     assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unavailable);
 
     let both = SqsPublisher::connect_with(config.clone().with_access_key(KEY, SECRET), Nobody).unwrap_err();
-    assert_eq!(both.to_string(), "access_key_id: must be absent when a provider gives the credentials");
+    assert_eq!(both.to_string(), "access_key_id: must not be set when a credentials provider is used");
     let none = SqsPublisher::connect(config).unwrap_err();
-    let expected =
-        "access_key_id: must be set together with secret_access_key, or a provider must give the credentials";
+    let expected = "access_key_id: must be set together with secret_access_key, unless a credentials provider is used";
     assert_eq!(none.to_string(), expected);
 }
 

@@ -39,7 +39,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     );
     check(
         WebhookConfig::new("https://u:hunter2@h", SECRET),
-        &["url: must not hold a user or password; set `authorization`"],
+        &["url: must not contain a user or password; set `authorization`"],
     );
     check(
         valid()
@@ -59,27 +59,27 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
         ],
     );
     for (name, problem) in [
-        ("a b", "headers: `a b` is no header name"),
-        ("Authorization", "headers: `Authorization` stands in the field `authorization`"),
+        ("a b", "headers: `a b` is not a valid header name"),
+        ("Authorization", "headers: `Authorization` must be set with the key `authorization`"),
         ("Event-Id", "headers: `Event-Id` is set by the publisher"),
         ("Content-Type", "headers: `Content-Type` is set by the publisher"),
         ("Host", "headers: `Host` is set by the publisher"),
         ("webhook-id", "headers: `webhook-id` is set by the publisher"),
         (
             "webhook_signature",
-            "headers: `webhook_signature` is the same as `webhook-signature` to many receivers, which the publisher sets",
+            "headers: many receivers treat `webhook_signature` as `webhook-signature`, which the publisher sets",
         ),
         (
             "Content_Length",
-            "headers: `Content_Length` is the same as `content-length` to many receivers, which the publisher sets",
+            "headers: many receivers treat `Content_Length` as `content-length`, which the publisher sets",
         ),
     ] {
         check(valid().with_header(name, "hunter2"), &[problem]);
     }
-    check(valid().with_header("x-key", "a").with_header("X-Key", "b"), &["headers: `x-key` stands there twice"]);
+    check(valid().with_header("x-key", "a").with_header("X-Key", "b"), &["headers: `x-key` is set twice"]);
     check(valid().with_header("User-Agent", "shop/1").with_authorization("Bearer hunter2"), &[]);
     let half = WebhookConfig { cert_file: Some("c.pem".into()), ..valid() };
-    check(half, &["cert_file: goes with key_file: set both or none"]);
+    check(half, &["cert_file: must be set together with key_file"]);
 }
 
 #[test]
@@ -115,10 +115,10 @@ fn an_address_that_is_refused_is_refused_at_the_start() {
     let tail = "which private_addresses = \"refuse\" excludes";
     check("https://8.8.8.8/", None);
     check("https://example.com/", None);
-    check("https://127.0.0.1/", Some(&format!("url: is at a loopback address, {tail}")));
-    check("http://127.0.0.1/", Some(&format!("url: is at a loopback address, {tail}")));
-    check("https://[::ffff:10.0.0.1]/", Some(&format!("url: is at a private address, {tail}")));
-    check("https://[fe80::1]/", Some(&format!("url: is at a link-local address, {tail}")));
+    check("https://127.0.0.1/", Some(&format!("url: points to a loopback address, {tail}")));
+    check("http://127.0.0.1/", Some(&format!("url: points to a loopback address, {tail}")));
+    check("https://[::ffff:10.0.0.1]/", Some(&format!("url: points to a private address, {tail}")));
+    check("https://[fe80::1]/", Some(&format!("url: points to a link-local address, {tail}")));
 }
 
 #[test]

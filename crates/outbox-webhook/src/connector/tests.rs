@@ -65,7 +65,7 @@ async fn plain_http_to_loopback_stays_there() {
     let error = connector.connect().await.unwrap_err();
     assert_eq!(
         error.to_string(),
-        "example.com is at 192.0.2.1:80, an address of another machine, which plain_http = \"loopback\" does not allow"
+        "example.com resolves to 192.0.2.1:80, a non-loopback address, which plain_http = \"loopback\" does not allow"
     );
 }
 

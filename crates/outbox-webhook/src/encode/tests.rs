@@ -98,7 +98,7 @@ fn a_name_that_http_cant_carry_is_rejected() {
     for name in ["bad name", "a:b", "ключ", "", "a\r\nb", "a\0", "(a)"] {
         let error = encode(&with(name, "v"), &rules()).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected);
-        assert!(error.report().contains("is none in HTTP"), "{}", error.report());
+        assert!(error.report().contains("is not valid in HTTP"), "{}", error.report());
     }
     assert!(encode(&with(&"n".repeat(300), "v"), &rules()).is_ok());
 }
@@ -169,7 +169,6 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     );
     check(
         &|event| event.aggregate_type = "..".into(),
-        "this event can't have a url: it would make `.` or `..` a segment of the path, which receivers take for a \
-         step up",
+        "cannot build a url for this event: the path would contain a `.` or `..` segment, which allows path traversal",
     );
 }

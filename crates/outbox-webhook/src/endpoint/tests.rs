@@ -38,7 +38,7 @@ fn an_event_without_a_url_is_told_why() {
         let endpoint = Endpoint::parse(url).unwrap();
         assert_eq!(endpoint.uri(&event(aggregate_id)).unwrap_err(), problem);
     };
-    let climbs = "it would make `.` or `..` a segment of the path, which receivers take for a step up";
+    let climbs = "the path would contain a `.` or `..` segment, which allows path traversal";
     check("https://h/{aggregate_id}/x", "..", climbs);
     check("https://h/{aggregate_id}", ".", climbs);
     check("https://h/.{header:dot}/x", "1", climbs);
@@ -61,13 +61,10 @@ fn bad_urls_are_refused_without_being_shown() {
     }
     check("https://[::1]:x/", "must have a port of 1 to 65535, or none");
     check("https://-h_/", "must name a host or its address");
-    check("https://user:hunter2@h/", "must not hold a user or password; set `authorization`");
-    check("https://{aggregate_id}.h/", "must name one host: fields of the event are allowed in the path only");
+    check("https://user:hunter2@h/", "must not contain a user or password; set `authorization`");
+    check("https://{aggregate_id}.h/", "must name one host: placeholders are allowed in the path only");
     check("https://h/#x", "must not have a fragment (`#`): it is never sent");
-    check(
-        "https://h/?x={aggregate_id}",
-        "must not have fields of the event in its query: they are allowed in the path only",
-    );
+    check("https://h/?x={aggregate_id}", "must not have placeholders in its query: they are allowed in the path only");
     check("https://h/{event_type", "has a `{` without `}` in its path");
     check("https://h/a}", "has a character that must be percent-encoded");
     check("https://h/a b", "has a character that must be percent-encoded");

@@ -40,7 +40,7 @@ async fn any_2xx_confirms_and_only_that() {
     ] {
         let (error, publisher) = refused(Reply::status(status)).await;
         assert_eq!(error.kind(), kind, "{status}");
-        assert!(error.report().contains(&format!("answered {status}")), "{}", error.report());
+        assert!(error.report().contains(&format!("returned {status}")), "{}", error.report());
         let topic = error.topic().map(str::to_owned);
         let own = publisher.topic(&event(1)).into_owned();
         assert_eq!(topic, (kind == ErrorKind::Misconfigured).then_some(own), "{status}");
@@ -64,11 +64,11 @@ async fn a_redirect_is_not_followed() {
 async fn the_reason_is_shown_cleaned_and_short() {
     let (error, _) = refused(Reply::text(422, "total must\r\nbe positive\u{7}")).await;
     let report = error.report();
-    assert!(report.ends_with("answered 422 Unprocessable Entity: \"total must be positive\""), "{report}");
+    assert!(report.ends_with("returned 422 Unprocessable Entity: \"total must be positive\""), "{report}");
     let (error, _) = refused(Reply::text(400, "y".repeat(1_000_000))).await;
     assert!((1000..1200).contains(&error.report().len()), "{}", error.report().len());
     let (error, _) = refused(Reply::text(400, "cannot parse {\"number\":1} here")).await;
-    assert!(error.report().ends_with("its text is not shown: it repeats the event"), "{}", error.report());
+    assert!(error.report().ends_with("response body omitted because it contains event data"), "{}", error.report());
 }
 
 /// The endpoint asks to wait: nothing more is sent, and each event says so, until the time is over.
@@ -83,7 +83,7 @@ async fn retry_after_is_honoured() {
         assert!(outcomes.iter().all(|outcome| outcome.as_ref().unwrap_err().kind() == ErrorKind::Throttled));
         assert_eq!(receiver.received().len(), 1, "one was sent, the others were held back");
         let held = outcomes[1].as_ref().unwrap_err().report();
-        assert!(held.contains("asked to wait (Retry-After)"), "{held}");
+        assert!(held.contains("requested a delay (Retry-After)"), "{held}");
         assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Throttled);
 
         receiver.answer_all(Reply::status(204));
@@ -118,7 +118,7 @@ async fn a_bare_429_holds_nothing_back() {
 async fn too_large_for_the_endpoint_is_rejected_with_our_size() {
     let (error, _) = refused(Reply::status(413)).await;
     assert_eq!(error.kind(), ErrorKind::Rejected);
-    assert!(error.report().contains("answered 413 Payload Too Large (the body has 12 bytes"), "{}", error.report());
+    assert!(error.report().contains("returned 413 Payload Too Large (the body has 12 bytes"), "{}", error.report());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -169,7 +169,11 @@ async fn a_closer_look_tells_a_server_of_another_protocol() {
         publisher.check().await.unwrap();
         let error = publisher.examine().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{}", error.report());
-        assert!(error.report().contains("is no HTTP server") && !error.report().contains("7788"), "{}", error.report());
+        assert!(
+            error.report().contains("is not an HTTP server") && !error.report().contains("7788"),
+            "{}",
+            error.report()
+        );
         serve.abort();
     }
     let receiver = Receiver::start().await;

@@ -31,9 +31,9 @@ async fn the_others_of_a_batch_of_100_arrive() {
     assert_eq!(kinds(&outcomes), expected);
     let report = |at: usize| outcomes[at].as_ref().unwrap_err().report();
     assert!(report(10).contains("1048577 bytes, max_message_bytes allows 1048576"), "{}", report(10));
-    assert!(report(20).contains("\"bad name\" of 8 bytes is none in HTTP"), "{}", report(20));
+    assert!(report(20).contains("\"bad name\" of 8 bytes is not valid in HTTP"), "{}", report(20));
     assert!(report(40).contains("16384 are allowed"), "{}", report(40));
-    assert!(report(50).contains("answered 400 Bad Request"), "{}", report(50));
+    assert!(report(50).contains("returned 400 Bad Request"), "{}", report(50));
 
     let received = receiver.received();
     let mut arrived = receiver.ids();

@@ -187,7 +187,7 @@ async fn an_endpoint_in_trouble_is_spared() {
     assert!(receiver.received().len() < 20, "{}", receiver.received().len());
     let held = outcomes[999].as_ref().unwrap_err();
     assert_eq!(held.kind(), ErrorKind::Unavailable);
-    assert!(held.report().contains("took none of the last"), "{}", held.report());
+    assert!(held.report().contains("requests failed (5xx"), "{}", held.report());
     assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 

@@ -117,7 +117,7 @@ impl Promoter {
                     None => self.log.works(now),
                 };
                 if events > 0 {
-                    tracing::debug!(events, "scheduled events are due");
+                    tracing::debug!(events, "promoted scheduled events");
                 }
             }
             Err(error) => {
@@ -127,7 +127,7 @@ impl Promoter {
                     && (self.errors < NO_OUTAGE
                         || self.routes.iter().any(|route| route.borrow().store_error.is_some()));
                 if is_outage {
-                    tracing::debug!(%error, "it can't be looked for scheduled events that are due");
+                    tracing::debug!(%error, "cannot promote scheduled events");
                 } else {
                     self.log.failed(now, error.kind().as_str(), &error.to_string());
                 }

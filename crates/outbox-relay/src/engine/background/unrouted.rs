@@ -57,7 +57,7 @@ impl Watcher {
                     () = shutdown.cancelled() => return,
                 };
                 if let Err(error) = ended {
-                    tracing::debug!(%error, "the search for events that no route takes begins anew");
+                    tracing::debug!(%error, "restarting the scan for unrouted events");
                 }
                 // Of another database, or of one whose routes others have taken over, nothing is known.
                 self.found.send_replace(None);
