@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-/// A place within an interval, the same in each one.
+/// A periodic schedule with a fixed phase offset.
 ///
-/// Whoever waits a whole interval after whatever happened last is in step with all others to whom it happened: a
-/// notification, a pause of the machine, the restart of a server. A beat brings each back to its own place at once, and
-/// costs no more than one turn an interval.
+/// Timers that restart after each wakeup synchronize on shared events, such as a notification, a VM pause or a server
+/// restart. A beat returns to its own offset immediately and fires at most once per interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Beat {
     interval: Duration,
@@ -14,14 +13,14 @@ pub struct Beat {
 }
 
 impl Beat {
-    /// With a place that a random number from 0 to 1 chooses.
+    /// Creates a schedule whose offset is chosen by `random`, from 0 to 1.
     #[must_use]
     pub fn new(interval: Duration, random: f64) -> Self {
         Self { interval, place: interval.mul_f64(random.clamp(0.0, 1.0)) }
     }
 
-    /// How long until the next beat, when so much time has passed since the first interval began: more than nothing, and
-    /// an interval at most.
+    /// Returns the time until the next beat, given the time since the first interval began. The result is positive and
+    /// at most one interval.
     #[must_use]
     pub fn pause(&self, passed: Duration) -> Duration {
         let since_one = passed + self.interval.saturating_sub(self.place);

@@ -2,61 +2,61 @@
 
 use std::fmt;
 
-/// A set of a route's buckets. There are 64 of them, for ever: each aggregate is in one.
+/// A set of a route's buckets. The bucket count is fixed at 64, and each aggregate belongs to one bucket.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Buckets(u64);
 
 impl Buckets {
-    /// How many there are.
+    /// The number of buckets per route.
     pub const COUNT: usize = 64;
-    /// All of them.
+    /// The full set.
     pub const ALL: Self = Self(u64::MAX);
-    /// None of them.
+    /// The empty set.
     pub const NONE: Self = Self(0);
 
-    /// Whether this one is in the set.
+    /// Whether the set contains `bucket`.
     #[must_use]
     pub const fn contains(self, bucket: u16) -> bool {
         self.0 & Self::bit(bucket) != 0
     }
 
-    /// The set with this one. There is no bucket beyond 63, so nothing is added for one.
+    /// Returns the set with `bucket` added. Values above 63 are ignored.
     #[must_use]
     pub const fn with(self, bucket: u16) -> Self {
         Self(self.0 | Self::bit(bucket))
     }
 
-    /// Those that are in this set or in the other.
+    /// Returns the buckets in either set.
     #[must_use]
     pub const fn union(self, other: Self) -> Self {
         Self(self.0 | other.0)
     }
 
-    /// Those of this set that are not in the other.
+    /// Returns the buckets in this set but not in `other`.
     #[must_use]
     pub const fn difference(self, other: Self) -> Self {
         Self(self.0 & !other.0)
     }
 
-    /// How many are in the set.
+    /// The number of buckets in the set.
     #[must_use]
     pub const fn len(self) -> usize {
         self.0.count_ones() as usize
     }
 
-    /// Whether it has none.
+    /// Whether the set is empty.
     #[must_use]
     pub const fn is_empty(self) -> bool {
         self.0 == 0
     }
 
-    /// One bit for each bucket, that of bucket 0 the lowest.
+    /// Returns the set as a bitmask, with bucket 0 as the least significant bit.
     #[must_use]
     pub const fn bits(self) -> u64 {
         self.0
     }
 
-    /// From the lowest to the highest.
+    /// Iterates in ascending order.
     pub fn iter(self) -> impl Iterator<Item = u16> {
         (0..64).filter(move |bucket| self.contains(*bucket))
     }
@@ -81,11 +81,11 @@ impl fmt::Debug for Buckets {
     }
 }
 
-/// How many buckets a relay should own that has so many `before` it, of so many that are `sharing` the route: as many as
-/// the others have, or one more. The shares of all make 64, so that nobody waits for what is nobody's.
+/// Returns how many buckets a relay should own when `sharing` relays share the route and `before` of them precede it.
+/// Shares differ by at most one and sum to 64, so every bucket has an owner.
 ///
-/// `before` is `None` for a relay that is too new to count, since it may be one that dies again and again. It keeps what it
-/// has `owned` so far, and takes more only when there is nobody else to.
+/// `before` is `None` for a relay that is too new to count, because it may be crash-looping. Such a relay keeps its
+/// `owned` buckets and acquires more only if no other relay can.
 #[must_use]
 pub const fn fair_share(sharing: usize, before: Option<usize>, owned: usize) -> usize {
     match before {

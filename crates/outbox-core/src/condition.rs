@@ -9,20 +9,20 @@ use crate::error::clean;
 /// The longest of its texts, in bytes: it is written with each renewal, and one line is enough to know where to look.
 const MAX_TEXT_BYTES: usize = 400;
 
-/// Whether a destination may be sent to. Metrics have it as a number.
+/// The state of a destination's circuit breaker. Metrics report the numeric value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum BreakerState {
-    /// Events flow.
+    /// Events are published normally.
     Closed = 0,
-    /// A probe is under way.
+    /// A probe is in flight.
     HalfOpen = 1,
     /// Nothing is sent until the next probe.
     Open = 2,
 }
 
 impl BreakerState {
-    /// The name for people and programs: lower case, stable.
+    /// Returns the stable, lowercase name.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -33,33 +33,33 @@ impl BreakerState {
     }
 }
 
-/// How a route stands with one relay: what holds its events up, if anything does. A relay tells it with each renewal.
+/// A relay's view of a route, including anything that delays delivery. Stored with each lease renewal.
 ///
-/// Its JSON is for programs too, so the names stay.
+/// The JSON field names are stable.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Condition {
-    /// How its routes differ from those in force, where it stands by for that.
+    /// How the relay's routes differ from the active ones, if that keeps it on standby.
     pub difference: Option<String>,
-    /// What the database refuses or does not answer.
+    /// The current database error, if any.
     pub database_error: Option<String>,
-    /// `None` while nothing is known of the destination.
+    /// The circuit breaker state, or `None` until the destination has been checked.
     pub breaker: Option<BreakerState>,
-    /// Whole seconds since the destination began to fail, or to work.
+    /// Whole seconds since the destination last changed between failing and healthy.
     pub destination_seconds: u64,
-    /// Why the destination as a whole fails.
+    /// The error that pauses the whole destination.
     pub destination_error: Option<String>,
     /// How many topics are paused.
     pub paused_topics: u64,
-    /// One of them, with the reason.
+    /// One paused topic and the reason.
     pub paused_topic: Option<String>,
-    /// Whether the doorbell's session listens; `None` where the relay is set to poll.
+    /// Whether the relay is listening for commit notifications; `None` if it is configured to poll.
     pub listener_up: Option<bool>,
 }
 
 impl Condition {
-    /// As JSON of a few KiB at most, in ASCII: a database may have no other characters, and a renewal must not fail over the
-    /// text of an error.
+    /// Serializes to at most a few KiB of ASCII JSON, so that error text cannot fail a renewal in any database
+    /// encoding.
     #[must_use]
     pub fn to_json(&self) -> String {
         let mut short = self.clone();
@@ -83,7 +83,7 @@ impl Condition {
         ascii
     }
 
-    /// From JSON; what is missing is as in the default. `None` when it can't be read, as a newer relay may write it.
+    /// Parses JSON, using defaults for missing fields. Returns `None` if it is unreadable, as a newer relay's may be.
     #[must_use]
     pub fn from_json(json: &str) -> Option<Self> {
         serde_json::from_str(json).ok()

@@ -4,30 +4,30 @@ use std::borrow::Cow;
 use std::error::Error;
 use std::fmt;
 
-/// A value of a configuration that can't be used: which field, what is wrong, what would do. Never shows a secret.
+/// An invalid configuration value. Names the field and the problem, and never contains a secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{field}: {problem}")]
 #[non_exhaustive]
 pub struct ConfigError {
     /// The field's name, which is also the key in a config file.
     pub field: Cow<'static, str>,
-    /// What is wrong with the value and what would be right.
+    /// The problem and the expected value.
     pub problem: String,
 }
 
 impl ConfigError {
-    /// Names a field, and what is wrong with its value.
+    /// Creates an error for a field.
     pub fn new(field: impl Into<Cow<'static, str>>, problem: impl Into<String>) -> Self {
         Self { field: field.into(), problem: problem.into() }
     }
 }
 
-/// Everything that is wrong, not only the first thing. As text they stand on one line, with semicolons between.
+/// A list of all errors found. Displayed on one line, separated by semicolons.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Errors<E>(Vec<E>);
 
 impl<E> Errors<E> {
-    /// One after another.
+    /// Iterates over the errors.
     pub fn iter(&self) -> std::slice::Iter<'_, E> {
         self.0.iter()
     }

@@ -11,13 +11,13 @@ use bytes::Bytes;
 use serde::Serialize;
 use uuid::Uuid;
 
-/// The longest aggregate type, aggregate id or event type, in bytes of UTF-8.
+/// The longest aggregate type, aggregate id or event type, in UTF-8 bytes.
 ///
 /// AMQP carries routing keys and `type` as short strings of at most 255 bytes, the smallest such limit of the
 /// supported brokers; the table's CHECK constraints enforce the same number.
 pub const MAX_NAME_BYTES: usize = 255;
 
-/// The longest content type, in bytes of UTF-8: AMQP carries it as a short string too.
+/// The longest content type, in UTF-8 bytes: AMQP carries it as a short string too.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
 
 /// A unique event ID, identical in the outbox, in every delivery and in the consumer's inbox.
@@ -326,13 +326,13 @@ pub enum InvalidEvent {
     LongName {
         /// `aggregate_type`, `aggregate_id` or `event_type`.
         field: &'static str,
-        /// Its length in bytes of UTF-8.
+        /// Its length in UTF-8 bytes.
         bytes: usize,
     },
     /// The content type is longer than [`MAX_CONTENT_TYPE_BYTES`].
     #[error("content_type must be at most {MAX_CONTENT_TYPE_BYTES} bytes, got {bytes}")]
     LongContentType {
-        /// Its length in bytes of UTF-8.
+        /// Its length in UTF-8 bytes.
         bytes: usize,
     },
     /// A string contains U+0000, which PostgreSQL cannot store.

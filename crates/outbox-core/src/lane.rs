@@ -7,7 +7,7 @@ use async_trait::async_trait;
 
 use crate::{Buckets, Envelope, StoreError};
 
-/// An event as it was read, with what the relay must know to keep its promises.
+/// An event returned by a read, with its ordering, fencing and retry state.
 #[derive(Debug, Clone)]
 pub struct Claimed {
     /// The event.
@@ -19,8 +19,8 @@ pub struct Claimed {
     pub bucket: u16,
     /// Present when the event has failed before.
     pub retrying: Option<Retrying>,
-    /// Why the row can't be published as it stands, for example headers that are not a JSON object.
-    /// The envelope holds what could be read; the event becomes a dead letter.
+    /// Why the row cannot be published, for example headers that are not a JSON object. The envelope holds the readable
+    /// parts, and the event becomes a dead letter.
     pub defect: Option<String>,
 }
 
@@ -29,32 +29,32 @@ impl Claimed {
     pub const TOO_LARGE: &str = "the event is too large";
 }
 
-/// What earlier attempts left behind.
+/// The state recorded by earlier attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retrying {
-    /// Charged attempts so far.
+    /// The number of attempts used.
     pub attempts: u32,
-    /// How many relays in a row may have died of it: each wrote one more before it sent the event, and none lived to
-    /// take it back.
+    /// Consecutive relay crashes attributed to this event. Each relay incremented the count before sending the event
+    /// and crashed before resetting it.
     pub crashes: u32,
-    /// It waits for an operator, whatever `due_in` says.
+    /// The event is blocked until an operator acts, regardless of `due_in`.
     pub blocked: bool,
     /// Time until the next attempt may be made, by the database's clock at the read; zero when it is due.
     pub due_in: Duration,
 }
 
-/// Which events a read wants.
+/// The events to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadScope {
     /// The lowest unknown ids: new events above the cursor, and late ones that became visible below it.
     Forward,
-    /// Unknown events of these ordering keys with `after < id <= through`: what was dropped for want of room.
+    /// Unknown events of these ordering keys with `after < id <= through`. Reloads events dropped from memory.
     Keys {
         /// Ordering keys as in [`Claimed::key`].
         keys: Vec<u64>,
-        /// Read above this id.
+        /// The exclusive lower bound.
         after: i64,
-        /// Read up to and with this id.
+        /// The inclusive upper bound.
         through: i64,
     },
 }
@@ -62,91 +62,91 @@ pub enum ReadScope {
 /// One read of a lane.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadRequest {
-    /// Which events.
+    /// The events to read.
     pub scope: ReadScope,
     /// At most this many events, at least 1.
     pub max_events: usize,
     /// Stop before the event that would exceed this many bytes, or after it at the latest; the first event always
     /// passes.
     pub max_bytes: usize,
-    /// Ids whose deletion had committed before this request was made, and those whose bucket was given back: the lane may
-    /// forget them.
+    /// IDs that the lane may forget, because their deletion committed before this request or their bucket was released.
     pub forget: Vec<i64>,
-    /// Ids that the relay dropped for want of room. A forward read does not return them again as long as it could
-    /// come across them; a read of [`ReadScope::Keys`] does, and the lane knows them again from then on.
+    /// IDs that the relay dropped from memory. Forward reads do not return them again. A [`ReadScope::Keys`] read does,
+    /// after which the lane tracks them again.
     pub dropped: Vec<i64>,
-    /// What a forward read may pass over.
+    /// Events that a forward read may skip.
     pub unwanted: Unwanted,
 }
 
-/// Events for which the relay has no room for long: it has dropped earlier ones of their ordering keys, and will ask for
-/// these by [`ReadScope::Keys`] too. A forward read need not return them, nor know them, if it tells
-/// [how far](ReadBatch::passed_over) it has passed them over.
+/// Events that will not fit in memory soon. The relay has dropped earlier events of their ordering keys and will reload
+/// these with [`ReadScope::Keys`] too. A forward read need not return or track them if it reports [how
+/// far](ReadBatch::passed_over) it skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Unwanted {
-    /// Ordering keys as in [`Claimed::key`]; mostly none, never more than a hundred.
+    /// Ordering keys as in [`Claimed::key`]. Usually empty; at most 100.
     pub keys: Vec<u64>,
-    /// Only events above this id. Earlier ones are wanted.
+    /// Only events above this ID may be skipped.
     pub above: i64,
 }
 
-/// What a read found.
+/// The result of a read.
 #[derive(Debug, Clone, Default)]
 pub struct ReadBatch {
-    /// In id order. The lane knows these ids from now on and does not return them again until told to forget.
+    /// The events in ID order. The lane tracks their IDs and does not return them again until told to forget them.
     pub events: Vec<Claimed>,
-    /// The read ended because nothing more was there, not because of a limit: of rows, of bytes, or of ids that it looks
-    /// at among other routes' events.
+    /// The read reached the end, rather than a limit on rows, bytes or IDs scanned among other routes' events.
     pub complete: bool,
-    /// Every matching id up to this one was looked at. For [`ReadScope::Keys`] it is below `through` when a limit ended
-    /// the read; the relay goes on from here. For [`ReadScope::Forward`] it is the cursor: only the look-back reads below
-    /// it, and a [`complete`](Self::complete) read has put it beyond the events of other routes too.
+    /// Every matching ID up to this one was scanned. For [`ReadScope::Keys`], it is below `through` if a limit ended
+    /// the read, and the relay continues from here. For [`ReadScope::Forward`], it is the cursor: only the look-back
+    /// reads below it, and a [`complete`](Self::complete) read also advances it past other routes' events.
     pub covered_through: i64,
     /// How many of the events had ids below the cursor: late commits found by the look-back.
     pub late: usize,
-    /// The last event of each [unwanted](ReadRequest::unwanted) key that a forward read has passed over, as (key, id).
+    /// The last event of each [unwanted](ReadRequest::unwanted) key that a forward read has skipped, as (key, id).
     pub passed_over: Vec<(u64, i64)>,
 }
 
 /// One page of a full sweep.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SweepPage {
-    /// Ids that the lane does not know although its reads have passed them, with their ordering keys.
-    /// The relay takes out those that it dropped itself; what remains is a defect of the proof.
+    /// IDs that reads have passed but the lane does not track, with their ordering keys. The relay discounts those it
+    /// dropped itself; any others indicate a bug.
     pub unknown: Vec<(i64, u64)>,
     /// Where the next page starts; `None` at the end.
     pub next: Option<i64>,
 }
 
-/// A reader with a cursor of its own over the buckets of one ownership.
+/// A reader with its own cursor over the buckets of one ownership.
 ///
-/// A lane starts from zero and is used by one task, one call after another. It is the memory of which ids are
-/// somewhere in the relay; see `docs/lifecycle.md`.
+/// A lane starts from ID zero and is used sequentially by one task. It tracks the IDs that the relay holds; all others
+/// are *unknown*. See `docs/lifecycle.md`.
 ///
 /// # Cancel safety
-/// A read that is dropped or fails has returned nothing: its events are read again. `forget` and `dropped` of its
-/// request are taken in all the same, before anything can fail.
+/// If a read is dropped or fails, its events are read again. The request's `forget` and `dropped` lists still apply,
+/// because they are processed before anything can fail.
 #[async_trait]
 pub trait Lane: fmt::Debug + Send {
     /// Reads in one snapshot: a late event and its successor are seen together.
     ///
     /// # Errors
-    /// [`StoreErrorKind::Restarted`](crate::StoreErrorKind::Restarted) when ids may have been reset: the lane must be drained
-    /// and opened anew. Otherwise what stood in the way; the call may be repeated.
+    /// Returns [`StoreErrorKind::Restarted`](crate::StoreErrorKind::Restarted) if IDs may have been reset; the lane
+    /// must then be drained and reopened. Other errors can be retried.
     async fn read(&mut self, request: ReadRequest) -> Result<ReadBatch, StoreError>;
 
-    /// Looks for ids that the lane does not know although no unseen one can be there any more: at most up to where
-    /// its look-back begins. A commit of this moment is no defect. From `after` on, a page at a time.
+    /// Scans one page, starting from `after`, for IDs that reads have missed. The scan ends no later than the start of
+    /// the look-back, so a concurrent commit is not reported.
     ///
     /// # Errors
     /// As [`Lane::read`].
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError>;
 
-    /// Keeps to the events of these buckets from now on; `gained` says which of them may have been another relay's
-    /// since this lane last kept to them. When there are any, the lane goes back to zero and knows what it knew: forward
-    /// reads return all that it does not know in id order, so no later event of a gained aggregate comes before an
-    /// earlier one. That goes for what was dropped too, so the relay must not ask for it by its keys any more: what it
-    /// has not told yet as dropped, it tells as forgotten, like what was returned of a bucket that was given back.
+    /// Restricts the lane to `buckets`. `gained` lists those that another relay may have owned since this lane last
+    /// read them.
+    ///
+    /// If `gained` is not empty, the cursor resets to zero and tracked IDs are kept. Forward reads then return all
+    /// unknown events in ID order, which preserves the order of gained aggregates. That includes dropped events, so the
+    /// relay must stop requesting them by key. It must report unreported drops as forgotten, as it does for events of
+    /// released buckets.
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets);
 
     /// Declares the largest payload that the destination accepts. To bound memory, the lane may return a larger event without

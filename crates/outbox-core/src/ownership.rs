@@ -7,7 +7,7 @@ use uuid::Uuid;
 
 use crate::{Buckets, Routes, Selection};
 
-/// A relay's right to buckets of a route: until its lease ends, nobody else claims their events.
+/// A relay's lease on buckets of a route. No other relay claims their events until the lease expires.
 ///
 /// Each bucket has a fencing token that grows with every change of owner; a write-back carries the token that was
 /// valid when its event was read.
@@ -15,15 +15,15 @@ use crate::{Buckets, Routes, Selection};
 pub struct Ownership {
     /// The route, and which events it takes.
     pub selection: Selection,
-    /// This run of the relay. Ownership never depends on a name.
+    /// The ID of this run of the relay. Ownership never depends on a name.
     pub owner: Uuid,
     /// How long the lease lasts from each renewal, by the database's clock.
     pub lease: Duration,
     /// The fencing token of each bucket that is owned; there may be none.
     pub tokens: BTreeMap<u16, i64>,
-    /// How many owners in a row of each bucket have ended without giving it back, where there were any: none after a
-    /// release, or once [`Store::forget_deaths`](crate::Store::forget_deaths) has said that this owner outlived what it
-    /// took over. To give back a bucket among others leaves them to its next owner.
+    /// For each bucket, the number of consecutive owners that stopped without releasing it; absent if zero. Reset by a
+    /// full release or by [`Store::forget_deaths`](crate::Store::forget_deaths). Giving back individual buckets
+    /// preserves the count for their next owner.
     pub deaths: BTreeMap<u16, u32>,
 }
 
@@ -34,13 +34,13 @@ impl Ownership {
         self.selection.name()
     }
 
-    /// What is owned.
+    /// Returns the owned buckets.
     #[must_use]
     pub fn buckets(&self) -> Buckets {
         self.tokens.keys().copied().collect()
     }
 
-    /// The part of it that is in this set.
+    /// Returns the ownership restricted to `buckets`.
     #[must_use]
     pub fn only(&self, buckets: Buckets) -> Self {
         let tokens = self.tokens.iter().filter(|(bucket, _)| buckets.contains(**bucket));
@@ -51,18 +51,18 @@ impl Ownership {
     }
 }
 
-/// What became of the wish to own a share of a route.
+/// The result of trying to acquire a share of a route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[must_use]
 pub enum Acquisition {
-    /// This relay is one of those that share the route. It owns what was free, up to its share; that may be nothing.
+    /// The relay is a member of the route. It acquired free buckets up to its share, possibly none.
     Owned(Ownership),
-    /// It is none of them, or no longer: its lease has ended and another relay has found that out.
+    /// The relay is not a member, for example because another relay detected that its lease had expired.
     Lost,
-    /// Relays with other routes are at work. They may publish the same events, so none of ours may be owned until the
-    /// last of them has ended.
+    /// Relays with different routes are active. They may publish the same events, so this relay can own no route until
+    /// all of them stop.
     OtherRoutes {
-        /// Their routes; `None` when they can't be read, since a newer program wrote them.
+        /// The active routes, or `None` if a newer version wrote them in an unreadable form.
         in_force: Option<Routes>,
     },
 }
@@ -78,13 +78,13 @@ impl Acquisition {
     }
 }
 
-/// What became of a renewal.
+/// The result of a lease renewal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub enum Renewal {
-    /// The lease is extended, and so stands the relay among the others.
+    /// The lease was extended.
     Held(Standing),
-    /// The ownership is lost; it never comes back.
+    /// The ownership is permanently lost.
     Lost,
 }
 
@@ -96,15 +96,15 @@ impl Renewal {
     }
 }
 
-/// How a relay stands among those that share a route.
+/// A relay's membership and share of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
     /// Live relays of the route with the same routes, this one included.
     pub relays: usize,
-    /// How many buckets this one should own: see [`fair_share`](crate::fair_share). Who counts is less than who is live:
-    /// a relay shares once it has lived for a third of its lease, and no longer than half of it without a renewal.
+    /// The number of buckets this relay should own; see [`fair_share`](crate::fair_share). A live relay counts towards
+    /// shares once it has run for a third of its lease, until half a lease passes without a renewal.
     pub share: usize,
-    /// Buckets that this one might take: nobody owns them, or their owner's lease has ended, or a call of this relay
-    /// took them whose answer was lost.
+    /// The number of buckets available to this relay: unowned, expired, or acquired by one of its calls whose response
+    /// was lost.
     pub free: usize,
 }

@@ -1,7 +1,7 @@
 //! Percent-encoding of URLs. Pure.
 
-/// Whether each `%` of a text is followed by two hexadecimal digits. Where one is not, parsers differ: some take it as it
-/// stands, and a password that was meant literally becomes another one.
+/// Whether every `%` is followed by two hexadecimal digits. Parsers disagree on other uses of `%`, which can silently
+/// change a password.
 #[must_use]
 pub fn is_percent_encoded(text: &str) -> bool {
     let is_hex = |byte: Option<&u8>| byte.is_some_and(u8::is_ascii_hexdigit);

@@ -11,9 +11,9 @@ use crate::{Envelope, ErrorKind, PublishError};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
-    /// Within one `publish` call the events of one aggregate arrive in the order of the slice, and after the first
-    /// one that fails none of its later ones is sent. Default `false`: the relay then hands over the next event of
-    /// an aggregate only when the one before it is confirmed.
+    /// Within one `publish` call, an aggregate's events arrive in slice order, and none is sent after the first that
+    /// fails. Default `false`: the relay then publishes an aggregate's next event only after the previous one is
+    /// confirmed.
     pub keeps_order_in_batch: bool,
     /// The broker deduplicates by event ID within its deduplication window. Default `false`.
     pub deduplicates: bool,
@@ -26,7 +26,7 @@ pub struct Capabilities {
 }
 
 impl Capabilities {
-    /// The cautious set: no order within a batch, no deduplication, no known limit.
+    /// The conservative default: no order within a batch, no deduplication, no known limit.
     pub const CAUTIOUS: Self =
         Self { keeps_order_in_batch: false, deduplicates: false, reports_duplicates: false, max_event_bytes: None };
 
@@ -177,7 +177,7 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
 
     /// The topic that an event goes to: the unit that [`ErrorKind::Misconfigured`] pauses.
     ///
-    /// Pure and cheap. An event whose topic can't be rendered gets any text here and `Rejected` from `publish`.
+    /// Must be pure and cheap. If the topic cannot be rendered, return any string here and `Rejected` from `publish`.
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str>;
 
     /// Sends a batch and waits for the broker's acknowledgements.

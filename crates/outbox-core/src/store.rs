@@ -12,86 +12,87 @@ use crate::{
 /// An event that the broker has confirmed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Confirmed {
-    /// Its row.
+    /// The row ID.
     pub id: i64,
-    /// Its identity: ids can come back after a restore, so both must match.
+    /// The event ID. Row IDs can be reused after a restore, so both must match.
     pub event_id: EventId,
     /// Whether a retry row may exist for it.
     pub retried: bool,
-    /// Whether an earlier call has left it, since somebody had locked its row: it is not waited for again.
+    /// Whether an earlier call skipped the row because it was locked. The store does not wait for the lock again.
     pub locked: bool,
 }
 
 /// A change of an event's state that only the owner of its bucket may make.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteBack {
-    /// The row.
+    /// The row ID.
     pub id: i64,
-    /// Its identity.
+    /// The event ID.
     pub event_id: EventId,
-    /// Its bucket, for the fence.
+    /// The bucket, for fencing.
     pub bucket: u16,
-    /// Charged attempts so far, this one included.
+    /// The number of attempts used, including this one.
     pub attempts: u32,
-    /// As [`Retrying::crashes`], from now on. [`Change::Acquit`] sets it to zero whatever stands here.
+    /// The new value of [`Retrying::crashes`]. [`Change::Acquit`] ignores it and stores zero.
     pub crashes: u32,
     /// The error kind's name.
     pub kind: &'static str,
     /// The error in one line, at most 4 KiB, without secrets or payloads.
     pub error: String,
-    /// What becomes of the event.
+    /// The state change.
     pub change: Change,
 }
 
 /// What a [`WriteBack`] does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// It waits: the next attempt is due after this delay, added to the database's clock.
+    /// Schedules the next attempt after a delay, measured on the database clock.
     Retry {
-        /// From now.
+        /// The time until the next attempt.
         delay: Duration,
     },
-    /// The relay has outlived sending it: no crash is charged to it any more, and it is due now. What attempts have cost
-    /// stays; without any, the retry row is removed.
+    /// The relay survived sending the event: resets its crash count and makes it due now. Used attempts are kept; if
+    /// there are none, the retry row is removed.
     Acquit,
-    /// It is given up and stays in its place, until an operator decides: later events of its aggregate wait.
+    /// Keeps the failed event in the outbox, blocking its aggregate until an operator acts.
     Block,
-    /// It is given up and becomes a dead letter.
+    /// Dead-letters the event.
     Dead,
 }
 
-/// What [`Store::promote`] has done.
+/// The result of [`Store::promote`].
 #[derive(Debug, Default)]
 pub struct Promotion {
     /// How many events were moved.
     pub events: u64,
     /// There may be more that are due.
     pub more: bool,
-    /// Why some were left where they are: the outbox refuses them. They hold up no other, and are tried again each time.
+    /// The error for events that the outbox rejected. They stay scheduled, block no others and are retried on each
+    /// call.
     pub refusal: Option<StoreError>,
 }
 
-/// What became of a [`WriteBack`].
+/// The result of a [`WriteBack`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteBackStatus {
     /// Written.
     Done,
     /// The token is stale: another relay owns the bucket. Nothing was changed.
     Fenced,
-    /// The event is no longer there. Nothing was changed but a left-over retry row, which is removed.
+    /// The event no longer exists. Only its leftover retry row, if any, was removed.
     Gone,
-    /// Somebody else has locked the event or its retry row. Nothing was changed: call it again, and not too often.
+    /// Another session has locked the event or its retry row. Nothing was changed; retry with a backoff.
     Locked,
 }
 
-/// How the table sees an event that waits for its next attempt.
+/// The stored state of an event awaiting a retry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RetryState {
-    /// It has a retry row.
+    /// The event has a retry row.
     Waiting(Retrying),
-    /// It has none (an operator removed it): due now, no attempts charged.
+    /// An operator removed the retry row. The event is due now, with no attempts used.
     Clear,
-    /// The event itself is no longer there.
+    /// The event no longer exists.
     Gone,
 }
 
@@ -99,113 +100,114 @@ pub enum RetryState {
 ///
 /// # Contract
 /// - Nothing is visible before its transaction commits; ids are returned in order.
-/// - Deleting a confirmed event is right whoever owns its bucket now; every other write-back is fenced.
+/// - Deleting a confirmed event is valid regardless of bucket ownership; every other write-back is fenced.
 /// - A route's reads cost nothing for other routes' backlog that they have passed.
 /// - A route whose calls hang takes no connection from another.
 /// - All delays are added to the database's clock and never compared with the caller's.
 /// - Every call is bounded in time.
 #[async_trait]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
-    /// Joins the relays that share a route, and takes what is free, up to its share. Relays with the same routes in the
-    /// same order share them; relays with other routes wait until the last of these has given back what it owns, or
-    /// its lease has ended. Whoever has joined, buckets or not, counts until it releases or its lease ends.
+    /// Joins a route and acquires free buckets, up to this relay's share.
+    ///
+    /// Relays with the same routes in the same order share them. Relays with different routes wait until all of those
+    /// leases are released or expire. A relay remains a member, even without buckets, until it releases or its lease
+    /// expires.
     ///
     /// # Errors
-    /// What stood in the way. It may have joined all the same; its lease then ends by itself.
+    /// Fails on a database error. The relay may still have joined, in which case its lease expires normally.
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError>;
 
-    /// Takes more of what is free, up to the relay's share, and answers with all that is owned then. The lease is not
-    /// extended. A bucket that a call took whose answer was lost is free to this relay, and to no other.
+    /// Acquires more free buckets, up to the relay's share, and returns the full ownership. Does not extend the lease.
+    /// A bucket acquired by a call whose response was lost counts as free for this relay only.
     ///
     /// # Errors
-    /// What stood in the way; it may have taken some all the same: call it again.
+    /// Fails on a database error. Buckets may still have been acquired; retry the call.
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError>;
 
-    /// Extends the lease, keeps for operators how the route stands with this relay, and tells how the relay stands among
-    /// the others. One statement.
+    /// Extends the lease, stores the route's condition for operators and returns the relay's standing, in one
+    /// statement.
     ///
     /// # Errors
-    /// What stood in the way; the lease may or may not have been extended.
+    /// Fails on a database error; the lease may or may not have been extended.
     async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError>;
 
-    /// Gives these buckets of the ownership back and keeps the others. Only with the tokens that it holds: a call that
-    /// comes late frees nothing that was taken anew.
+    /// Releases the given buckets and keeps the others. Fenced by the ownership's tokens, so a delayed call cannot
+    /// release a reacquired bucket.
     ///
     /// # Errors
-    /// What stood in the way; they may or may not have been given back. Until a repeated call has succeeded nothing
-    /// more may be taken.
+    /// Fails on a database error. The buckets may or may not have been released; acquire no more until a retry
+    /// succeeds.
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
-    /// Gives all back and leaves, so that the next relay need not wait for the end of the lease. It is no death: the next
-    /// owner finds none in [`Ownership::deaths`].
+    /// Releases all buckets and leaves the route, so the next relay need not wait for the lease to expire. The next
+    /// owner sees no crashes in [`Ownership::deaths`].
     ///
     /// # Errors
-    /// What stood in the way; the lease then ends by itself.
+    /// Fails on a database error. The lease then expires normally.
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError>;
 
-    /// Opens a reader from zero. It returns, looks back for and sweeps the events of the ownership's selection
-    /// and buckets only.
+    /// Opens a reader at ID zero. Its reads, look-backs and sweeps cover only the ownership's selection and buckets.
     ///
     /// # Errors
-    /// What stood in the way.
+    /// Fails on a database error.
     async fn open_lane(&self, ownership: &Ownership) -> Result<Box<dyn Lane>, StoreError>;
 
-    /// Opens a reader from zero over the events that none of these routes takes. Nobody owns them: it is for telling
-    /// that they are there.
+    /// Opens a reader at ID zero for events that match no route. They have no owner and are read only for reporting.
     ///
     /// # Errors
-    /// What stood in the way.
+    /// Fails on a database error.
     async fn open_unrouted_lane(&self, routes: &Routes) -> Result<Box<dyn Lane>, StoreError>;
 
-    /// Removes confirmed events, on behalf of a route, which says only whose connections are used. Unfenced and idempotent: an event that is no longer there is no error.
+    /// Deletes confirmed events. `route` only selects the connections to use. Unfenced and idempotent: a missing event
+    /// is not an error.
     ///
-    /// Returns the ids of those that are still there because somebody else has locked them, in a transaction that was
-    /// forgotten, say. They hold up the others for a moment at most. Call it again about them, with
-    /// [`Confirmed::locked`], and not too often.
+    /// Returns the IDs of events that remain because another session, such as an abandoned transaction, has locked
+    /// them. They delay the others only briefly. Retry them with [`Confirmed::locked`] set and a backoff.
     ///
     /// # Errors
-    /// What stood in the way; the events may or may not have been removed, so call it again.
-    /// [`StoreErrorKind::HistoryRefused`](crate::StoreErrorKind::HistoryRefused) when it was only the copy that the store keeps of each: nothing was removed then.
+    /// Fails on a database error. The events may or may not have been deleted; retry the call. Returns
+    /// [`StoreErrorKind::HistoryRefused`](crate::StoreErrorKind::HistoryRefused) if only the history insert failed, in
+    /// which case nothing was deleted.
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError>;
 
-    /// Moves scheduled events that are due into the outbox, in the order in which they are due; on behalf of a route as
-    /// with [`Store::settle`]. One relay at a time does it, so that within an aggregate what is due earlier comes first; the
-    /// others move none meanwhile, and do not wait.
+    /// Moves due scheduled events into the outbox, ordered by due time. `route` is used as in [`Store::settle`]. Only
+    /// one relay promotes at a time, which preserves that order within an aggregate; concurrent calls move nothing and
+    /// do not wait.
     ///
     /// # Errors
-    /// What stood in the way; they may have been moved all the same.
+    /// Fails on a database error. The events may still have been moved.
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError>;
 
-    /// Writes retries and dead letters, each behind the fence of its bucket. One status each, in order. What somebody else has
-    /// locked holds up the others for a moment at most.
+    /// Writes retries and dead letters, each fenced by its bucket's token. Returns one status per change, in order.
+    /// Rows locked by another session delay the others only briefly.
     ///
     /// # Errors
-    /// What stood in the way. Nothing or everything may have been written; call it again: a repeated change finds
-    /// its own result ([`WriteBackStatus::Gone`] for a dead letter).
+    /// Fails on a database error. Either all changes or none were written; retry the call. Changes are idempotent, and
+    /// a repeated dead letter returns [`WriteBackStatus::Gone`].
     async fn write_back(
         &self,
         ownership: &Ownership,
         changes: &[WriteBack],
     ) -> Result<Vec<WriteBackStatus>, StoreError>;
 
-    /// Says that this owner has outlived the events that it took over with these buckets: their [`Ownership::deaths`] are
-    /// zero for the next owner. Buckets that are no longer this owner's are left alone.
+    /// Records that this owner survived the events it took over with these buckets, resetting their
+    /// [`Ownership::deaths`] for the next owner. Ignores buckets that it no longer owns.
     ///
     /// # Errors
-    /// What stood in the way; call it again.
+    /// Fails on a database error; retry the call.
     async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
-    /// How the table sees these waiting events of a route, in order; operators may have changed it.
+    /// Returns the stored state of these waiting events, in order, including operator changes.
     ///
     /// # Errors
-    /// What stood in the way.
+    /// Fails on a database error.
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError>;
 
-    /// As [`Store::settle`], but no copy is kept: for events of which the store's history refuses one. A store that keeps
-    /// none need not tell the two apart.
+    /// Like [`Store::settle`], but writes no history. Used for events whose history insert failed. A store without
+    /// history can treat the two alike.
     ///
     /// # Errors
-    /// What stood in the way; call it again.
+    /// Fails on a database error; retry the call.
     async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
         self.settle(route, confirmed).await
     }

@@ -8,15 +8,15 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum StoreErrorKind {
-    /// The database can't be reached, is starting, or did not answer in time. Heals by itself.
+    /// The database is unreachable, is starting or timed out. Transient.
     Unavailable,
-    /// Tables are missing, too old or not permitted. An operator must act; the relay keeps trying.
+    /// Tables are missing or outdated, or privileges are missing. An operator must act; the relay keeps retrying.
     Unprepared,
-    /// The server was restarted, replaced or its ids were reset: what is known about ids holds no longer.
+    /// The server was restarted or replaced, or its IDs were reset. Cached state about IDs is invalid.
     Restarted,
-    /// The copies that are kept of published events were refused, perhaps that of a single one. It holds up no event.
+    /// The history insert for published events failed, possibly because of a single event. Does not block delivery.
     HistoryRefused,
-    /// Any other refusal.
+    /// Any other failure.
     Failed,
 }
 
@@ -34,7 +34,7 @@ impl StoreErrorKind {
     }
 }
 
-/// An error of a store's call: a kind, a sentence for the operator, and the cause.
+/// A store failure, with a kind, a message for operators and a cause.
 #[derive(Debug, Clone)]
 pub struct StoreError {
     kind: StoreErrorKind,
@@ -43,19 +43,19 @@ pub struct StoreError {
 }
 
 impl StoreError {
-    /// An error with a sentence for the operator: lower case, no secrets.
+    /// Creates an error. `detail` is shown to operators: use lower case and omit secrets.
     pub fn new(kind: StoreErrorKind, detail: impl Into<String>) -> Self {
         Self { kind, detail: detail.into(), source: None }
     }
 
-    /// Keeps the error that caused this one.
+    /// Attaches the underlying cause.
     #[must_use]
     pub fn with_source(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
         self
     }
 
-    /// What stood in the way.
+    /// Returns the error kind.
     #[must_use]
     pub const fn kind(&self) -> StoreErrorKind {
         self.kind

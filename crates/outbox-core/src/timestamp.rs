@@ -1,12 +1,12 @@
-//! Times on the wire: RFC 3339 in UTC with six digits, as section "wire format" of the docs promises.
+//! Wire timestamps: RFC 3339 in UTC with six fractional digits.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Writes a time as `2026-11-30T17:17:57.000001Z`.
 ///
-/// Total: a year beyond 9999 gets as many digits as it needs and a plus sign, a year before 0 a minus sign, as
-/// ISO 8601 has them; PostgreSQL stores years from -4713 to 294276.
+/// Never fails. As in ISO 8601, years after 9999 get a plus sign and extra digits, and years before 0 a minus sign.
+/// PostgreSQL stores years from -4713 to 294276.
 #[must_use]
 pub fn rfc3339_micros(time: SystemTime) -> String {
     const MICROS_PER_DAY: i128 = 86_400_000_000;
@@ -26,8 +26,8 @@ pub fn rfc3339_micros(time: SystemTime) -> String {
     format!("{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fraction:06}Z")
 }
 
-/// Reads what [`rfc3339_micros`] writes, and any other time of RFC 3339: with an offset, with up to nine digits or none.
-/// `None` for anything else, a time without an offset among them.
+/// Parses the output of [`rfc3339_micros`] or any RFC 3339 timestamp with up to nine fractional digits. Returns `None`
+/// for anything else, including a timestamp without an offset.
 #[must_use]
 pub fn parse_rfc3339(text: &str) -> Option<SystemTime> {
     const DAY: i128 = 86_400;

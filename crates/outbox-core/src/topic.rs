@@ -6,7 +6,7 @@ use thiserror::Error;
 
 use crate::Envelope;
 
-/// How one broker writes topics: what separates tokens, what is a wildcard, how long a topic may be.
+/// A broker's topic syntax: token separator, wildcards and maximum length.
 ///
 /// A field's value never leaves its token: separators, wildcards, `%`, white space and control characters in data
 /// are percent-encoded byte by byte, so `{aggregate_id}` = `a.b` becomes `a%2Eb` where `.` separates. The suffix
@@ -18,12 +18,12 @@ pub struct TopicSyntax {
     pub separator: Option<char>,
     /// Characters that subscribers use as wildcards; never produced from data and refused in templates.
     pub wildcards: &'static [char],
-    /// The longest topic in bytes; a longer one is an error of that event.
+    /// The maximum topic length in bytes. An event with a longer topic fails.
     pub max_bytes: usize,
 }
 
 impl TopicSyntax {
-    /// Topics of up to so many bytes, without tokens and wildcards.
+    /// Creates a syntax with a length limit and no tokens or wildcards.
     #[must_use]
     pub const fn new(max_bytes: usize) -> Self {
         Self { separator: None, wildcards: &[], max_bytes }
@@ -44,7 +44,7 @@ impl TopicSyntax {
     }
 }
 
-/// A parsed template such as `{aggregate_type}.{event_type}`. The name in `{header:NAME}` counts in any letter case.
+/// A parsed template such as `{aggregate_type}.{event_type}`. The name in `{header:NAME}` is case-insensitive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TopicTemplate {
     text: String,
@@ -66,7 +66,7 @@ enum Field {
     Header(String),
 }
 
-/// What is wrong with a template, or with an event that it should name a topic for.
+/// An error in parsing or rendering a topic template.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum TopicError {
@@ -81,10 +81,10 @@ pub enum TopicError {
         "unknown placeholder `{{{name}}}` in a topic template; expected one of {{event_type}}, {{aggregate_type}}, {{aggregate_id}} and {{header:NAME}}, each with an optional `:tokens`"
     )]
     UnknownPlaceholder {
-        /// What stood between the braces.
+        /// The text between the braces.
         name: String,
     },
-    /// The template's own text holds a wildcard or a control character.
+    /// The template's literal text contains a wildcard or a control character.
     #[error("topic template `{template}` contains {character:?}, which is reserved for subscribers or unprintable")]
     Reserved {
         /// The template.
@@ -156,19 +156,19 @@ impl TopicTemplate {
         self.parts.iter().all(|part| matches!(part, Part::Literal(_)))
     }
 
-    /// The topic of one event.
+    /// Renders the topic of an event.
     ///
     /// # Errors
-    /// [`TopicError::MissingHeader`] and [`TopicError::TooLong`]: this event can't have a topic.
+    /// Returns [`TopicError::MissingHeader`] or [`TopicError::TooLong`].
     pub fn render(&self, event: &Envelope) -> Result<String, TopicError> {
         self.render_with(event, |topic, value| self.push_escaped(topic, value))
     }
 
-    /// The topic of one event, for a broker whose topics can't hold `%`: `escape` appends a field's value in its own
-    /// way and must keep it in its token.
+    /// Renders the topic for a broker that does not allow `%`. `escape` appends a field's value and must keep it within
+    /// its token.
     ///
     /// # Errors
-    /// Those of [`render`](Self::render).
+    /// See [`render`](Self::render).
     pub fn render_with(&self, event: &Envelope, escape: impl Fn(&mut String, &str)) -> Result<String, TopicError> {
         let mut topic = String::with_capacity(self.text.len() + 32);
         for part in &self.parts {
@@ -181,7 +181,7 @@ impl TopicTemplate {
         self.bounded(topic)
     }
 
-    /// The template's own text, without its placeholders: for brokers that allow few characters.
+    /// Returns the template's literal text, for validation against a broker's character set.
     pub fn literals(&self) -> impl Iterator<Item = &str> {
         self.parts.iter().filter_map(|part| match part {
             Part::Literal(text) => Some(text.as_str()),

@@ -66,7 +66,7 @@ fn parse(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, String
 /// Deserializes a duration with [`parse_duration`].
 ///
 /// # Errors
-/// The deserializer's, when it is no text of a whole number and a unit.
+/// Fails unless the value is a string with an integer and a unit.
 pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     struct Text;
     impl Visitor<'_> for Text {
@@ -84,7 +84,7 @@ pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, 
 /// Deserializes a size with [`parse_size`].
 ///
 /// # Errors
-/// The deserializer's, when it is no text of a whole number and a unit, or does not fit into memory.
+/// Fails unless the value is a string with an integer and a unit, and fits in a `usize`.
 pub fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error> {
     struct Text;
     impl Visitor<'_> for Text {
@@ -99,10 +99,10 @@ pub fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Err
     deserializer.deserialize_str(Text)
 }
 
-/// A list of texts, or one text with commas.
+/// Deserializes a list of strings or a comma-separated string.
 ///
 /// # Errors
-/// The deserializer's, when it is neither.
+/// Fails on any other type.
 pub fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     struct Texts;
     impl<'de> Visitor<'de> for Texts {
@@ -124,15 +124,15 @@ pub fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, 
     deserializer.deserialize_any(Texts)
 }
 
-/// The parts of a text with commas, without the white space around them; a blank text has none. An empty part stays, so
-/// that whoever checks the parts can tell of it.
+/// Splits a string at commas and trims each part. A blank string has no parts. Empty parts are kept so that validation
+/// can report them.
 #[must_use]
 pub fn split(text: &str) -> Vec<String> {
     if text.trim().is_empty() { Vec::new() } else { text.split(',').map(|part| part.trim().to_owned()).collect() }
 }
 
-/// Writes a duration as [`duration`] reads it, in the largest unit that makes a whole number: `0s`, `90s`, `2m`. What is
-/// finer than a millisecond is written as `Debug` does.
+/// Formats a duration for [`duration`], in the largest unit that gives an integer: `0s`, `90s`, `2m`. Values with
+/// sub-millisecond precision use the `Debug` format.
 #[must_use]
 pub fn format_duration(duration: Duration) -> String {
     let millis = duration.as_millis();

@@ -14,26 +14,26 @@ pub trait Wakeup: fmt::Debug + Send {
     /// over.
     async fn wait(&mut self) -> WakeCause;
 
-    /// Whether a commit would wake the relay now. `None`, the default, where that is not wanted: it polls.
+    /// Whether a commit would wake the relay now. The default, `None`, means that this source only polls.
     fn is_listening(&self) -> Option<bool> {
         None
     }
 
-    /// Takes in what the relay does, so that it need not be woken for what it has seen. Does nothing by default.
+    /// Records the relay's activity, to avoid wakeups for events it has already read. Does nothing by default.
     fn note(&mut self, activity: Activity) {
         let _ = activity;
     }
 }
 
-/// Why a [`Wakeup`] has a relay read again.
+/// The reason a [`Wakeup`] triggered a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum WakeCause {
-    /// A poll interval is over.
+    /// The poll interval elapsed.
     Poll,
-    /// A commit has rung, or another route of the process has found something.
+    /// A commit notification arrived, or another route in this process found events.
     Doorbell,
-    /// The look before a sleep that only a commit ends, and the one that makes sure now and then that none was missed.
+    /// The last read before sleeping until a commit, or a periodic check for missed notifications.
     Check,
 }
 
@@ -52,13 +52,13 @@ impl WakeCause {
     }
 }
 
-/// What a relay does with a route, as far as its [`Wakeup`] must know.
+/// Route activity that is reported to its [`Wakeup`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Activity {
     /// A read of new events begins. If it finds nothing, [`Wakeup::wait`] comes next.
     Reading,
-    /// A read has found something, or more than it could take.
+    /// A read found events or reached a limit.
     Found,
-    /// The route is not ours any more, or its reader is being opened anew: it reads nothing.
+    /// The route is not reading, because ownership was lost or its reader is being reopened.
     Resting,
 }

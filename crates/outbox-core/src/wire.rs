@@ -1,4 +1,4 @@
-//! What consumers see of an event, whatever the broker: the body, its content type and named values.
+//! Broker-independent message formats: body, content type and headers.
 //!
 //! An adapter renders an [`Envelope`] with [`Format::render`] and puts each part where its protocol keeps it.
 //! Values that a protocol can't carry go through [`percent_encode`].
@@ -50,11 +50,10 @@ pub enum Format {
     Debezium,
 }
 
-/// The texts that [`Format`] is made from.
+/// The names that parse as a [`Format`].
 pub const FORMATS: &[&str] = &["plain", "cloudevents", "cloudevents-structured", "debezium"];
 
-/// The headers of the plain format, in their order. `content-type` belongs to it too and stands in
-/// [`Message::content_type`].
+/// The headers of the plain format, in order. Its `content-type` is in [`Message::content_type`].
 pub const PLAIN_HEADERS: &[&str] = &PLAIN;
 const PLAIN: [&str; 5] = ["event-id", "event-type", "aggregate-type", "aggregate-id", "created-at"];
 
@@ -64,21 +63,21 @@ const DEBEZIUM_HEADERS: [&str; 2] = ["id", "eventType"];
 /// The topic of Debezium's outbox event router in its default configuration, as a template of this project.
 pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type:tokens}";
 
-/// A text that names no [`Format`].
+/// An unrecognized [`Format`] name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("unknown format `{given}`; expected one of `plain`, `cloudevents`, `cloudevents-structured` and `debezium`")]
 pub struct UnknownFormat {
     given: String,
 }
 
-/// An event in a format, for any protocol.
+/// A rendered event, independent of protocol.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message<'a> {
     /// The bytes that consumers read.
     pub body: Bytes,
-    /// What they are; to be put where the protocol keeps it. (NATS wants it as `ce-datacontenttype` too in the binary
-    /// mode of CloudEvents.)
+    /// The media type of the body, for the protocol's content type field. (NATS needs it as `ce-datacontenttype` too in
+    /// the binary mode of CloudEvents.)
     pub content_type: Cow<'a, str>,
     /// Headers of the format, in a fixed order. Their names are ASCII letters, digits and `-` with the prefix that the
     /// adapter gave, and fit every protocol; some hold upper-case letters (`eventType`).
@@ -88,14 +87,14 @@ pub struct Message<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// One without headers, for tests of adapters. [`Format::render`] makes all others.
+    /// Creates a message without headers, for adapter tests. Otherwise use [`Format::render`].
     pub fn new(body: impl Into<Bytes>, content_type: impl Into<Cow<'a, str>>) -> Self {
         Self { body: body.into(), content_type: content_type.into(), system: Vec::new(), own: Vec::new() }
     }
 }
 
 impl Format {
-    /// The text that makes this format.
+    /// Returns the format's configuration name.
     #[must_use]
     pub const fn as_str(&self) -> &'static str {
         match self {
@@ -108,10 +107,10 @@ impl Format {
         }
     }
 
-    /// Sets the `source` of a CloudEvents format; the other formats have none and stay as they are.
+    /// Sets the `source` of a CloudEvents format. Other formats are unchanged.
     ///
     /// # Errors
-    /// [`InvalidSource`] when it is no URI reference, for whatever format: a config that is wrong is said to be so.
+    /// Returns [`InvalidSource`] if it is not a URI reference, regardless of the format.
     pub fn with_source(self, source: &str) -> Result<Self, InvalidSource> {
         let settings = |mode| CloudEvents::new(mode, source);
         Ok(match self {
@@ -120,10 +119,10 @@ impl Format {
         })
     }
 
-    /// Renders one event. Pure; but for the structured mode of CloudEvents the payload is not copied.
+    /// Renders one event. Pure; copies the payload only in CloudEvents structured mode.
     ///
-    /// `attribute_prefix` stands before the names of CloudEvents attributes, as the protocol's binding says: `ce-` for
-    /// HTTP and NATS, `ce_` for Kafka, `cloudEvents:` for AMQP. The other formats do not use it.
+    /// `attribute_prefix` is the protocol binding's prefix for CloudEvents attributes: `ce-` for HTTP and NATS, `ce_`
+    /// for Kafka, `cloudEvents:` for AMQP. Other formats ignore it.
     #[must_use]
     pub fn render<'a>(&self, event: &'a Envelope, attribute_prefix: &str) -> Message<'a> {
         let data = || event.payload.data().clone();
@@ -151,15 +150,14 @@ impl Format {
         }
     }
 
-    /// Reads one message that a relay wrote in this format. Pure; the payload is not copied, unless it stands in base64.
+    /// Decodes a message that a relay published in this format. Pure; copies the payload only if it is base64-encoded.
     ///
-    /// The format is the one in the relay's config. It is not guessed: an event's own headers may be named as those of
-    /// another format, and would then choose the event's id.
+    /// The format must match the relay's configuration. It is not detected, because an event's own headers could
+    /// imitate another format and override the event ID.
     ///
-    /// `headers` are decoded from what their protocol does to them ([`percent_decode`]). The content
-    /// type is among them as `content-type`, wherever the protocol keeps it. Names count in any letter case. A header whose
-    /// value is no UTF-8 is somebody else's and is left out, unless it is one of the format's. `attribute_prefix` is that of
-    /// [`render`](Self::render).
+    /// `headers` must already be decoded ([`percent_decode`]) and include the content type as `content-type`. Names are
+    /// case-insensitive. A header whose value is not UTF-8 is omitted, unless it belongs to the format. For
+    /// `attribute_prefix`, see [`render`](Self::render).
     ///
     /// ```
     /// use outbox_core::wire::Format;
@@ -179,8 +177,8 @@ impl Format {
     /// ```
     ///
     /// # Errors
-    /// [`Unreadable`] when something is missing or is not what it should be, and always for [`Format::Debezium`]: its
-    /// messages don't say what an event is about.
+    /// Returns [`Unreadable`] if a part is missing or invalid, and always for [`Format::Debezium`], whose messages do
+    /// not identify the aggregate.
     pub fn read<N: Into<String>, V: Into<Vec<u8>>>(
         &self,
         headers: impl IntoIterator<Item = (N, V)>,
@@ -244,7 +242,7 @@ pub fn percent_encode(value: &str, carries: impl Fn(char) -> bool) -> Cow<'_, st
     Cow::Owned(encoded)
 }
 
-/// Undoes [`percent_encode`]. A `%` without two hexadecimal digits behind it was written by somebody else and stays.
+/// Reverses [`percent_encode`]. A `%` that is not followed by two hexadecimal digits is kept.
 #[must_use]
 pub fn percent_decode(value: &[u8]) -> Vec<u8> {
     let digit = |byte: Option<&u8>| byte.and_then(|byte| u8::try_from(char::from(*byte).to_digit(16)?).ok());
@@ -263,8 +261,8 @@ pub fn percent_decode(value: &[u8]) -> Vec<u8> {
     decoded
 }
 
-/// Whether a header of HTTP carries a character unencoded, by section 3.1.3.2 of CloudEvents' HTTP binding: printable
-/// ASCII but space, `"` and `%`.
+/// Whether a character needs no encoding in an HTTP header, per section 3.1.3.2 of the CloudEvents HTTP binding:
+/// printable ASCII except space, `"` and `%`.
 #[must_use]
 pub fn is_plain_in_http(c: char) -> bool {
     ('!'..='~').contains(&c) && c != '"' && c != '%'

@@ -11,14 +11,14 @@ use serde::Deserialize;
 use crate::converter::Converter;
 use crate::topic;
 
-/// Where a broker listens when nothing is said: this machine, the usual port.
+/// The standard port on localhost.
 pub const DEFAULT_BROKER: &str = "localhost:9092";
 /// One topic for all events of an aggregate: Kafka keeps order within a partition of a topic, not across topics.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}";
-/// Replicas of a loaded cluster acknowledge within seconds; with three connect time-outs it stays below the relay's
-/// 30 s.
+/// Allows a loaded cluster several seconds to acknowledge. With three connect timeouts, it stays below the relay's 30 s
+/// publish timeout.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(12);
-/// A healthy broker answers within milliseconds; five seconds also cover a slow name server.
+/// Allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// A broker's own default for `message.max.bytes` is 12 bytes more.
 /// <https://kafka.apache.org/documentation/#brokerconfigs_message.max.bytes>
@@ -32,36 +32,36 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// A message is held in memory up to three times: by the relay, in the client's buffer and in a request.
 const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 
-/// How batches are compressed. A broker stores them as they come, unless its topic says otherwise.
+/// The compression codec for batches. Brokers keep it unless the topic configures another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Compression {
-    /// Not at all. The default: it costs the relay nothing.
+    /// No compression and no CPU cost. The default.
     #[default]
     None,
-    /// Smallest of the four, and the most work.
+    /// The smallest output and the highest CPU cost.
     Gzip,
-    /// Little work, little gain.
+    /// Low CPU cost and modest compression.
     Snappy,
     /// Like Snappy, usually a little smaller.
     Lz4,
 }
 
-/// How the publisher proves who it is, beside or without a client certificate.
+/// The SASL mechanism. Can be combined with a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 #[non_exhaustive]
 pub enum SaslMechanism {
-    /// Not by SASL. The default.
+    /// No SASL. The default.
     #[default]
     None,
-    /// The password as it is: only over TLS does nobody on the way see it.
+    /// Sends the password in clear text. Use it with TLS.
     Plain,
-    /// A challenge; the password itself never travels.
+    /// Challenge-response with SHA-256. The password is never sent.
     #[serde(rename = "scram-sha-256")]
     ScramSha256,
-    /// The same with a longer hash.
+    /// Challenge-response with SHA-512.
     #[serde(rename = "scram-sha-512")]
     ScramSha512,
     /// An OAuth 2.0 bearer token, either configured or fetched with the client credentials grant.
@@ -71,27 +71,26 @@ pub enum SaslMechanism {
     AwsMskIam,
 }
 
-/// How to reach the cluster and where events go. Durations and sizes are texts with units when deserialized.
+/// Kafka publisher settings. Durations and sizes are strings with units when deserialized.
 ///
-/// Acknowledgement by all in-sync replicas and the idempotent producer are fixed: nothing less is a confirm.
+/// Acknowledgement by all in-sync replicas and the idempotent producer are always enabled.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct KafkaConfig {
-    /// Brokers to find the cluster by, each `host:port`: a list, or one text with commas. One that answers is enough;
-    /// the others are learned from it. 1 to 100. Default [`DEFAULT_BROKER`].
+    /// Bootstrap servers: 1 to 100 `host:port` pairs, as a list or a comma-separated string. One reachable broker is
+    /// enough to discover the rest. Default [`DEFAULT_BROKER`].
     #[serde(deserialize_with = "units::texts")]
     pub brokers: Vec<String>,
-    /// Template of the topic. Its own text may hold `a-z A-Z 0-9 . _ -`; rendered it has at most 249 bytes. Topics must
+    /// Topic template. Literal text may contain `a-z A-Z 0-9 . _ -`; rendered it has at most 249 bytes. Topics must
     /// exist: the publisher never creates any. Default [`DEFAULT_TOPIC`].
     pub topic: String,
-    /// How long a queued event waits for the answer of all in-sync replicas before it counts as unconfirmed, retries
-    /// inside included. Low: copies while the cluster is slow. High: a lost answer is noticed late. At least
+    /// Time to wait for all in-sync replicas, including internal retries, before an event is unconfirmed. A low value
+    /// causes duplicates when the destination is slow; a high value delays detection of lost acknowledgements. At least
     /// `connect_timeout`. Default [`DEFAULT_CONFIRM_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub confirm_timeout: Duration,
-    /// How long a connection to a broker may take to open, and how long topics may take to be found. Default
-    /// [`DEFAULT_CONNECT_TIMEOUT`].
+    /// Timeout for connecting and for metadata requests. Default [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
     /// The largest message with its key, headers and the batch around it, before compression; a larger event is
@@ -102,19 +101,19 @@ pub struct KafkaConfig {
     pub max_message_bytes: usize,
     /// How batches are compressed: `none`, `gzip`, `snappy` or `lz4`. Default `none`.
     pub compression: Compression,
-    /// Whether connections use TLS. Always verified: authority and host name. Default `false`.
+    /// Whether to use TLS. The certificate and hostname are always verified. Default `false`.
     pub tls: bool,
-    /// PEM file of authorities to trust beside the system's. Needs `tls`. Default none.
+    /// PEM file of CA certificates to trust in addition to the system's. Needs `tls`. Default none.
     pub ca_file: Option<PathBuf>,
-    /// PEM file of the client certificate and its chain; goes with `key_file`. Needs `tls`. Default none.
+    /// PEM file of the client certificate and its chain; requires `key_file`. Needs `tls`. Default none.
     pub cert_file: Option<PathBuf>,
-    /// PEM file of the client's private key, not encrypted; goes with `cert_file`. Default none.
+    /// PEM file of the client's private key, not encrypted; requires `cert_file`. Default none.
     pub key_file: Option<PathBuf>,
     /// `none`, `plain`, `scram-sha-256`, `scram-sha-512`, `oauthbearer` or `aws-msk-iam`. Default `none`.
     pub sasl: SaslMechanism,
-    /// The user of `sasl`. Default none.
+    /// The SASL username. Default none.
     pub username: Option<String>,
-    /// The password of `sasl`. Default none.
+    /// The SASL password. Default none.
     pub password: Option<String>,
     /// Bearer token for `oauthbearer`. Mutually exclusive with `oauth_token_url`. Default none.
     pub token: Option<String>,
@@ -130,7 +129,7 @@ pub struct KafkaConfig {
     pub oauth_extensions: Vec<String>,
     /// AWS region of the cluster. Required for `aws-msk-iam`. Default none.
     pub aws_region: Option<String>,
-    /// How events are written. Not a key of this table: a route sets it. Default [`Format::Plain`].
+    /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
     /// An event whose header of this name is `true` is sent as a tombstone: a record with a null value, which deletes its key
@@ -191,7 +190,7 @@ impl fmt::Debug for KafkaConfig {
 }
 
 impl KafkaConfig {
-    /// The defaults for a cluster, found by `host:port` pairs with commas between them.
+    /// Creates a default configuration from comma-separated `host:port` pairs.
     pub fn new(brokers: impl AsRef<str>) -> Self {
         Self { brokers: units::split(brokers.as_ref()), ..Self::default() }
     }
@@ -203,21 +202,21 @@ impl KafkaConfig {
         self
     }
 
-    /// Sets how long a queued event waits for its answer.
+    /// Sets the acknowledgement timeout.
     #[must_use]
     pub const fn with_confirm_timeout(mut self, timeout: Duration) -> Self {
         self.confirm_timeout = timeout;
         self
     }
 
-    /// Sets how long a connection may take to open.
+    /// Sets the connection timeout.
     #[must_use]
     pub const fn with_connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Sets the largest message.
+    /// Sets the maximum message size.
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
@@ -231,14 +230,14 @@ impl KafkaConfig {
         self
     }
 
-    /// Uses TLS, trusting the system's authorities.
+    /// Enables TLS with the system's CA certificates.
     #[must_use]
     pub const fn with_tls(mut self) -> Self {
         self.tls = true;
         self
     }
 
-    /// Uses TLS, trusting the authorities of a PEM file beside the system's.
+    /// Uses TLS, trusting the CA certificates in a PEM file in addition to the system's.
     #[must_use]
     pub fn with_ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(file.into());
@@ -253,7 +252,7 @@ impl KafkaConfig {
         self.with_tls()
     }
 
-    /// Logs in by SASL.
+    /// Authenticates with SASL.
     #[must_use]
     pub fn with_sasl(
         mut self,
@@ -313,7 +312,7 @@ impl KafkaConfig {
         self
     }
 
-    /// Sets how events are written.
+    /// Sets the message format.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.format = format;

@@ -21,7 +21,7 @@ use crate::link::{Link, closed};
 use crate::topic;
 use crate::transmit::transmit;
 
-/// Publishes to topics of one Kafka cluster. See the [crate's documentation](crate) for what it promises.
+/// Publishes to topics of one Kafka cluster. See the [crate's documentation](crate) for its guarantees.
 pub struct KafkaPublisher {
     shared: Arc<Shared>,
     template: TopicTemplate,
@@ -35,11 +35,11 @@ struct Shared {
 }
 
 impl KafkaPublisher {
-    /// Checks the config. It does no I/O: the connection is opened by the first publish or check, so that a relay
-    /// starts while the cluster is down.
+    /// Validates the configuration without I/O. The first publish or check connects, so a relay can start while the
+    /// broker is down.
     ///
     /// # Errors
-    /// Everything that is wrong with the config, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn connect(config: KafkaConfig) -> Result<Self, Errors<ConfigError>> {
         if config.sasl == SaslMechanism::AwsMskIam {
             let problem = "`aws-msk-iam` requires AWS credentials; use `KafkaPublisher::connect_with`";
@@ -74,14 +74,14 @@ impl KafkaPublisher {
         }
     }
 
-    /// Publishes by way of a client that the caller connected, with TLS, credentials or a proxy of their own.
+    /// Uses an existing client with its own TLS, credentials or proxy.
     ///
-    /// Of the options, `brokers`, `tls` and its files, `sasl` and its credentials are not used. The client's own
-    /// `request_timeout` must be at most `confirm_timeout`; otherwise every event is `Misconfigured`.
-    /// [`Publisher::close`] ends the producers that were made here and leaves the client to its owner.
+    /// Ignores `brokers`, `tls` and its files, and `sasl` and its credentials. The client's `request_timeout` must be
+    /// at most `confirm_timeout`; otherwise every event is `Misconfigured`. [`Publisher::close`] closes this
+    /// publisher's producers and leaves the client open.
     ///
     /// # Errors
-    /// Everything that is wrong with the options, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Kafka, options: KafkaConfig) -> Result<Self, Errors<ConfigError>> {
         let template = options.check_publishing()?;
         Ok(Self::new(options, template, Link::new(Some(client), None)))

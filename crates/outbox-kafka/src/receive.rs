@@ -18,7 +18,7 @@ use crate::encode::ATTRIBUTE_PREFIX;
 /// ```
 ///
 /// # Errors
-/// [`Unreadable`] names the header, or what else it is, and what is wrong with it.
+/// Returns [`Unreadable`], naming the invalid header or other part.
 pub fn receive(format: &Format, record: &ConsumerRecord) -> Result<Received, Unreadable> {
     let headers = record.headers.iter().map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()));
     format.read(headers, record.value.clone().unwrap_or_default(), ATTRIBUTE_PREFIX)

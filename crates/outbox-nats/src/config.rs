@@ -11,17 +11,18 @@ use serde::Deserialize;
 use crate::address::{self, Servers};
 use crate::login::Login;
 
-/// Where a server listens when nothing is said: this machine, the usual port.
+/// The standard port on localhost.
 pub const DEFAULT_URL: &str = "nats://localhost:4222";
-/// Two tokens, so that streams and consumers can take aggregate types, event types or both.
+/// Two tokens, so that streams and consumers can filter by aggregate type, event type or both.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}.{event_type}";
-/// A loaded stream answers within seconds; twice it and one connect time-out stay below the relay's 30 s.
+/// Allows a loaded stream several seconds to acknowledge. Twice this plus the connect timeout stays below the relay's
+/// 30 s publish timeout.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
-/// A healthy server greets within milliseconds; five seconds also cover a slow name server.
+/// Allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The server's own default for `max_payload`: <https://docs.nats.io/running-a-nats-service/configuration>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
-/// A stream that flushes each message to disk stores about 1250 a second: a thousand are answered in one.
+/// About one second of work for a stream that flushes each message to disk (about 1,250 messages per second).
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 1000;
 
 /// What a server reads as one line of the protocol (`max_control_line`, 4096 by default), less the reply subject and
@@ -38,7 +39,7 @@ const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 /// A space ends a subject in the protocol, so it is refused in templates like a wildcard.
 const SUBJECT: TopicSyntax = TopicSyntax::new(MAX_SUBJECT_BYTES).with_separator('.').with_wildcards(&['*', '>', ' ']);
 
-/// How to reach the servers and where events go. Durations and sizes are texts with units when deserialized.
+/// NATS publisher settings. Durations and sizes are strings with units when deserialized.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -46,25 +47,25 @@ pub struct NatsConfig {
     /// `nats://user:password@host:port`, or `tls://` for TLS from the start; several servers of one cluster separated
     /// by commas. User and password are URL-encoded; a name alone is a token. Default [`DEFAULT_URL`].
     pub url: String,
-    /// Template of the subject, at most 4000 bytes when rendered. A stream must take it: the publisher never declares
-    /// any. Default [`DEFAULT_TOPIC`].
+    /// Template of the subject, at most 4000 bytes when rendered. A stream must capture it: the publisher never
+    /// declares any. Default [`DEFAULT_TOPIC`].
     pub topic: String,
-    /// How events are written. Not a key of this table: a route sets it. Default [`Format::Plain`].
+    /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
-    /// Name of the only stream that may take the events; another one refuses them. Default none: any stream.
+    /// The stream that must store the events. Publishing to any other stream fails. Default none: any stream.
     pub expected_stream: Option<String>,
-    /// File with a user's JWT and seed (`nsc generate creds`), read again at each connect. Default none.
+    /// File with a user's JWT and seed (`nsc generate creds`), reloaded on every connect. Default none.
     pub creds_file: Option<PathBuf>,
-    /// User; goes with `password` or `password_file`. Default none.
+    /// User; requires `password` or `password_file`. Default none.
     pub user: Option<String>,
     /// Its password. Default none.
     pub password: Option<String>,
-    /// File that holds the password, read again at each connect. Default none.
+    /// File that holds the password, reloaded on every connect. Default none.
     pub password_file: Option<PathBuf>,
     /// Token instead of a user. Default none.
     pub token: Option<String>,
-    /// File that holds the token, read again at each connect. Default none.
+    /// File that holds the token, reloaded on every connect. Default none.
     pub token_file: Option<PathBuf>,
     /// The seed of a user NKey (`SU…`), for servers that list the public key and need no JWT. A secret. Default none.
     pub nkey: Option<String>,
@@ -72,27 +73,26 @@ pub struct NatsConfig {
     pub tls_first: bool,
     /// The subject prefix for acknowledgements, for users who may not subscribe to `_INBOX.>`. Default `_INBOX`.
     pub inbox_prefix: String,
-    /// PEM file of authorities to trust beside the system's. Needs `tls://`. Default none.
+    /// PEM file of CA certificates to trust in addition to the system's. Needs `tls://`. Default none.
     pub ca_file: Option<PathBuf>,
-    /// PEM file of the client certificate and its chain; goes with `key_file`. Default none.
+    /// PEM file of the client certificate and its chain; requires `key_file`. Default none.
     pub cert_file: Option<PathBuf>,
-    /// PEM file of the client's private key; goes with `cert_file`. Default none.
+    /// PEM file of the client's private key; requires `cert_file`. Default none.
     pub key_file: Option<PathBuf>,
-    /// How long a sent event waits for the stream's acknowledgement before it counts as unconfirmed. Low: copies while
-    /// the server is slow, which the stream drops only within its window. High: a lost answer is noticed late. Default
-    /// [`DEFAULT_CONFIRM_TIMEOUT`].
+    /// Time to wait for the stream's acknowledgement before an event is unconfirmed. A low value causes duplicates when
+    /// the destination is slow; a high value delays detection of lost acknowledgements. The stream drops duplicates
+    /// only within its window. Default [`DEFAULT_CONFIRM_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub confirm_timeout: Duration,
-    /// How long a connection may take to open, all servers together; also how long a probe waits for its answer.
-    /// Default [`DEFAULT_CONNECT_TIMEOUT`].
+    /// Total connection timeout across all servers, and the timeout for probes. Default [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
-    /// The largest body that is sent; a larger event is rejected before sending. Headers and body together must fit the
-    /// server's `max_payload` as well, which it tells by itself. Default [`DEFAULT_MAX_MESSAGE_BYTES`].
+    /// Maximum body size; a larger event is rejected before sending. Headers and body together must fit the server's
+    /// `max_payload` as well, which the server advertises. Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
-    /// Events of all calls that may wait for an answer at once, 1 to 65536. Low: the round trip bounds the throughput.
-    /// High: a slow stream answers the last ones too late. Default [`DEFAULT_MAX_IN_FLIGHT`].
+    /// Maximum unacknowledged events across all calls, 1 to 65536. A low value limits throughput; a high value causes
+    /// timeouts on a slow stream. Default [`DEFAULT_MAX_IN_FLIGHT`].
     pub max_in_flight: usize,
 }
 
@@ -146,7 +146,7 @@ pub(crate) struct Access {
 }
 
 impl NatsConfig {
-    /// The defaults for one server (or cluster) and subject.
+    /// Creates a default configuration for a server (or cluster) and subject.
     pub fn new(url: impl Into<String>, topic: impl Into<String>) -> Self {
         Self { url: url.into(), topic: topic.into(), ..Self::default() }
     }
@@ -158,7 +158,7 @@ impl NatsConfig {
         self
     }
 
-    /// Sets how events are written.
+    /// Sets the message format.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.format = format;
@@ -186,21 +186,21 @@ impl NatsConfig {
         self
     }
 
-    /// Names the only stream that may take the events.
+    /// Sets the stream that must store the events.
     #[must_use]
     pub fn with_expected_stream(mut self, stream: impl Into<String>) -> Self {
         self.expected_stream = Some(stream.into());
         self
     }
 
-    /// Authenticates by a credentials file.
+    /// Authenticates with a credentials file.
     #[must_use]
     pub fn with_creds_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.creds_file = Some(file.into());
         self
     }
 
-    /// Authenticates by user and password.
+    /// Authenticates with user and password.
     #[must_use]
     pub fn with_user_and_password(mut self, user: impl Into<String>, password: impl Into<String>) -> Self {
         self.user = Some(user.into());
@@ -208,7 +208,7 @@ impl NatsConfig {
         self
     }
 
-    /// Authenticates by user and a password that stands in a file.
+    /// Authenticates with user and a password read from a file.
     #[must_use]
     pub fn with_user_and_password_file(mut self, user: impl Into<String>, file: impl Into<PathBuf>) -> Self {
         self.user = Some(user.into());
@@ -216,28 +216,28 @@ impl NatsConfig {
         self
     }
 
-    /// Authenticates by a token.
+    /// Authenticates with a token.
     #[must_use]
     pub fn with_token(mut self, token: impl Into<String>) -> Self {
         self.token = Some(token.into());
         self
     }
 
-    /// Authenticates by a token that stands in a file.
+    /// Authenticates with a token read from a file.
     #[must_use]
     pub fn with_token_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.token_file = Some(file.into());
         self
     }
 
-    /// Trusts the authorities of a PEM file beside the system's.
+    /// Trusts the CA certificates in a PEM file in addition to the system's.
     #[must_use]
     pub fn with_ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(file.into());
         self
     }
 
-    /// Authenticates by a client certificate (PEM) and its private key (PEM).
+    /// Authenticates with a client certificate (PEM) and its private key (PEM).
     #[must_use]
     pub fn with_client_certificate(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.cert_file = Some(cert.into());
@@ -245,28 +245,28 @@ impl NatsConfig {
         self
     }
 
-    /// Sets how long a sent event waits for its acknowledgement.
+    /// Sets the acknowledgement timeout.
     #[must_use]
     pub const fn with_confirm_timeout(mut self, timeout: Duration) -> Self {
         self.confirm_timeout = timeout;
         self
     }
 
-    /// Sets how long a connection may take to open.
+    /// Sets the connection timeout.
     #[must_use]
     pub const fn with_connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Sets the largest body.
+    /// Sets the maximum body size.
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
         self
     }
 
-    /// Sets how many events may wait for an answer at once.
+    /// Sets the maximum number of unacknowledged events.
     #[must_use]
     pub const fn with_max_in_flight(mut self, events: usize) -> Self {
         self.max_in_flight = events;

@@ -25,13 +25,13 @@ use crate::probe::{self, Silence, no_stream};
 use crate::session::Session;
 use crate::waiting::{Awaits, Reply};
 
-/// How long JetStream may take to say why subjects are silent: it answers within milliseconds, or has trouble itself. A
-/// publish with unanswered events takes so much longer.
+/// Timeout for the stream lookup that diagnoses missing acknowledgements. It adds to the duration of a publish with
+/// unacknowledged events. A healthy server responds within milliseconds.
 pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// So many subjects of one publish are asked about. The events of others are sent again, in the end each one alone.
 const MAX_QUESTIONS: usize = 32;
 
-/// Publishes to subjects of NATS that streams take. See the [crate's documentation](crate) for what it promises.
+/// Publishes to NATS JetStream. See the [crate's documentation](crate) for its guarantees.
 pub struct NatsPublisher {
     config: NatsConfig,
     encoder: Encoder,
@@ -51,11 +51,11 @@ enum Ended {
 }
 
 impl NatsPublisher {
-    /// Checks the config. It does no I/O: the connection is opened by the first publish or check, so that a relay
-    /// starts while the server is down.
+    /// Validates the configuration without I/O. The first publish or check connects, so a relay can start while the
+    /// broker is down.
     ///
     /// # Errors
-    /// Everything that is wrong with the config, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn connect(config: NatsConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
             (Ok(topic), Ok(access)) => Ok(Self::new(Encoder::new(topic, &config), config, Link::to(access))),
@@ -67,14 +67,14 @@ impl NatsPublisher {
         }
     }
 
-    /// Publishes over a client that the caller made, with TLS, credentials and reconnecting of their own.
+    /// Uses an existing client with its own TLS, credentials and reconnect policy.
     ///
-    /// Of the options, `url`, the logins and the TLS files are not used. While the client is not connected every event
-    /// is `Unavailable`. A missing permission can't be seen through such a client: it looks like a lost answer
-    /// (`Unconfirmed`). [`Publisher::close`] leaves the client open.
+    /// Ignores `url`, credentials and TLS files. While the client is disconnected, every event is `Unavailable`.
+    /// Permission errors are not visible through such a client and appear as `Unconfirmed`. [`Publisher::close`] leaves
+    /// the client open.
     ///
     /// # Errors
-    /// Everything that is wrong with the options, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Client, options: NatsConfig) -> Result<Self, Errors<ConfigError>> {
         let topic = options.check_publishing()?;
         Ok(Self::new(Encoder::new(topic, &options), options, Link::over(client)))

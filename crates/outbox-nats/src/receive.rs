@@ -6,9 +6,9 @@ use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
 use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_MARK};
 
-/// Reads a message that a relay published in this format. A message of JetStream can be passed as it is.
+/// Decodes a message that a relay published in this format. Accepts JetStream messages directly.
 ///
-/// Headers of the server (`Nats-…`) are left out.
+/// Server headers (`Nats-…`) are omitted.
 ///
 /// ```no_run
 /// # async fn shows(message: async_nats::jetstream::Message) -> Result<(), Box<dyn std::error::Error>> {
@@ -19,8 +19,7 @@ use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_MARK};
 /// ```
 ///
 /// # Errors
-/// [`Unreadable`] names the header, or what else it is, and what is wrong with it. The message will be no better when it
-/// comes again.
+/// Returns [`Unreadable`], naming the invalid header or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
     let headers = message.headers.iter().flat_map(HeaderMap::iter).filter_map(|(name, values)| {
         let name = name.to_string();

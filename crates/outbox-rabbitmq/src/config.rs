@@ -11,19 +11,19 @@ use serde::Deserialize;
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES, MAX_SHORT_STRING_BYTES};
 
-/// Where a broker listens when nothing is said: this machine, the usual port, the virtual host `/`.
+/// The standard port on localhost, with the virtual host `/`.
 pub const DEFAULT_URL: &str = "amqp://localhost:5672/%2f";
 /// Two tokens, so that consumers can bind by aggregate type, by event type or by both.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}.{event_type}";
-/// One for each call that the relay makes at once, so that no event waits for the confirms of another call: with four,
-/// half of the wait was for a channel (`docs/performance.md`). They are opened as they are needed; each is one process
-/// in the broker.
+/// One channel per concurrent publish call of the relay, so no event waits for another call's confirms. Channels open
+/// on demand, and each costs one broker process.
 pub const DEFAULT_CHANNELS: u16 = 16;
-/// A loaded quorum queue confirms within seconds; with three connect time-outs it stays below the relay's 30 s.
+/// Allows a loaded quorum queue several seconds to confirm. With three connect timeouts, it stays below the relay's 30
+/// s publish timeout.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(12);
-/// A healthy broker greets within milliseconds; five seconds also cover a slow name server.
+/// Allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A dead peer is noticed after two of them; every connection costs two small packets in each.
+/// A dead peer is detected after two intervals. Each interval costs two small packets per connection.
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(10);
 /// RabbitMQ 4's own default for `max_message_size`; older brokers take 128 MiB.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
@@ -36,7 +36,7 @@ const MAX_MESSAGE_BYTES: usize = 512 * 1024 * 1024;
 const ROUTING_KEY: TopicSyntax =
     TopicSyntax::new(MAX_SHORT_STRING_BYTES).with_separator('.').with_wildcards(&['*', '#']);
 
-/// How to reach the broker and where events go. Durations and sizes are texts with units when deserialized.
+/// RabbitMQ publisher settings. Durations and sizes are strings with units when deserialized.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -49,26 +49,27 @@ pub struct RabbitMqConfig {
     pub exchange: String,
     /// Template of the routing key, at most 255 bytes when rendered. Default [`DEFAULT_TOPIC`].
     pub topic: String,
-    /// Channels that publish side by side, 1 to 64, opened as they are needed. Few: an event waits for the confirms of
-    /// those before it. Many: memory in the broker. Default [`DEFAULT_CHANNELS`].
+    /// Maximum publishing channels, 1 to 64, opened on demand. More channels reduce waiting for earlier confirms but
+    /// use more broker memory. Default [`DEFAULT_CHANNELS`].
     pub channels: u16,
-    /// How long a sent event waits for the broker's confirm before it counts as unconfirmed. Low: copies while the
-    /// broker is slow. High: a lost answer is noticed late. Default [`DEFAULT_CONFIRM_TIMEOUT`].
+    /// Time to wait for a publisher confirm before an event is unconfirmed. A low value causes duplicates when the
+    /// destination is slow; a high value delays detection of lost acknowledgements. Default
+    /// [`DEFAULT_CONFIRM_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub confirm_timeout: Duration,
     /// How long a connection with its handshake, or a channel, may take to open. Default
     /// [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
-    /// The AMQP heartbeat, whole seconds from 1 to 3600; a silent peer is given up after two of them. Default
+    /// The AMQP heartbeat, whole seconds from 1 to 3600; the connection closes after two missed heartbeats. Default
     /// [`DEFAULT_HEARTBEAT`].
     #[serde(deserialize_with = "units::duration")]
     pub heartbeat: Duration,
-    /// The largest body that is sent; a larger event is rejected before sending. Must not exceed the broker's
-    /// `max_message_size`. Default [`DEFAULT_MAX_MESSAGE_BYTES`].
+    /// Maximum body size; a larger event is rejected before sending. Must not exceed the broker's `max_message_size`.
+    /// Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
-    /// How events are written. Not a key of this table: a route sets it. Default [`Format::Plain`].
+    /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
     /// The prefix of CloudEvents attributes in binary mode: `cloudEvents:` (the default), `cloudEvents_` or `ce-`.
@@ -76,11 +77,12 @@ pub struct RabbitMqConfig {
     /// Headers that are also set as the AMQP property of the same name: any of `correlation_id`, `reply_to`, `priority`,
     /// `expiration` (milliseconds) and `app_id`. An event with an invalid value is rejected. Default none.
     pub properties_from_headers: Vec<String>,
-    /// PEM file of authorities to trust beside the system's. Needs feature `tls` and `amqps://`. Default none.
+    /// PEM file of CA certificates to trust in addition to the system's. Needs feature `tls` and `amqps://`. Default
+    /// none.
     pub ca_file: Option<PathBuf>,
-    /// PEM file of the client certificate and its chain; goes with `key_file`. Default none.
+    /// PEM file of the client certificate and its chain; requires `key_file`. Default none.
     pub cert_file: Option<PathBuf>,
-    /// PEM file of the client's private key (PKCS#8); goes with `cert_file`. Default none.
+    /// PEM file of the client's private key (PKCS#8); requires `cert_file`. Default none.
     pub key_file: Option<PathBuf>,
 }
 
@@ -122,7 +124,7 @@ impl fmt::Debug for RabbitMqConfig {
 }
 
 impl RabbitMqConfig {
-    /// The defaults for one broker and exchange.
+    /// Creates a default configuration for a broker and exchange.
     pub fn new(url: impl Into<String>, exchange: impl Into<String>) -> Self {
         Self { url: url.into(), exchange: exchange.into(), ..Self::default() }
     }
@@ -155,7 +157,7 @@ impl RabbitMqConfig {
         self
     }
 
-    /// Sets how long a sent event waits for its confirm.
+    /// Sets the acknowledgement timeout.
     #[must_use]
     pub const fn with_confirm_timeout(mut self, timeout: Duration) -> Self {
         self.confirm_timeout = timeout;
@@ -176,28 +178,28 @@ impl RabbitMqConfig {
         self
     }
 
-    /// Sets the largest body.
+    /// Sets the maximum body size.
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
         self
     }
 
-    /// Sets how events are written.
+    /// Sets the message format.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.format = format;
         self
     }
 
-    /// Trusts the authorities of a PEM file beside the system's.
+    /// Trusts the CA certificates in a PEM file in addition to the system's.
     #[must_use]
     pub fn with_ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(file.into());
         self
     }
 
-    /// Authenticates by a client certificate (PEM) and its private key (PEM, PKCS#8).
+    /// Authenticates with a client certificate (PEM) and its private key (PEM, PKCS#8).
     #[must_use]
     pub fn with_client_certificate(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.cert_file = Some(cert.into());

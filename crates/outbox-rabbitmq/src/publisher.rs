@@ -24,7 +24,7 @@ use crate::transmit::transmit;
 /// A part of a batch that is worth a channel of its own; smaller ones only add round trips.
 const MIN_EVENTS_PER_CHANNEL: usize = 64;
 
-/// Publishes to one RabbitMQ exchange. See the [crate's documentation](crate) for what it promises.
+/// Publishes to one RabbitMQ exchange. See the [crate's documentation](crate) for its guarantees.
 pub struct RabbitMqPublisher {
     shared: Arc<Shared>,
     topic: TopicTemplate,
@@ -38,11 +38,11 @@ struct Shared {
 }
 
 impl RabbitMqPublisher {
-    /// Checks the config. It does no I/O: the connection is opened by the first publish or check, so that a relay
-    /// starts while the broker is down.
+    /// Validates the configuration without I/O. The first publish or check connects, so a relay can start while the
+    /// broker is down.
     ///
     /// # Errors
-    /// Everything that is wrong with the config, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn connect(config: RabbitMqConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
             (Ok(topic), Ok(uris)) => Self::new(config, topic, Link::to(uris)),
@@ -54,15 +54,16 @@ impl RabbitMqPublisher {
         }
     }
 
-    /// Publishes over a connection that the caller opened, with TLS, credentials or a proxy of their own.
+    /// Uses an existing connection with its own TLS, credentials or proxy.
     ///
-    /// Of the options, `url`, `heartbeat` and the TLS files are not used. When the connection is lost every event is
-    /// `Unavailable` from then on, unless the connection recovers by itself (`enable_auto_recover` of the client
-    /// library). [`Publisher::close`] closes it. A channel that the broker has closed, as over a missing exchange, is lost to a
-    /// connection: after `channel_max` of them (2047, an hour without the exchange) it can't be used any more.
+    /// Ignores `url`, `heartbeat` and TLS files. Once the connection is lost, every event is `Unavailable` unless the
+    /// client library's `enable_auto_recover` restores it. [`Publisher::close`] closes the connection.
+    ///
+    /// A channel that the broker closes, for example because the exchange is missing, cannot be reused. The connection
+    /// becomes unusable after `channel_max` such closures (2047, or an hour without the exchange).
     ///
     /// # Errors
-    /// Everything that is wrong with the options, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn from_client(connection: lapin::Connection, options: RabbitMqConfig) -> Result<Self, Errors<ConfigError>> {
         let topic = options.check_publishing()?;
         Self::new(options, topic, Link::over(connection))

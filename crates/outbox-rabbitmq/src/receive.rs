@@ -9,7 +9,7 @@ use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
 
 /// Reads a message that a relay published in this format.
 ///
-/// Headers that are no texts, such as `x-death`, are left out.
+/// Headers that are not strings, such as `x-death`, are left out.
 ///
 /// ```no_run
 /// # async fn shows(delivery: lapin::message::Delivery) -> Result<(), Box<dyn std::error::Error>> {
@@ -20,8 +20,7 @@ use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
 /// ```
 ///
 /// # Errors
-/// [`Unreadable`] names the header, or what else it is, and what is wrong with it. The message will be no better when it
-/// comes again.
+/// Returns [`Unreadable`], naming the invalid header or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, delivery: &Delivery) -> Result<Received, Unreadable> {
     let properties = &delivery.properties;
     let text = |value: &AMQPValue| match value {

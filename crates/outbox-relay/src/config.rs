@@ -9,7 +9,7 @@ use outbox_core::{ConfigError, Errors, Filter};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Ordering {
-    /// First deliveries of one aggregate are in id order; other aggregates go on beside it.
+    /// First deliveries of one aggregate are in id order; other aggregates proceed independently.
     #[default]
     Aggregate,
     /// No event waits for another.
@@ -54,16 +54,16 @@ pub struct RouteConfig {
     /// Maximum events passed to the publisher whose deletion has not committed. Also bounds duplicates after a crash.
     /// Default 2000.
     pub window: usize,
-    /// The same in bytes. Default 64 MiB.
+    /// The byte limit of the in-flight window. Default 64 MiB.
     pub window_bytes: usize,
     /// Events in one publish call and in one read; a read of a backlog brings up to five times as many. Default 1000.
     pub batch_size: usize,
     /// Bytes in one read and in one publish call; one larger event still passes alone. Default 16 MiB.
     pub max_batch_bytes: usize,
     /// Events in memory that wait for their aggregate or topic. What does not fit is dropped and read again later.
-    /// Default 10 000.
+    /// Default 10,000.
     pub queue_events: usize,
-    /// The same in bytes. Default 64 MiB.
+    /// The byte limit of the queue. Default 64 MiB.
     pub queue_bytes: usize,
     /// How long an idle route waits before it reads again. Default 50 ms: the latency when idle.
     pub poll_interval: Duration,
@@ -93,7 +93,7 @@ impl RouteConfig {
     pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
     /// The shortest lease: three renewals, each of which may wait a second for the database.
     pub const MIN_LEASE: Duration = Duration::from_secs(3);
-    /// The longest of all durations: beyond it clocks and PostgreSQL's intervals overflow.
+    /// The upper limit for all durations, which prevents overflow in clocks and PostgreSQL intervals.
     pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);
 
     /// Creates a named route with default settings.

@@ -48,9 +48,9 @@ pub struct Observer {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Observed {
-    /// The route that took it.
+    /// The event's route.
     pub route: Arc<str>,
-    /// Its identity, the same each time that it is sent.
+    /// The event ID, identical in every delivery.
     pub event_id: EventId,
     /// The aggregate type.
     pub aggregate_type: String,

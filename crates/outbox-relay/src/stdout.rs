@@ -22,34 +22,33 @@ use tokio::sync::Mutex as AsyncMutex;
 /// Fields, in this order: `event_id`, `event_type`, `aggregate_type`, `aggregate_id`, `created_at` (RFC 3339, UTC,
 /// six digits), `content_type`, `headers` (object of strings), and either `payload` or `payload_base64`.
 ///
-/// `payload` is the stored JSON text itself, so digits, key order and duplicate keys stay. Only white space differs:
-/// what surrounds the value is cut, and line breaks between its tokens become spaces, since an event is one line.
-/// (Inside a JSON string a raw line break can't occur.)
+/// `payload` is the stored JSON text, so digits, key order and duplicate keys are preserved. Surrounding whitespace is
+/// trimmed, and line breaks between tokens become spaces. (JSON strings cannot contain raw line breaks.)
 ///
-/// # What a confirmation means
-/// The operating system took all bytes of the line. Who reads the other end of a pipe may still lose them; this is
-/// no durable broker.
+/// # Durability
+/// An event is confirmed once the operating system accepts its whole line. The reader of a pipe can still lose it.
 ///
 /// # Errors
-/// | what happened | kind |
+/// | Failure | Kind |
 /// |---|---|
-/// | the line was not begun: closed pipe, full disk, a reader that does not read | `Unavailable` |
+/// | nothing was written: closed pipe, full disk, blocked reader | `Unavailable` |
 /// | part of the line was written, or the flush failed | `Unconfirmed` |
-/// | the payload is not the text of one JSON value | `Rejected` |
+/// | the payload is not a single JSON value | `Rejected` |
 ///
-/// A line that broke off is followed by a line break and later by its copy; readers skip what they can't parse.
+/// A partial line is terminated with a line break and later written again in full. Readers should skip lines they
+/// cannot parse.
 ///
-/// So is one that an earlier process left in a file, when it was killed or had no more room, if the file can be read:
-/// [`with_written`](Self::with_written). Into a pipe nobody can look: a reader that outlives a killed process may see a piece
-/// of a line, and on the same line the next event.
+/// With [`with_written`](Self::with_written), this also applies to a partial line that an earlier process left in a
+/// file after a crash or a full disk. A pipe cannot be inspected, so a reader that outlives a killed process may see a
+/// partial line joined to the next event.
 ///
 /// # Order
-/// Lines are written in the order of the slice and nothing after the first line that fails. After an event that is
-/// `Rejected`, those of the same aggregate in the same call are not begun (`Unavailable`).
+/// Lines are written in slice order, stopping at the first failed write. After a `Rejected` event, later events of its
+/// aggregate in the same call are skipped as `Unavailable`.
 ///
 /// # Cancel safety
-/// Writing happens beside the runtime. When the future is dropped, the write in progress may still complete,
-/// but no later one starts. The next call waits for it.
+/// Writes run on a separate thread. If the future is dropped, the write in progress may still complete, but no later
+/// one starts. The next call waits for it.
 pub struct StdoutPublisher {
     out: Arc<AsyncMutex<Out>>,
     closed: AtomicBool,
@@ -75,15 +74,15 @@ trait Written: Read + Seek + Send {}
 impl<T: Read + Seek + Send> Written for T {}
 
 impl StdoutPublisher {
-    /// How long one call may wait for a reader that does not read: shorter than the relay's default
-    /// `publish_timeout` (30 s), so that the publisher itself still says which lines went out.
+    /// The default time to wait for a blocked reader. It is below the relay's default `publish_timeout` (30 s), so the
+    /// publisher can still report which lines were written.
     pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-    /// Writes to the standard output of the process, past the buffer of [`std::io::stdout`], so that a line counts
-    /// as written only when the operating system has it.
+    /// Writes to standard output, bypassing the buffer of [`std::io::stdout`], so a line counts as written only once
+    /// the operating system has it.
     ///
     /// # Errors
-    /// When the standard output is closed.
+    /// Fails if standard output is closed.
     pub fn new() -> io::Result<Self> {
         #[cfg(unix)]
         let file = {
@@ -108,8 +107,8 @@ impl StdoutPublisher {
         Self { out: Arc::new(AsyncMutex::new(out)), closed: AtomicBool::new(false), timeout: Self::DEFAULT_TIMEOUT }
     }
 
-    /// The file that is written to, opened once more to be read: what follows a line that somebody has left unfinished there
-    /// begins on a line of its own. To be given before the first publish.
+    /// Supplies a read handle to the output file, so that output after a partial line starts on a new line. Call it
+    /// before the first publish.
     #[must_use]
     pub fn with_written(mut self, written: impl Read + Seek + Send + 'static) -> Self {
         if let Some(out) = Arc::get_mut(&mut self.out) {
@@ -118,8 +117,8 @@ impl StdoutPublisher {
         self
     }
 
-    /// How long one call may wait for the reader. Low: a short pause of the reader pauses the route. High: a stuck
-    /// reader is noticed late. Default [`Self::DEFAULT_TIMEOUT`].
+    /// Sets how long one call waits for the reader. A low value pauses the route on brief stalls; a high value delays
+    /// detection of a stuck reader. Default [`Self::DEFAULT_TIMEOUT`].
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;

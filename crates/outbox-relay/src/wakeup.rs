@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use crate::RouteConfig;
 
-/// Wakes an idle route once an interval, at a place of its own within it, so that many relays don't read in step.
+/// Wakes an idle route once per interval, at a random offset so that relays do not poll in lockstep.
 #[derive(Debug, Clone, Copy)]
 pub struct PollWakeup {
     interval: Duration,
@@ -19,8 +19,8 @@ pub struct PollWakeup {
 }
 
 impl PollWakeup {
-    /// Polls every `interval`. One outside of [`RouteConfig::MIN_POLL_INTERVAL`] and [`RouteConfig::MAX_DURATION`] is taken
-    /// as the nearer of the two: at zero an idle route would read without a pause.
+    /// Polls every `interval`, clamped between [`RouteConfig::MIN_POLL_INTERVAL`] and [`RouteConfig::MAX_DURATION`] to
+    /// prevent a busy loop.
     #[must_use]
     pub fn new(interval: Duration) -> Self {
         let interval = interval.clamp(RouteConfig::MIN_POLL_INTERVAL, RouteConfig::MAX_DURATION);

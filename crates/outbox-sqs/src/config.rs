@@ -8,13 +8,14 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, units};
 use serde::Deserialize;
 
-/// SQS answers within tens of milliseconds; with as long a wait for a free slot it stays below the relay's 30 s.
+/// SQS normally responds within tens of milliseconds. With an equal wait for a free slot, this stays below the relay's
+/// 30 s publish timeout.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// TCP and TLS take three round trips; three seconds also cover a slow name server.
+/// Allows for slow DNS resolution and the three round trips of TCP and TLS.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// 160 events under way: at 20 ms a request 8 000 events a second. Each request in flight is one connection.
+/// Allows 160 events in flight, or 8,000 events per second at 20 ms per request. Each request uses one connection.
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 16;
-/// What SQS takes at most, of one message as of one batch:
+/// The SQS size limit for both a message and a batch:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
@@ -29,40 +30,40 @@ const MAX_URL_BYTES: usize = 2048;
 const FIFO_SUFFIX: &str = ".fifo";
 const AWS_DOMAINS: [&str; 3] = [".amazonaws.com", ".amazonaws.com.cn", ".api.aws"];
 
-/// Which queue, how to reach it, and how much is sent at once. Durations and sizes are texts with units when
-/// deserialized.
+/// Queue, connection and concurrency settings. Durations and sizes are strings with units when deserialized.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct SqsConfig {
-    /// The URL of the queue, as `GetQueueUrl` gives it. The queue must exist: the publisher never makes one. A FIFO
-    /// queue is known by the ending `.fifo`. Required.
+    /// The URL of an existing queue, as returned by `GetQueueUrl`. The publisher never creates queues. A `.fifo` suffix
+    /// identifies a FIFO queue. Required.
     pub queue_url: String,
-    /// The AWS region that requests are signed for. Default: the one in `queue_url`, when that is a URL of AWS.
+    /// The AWS region for request signing. Default: the region in `queue_url`, if that is an AWS URL.
     pub region: Option<String>,
-    /// Where requests go, `https://` or `http://`: a VPC endpoint, or a server that speaks SQS. Default: SQS of the
-    /// region for a `queue_url` of AWS, else the host of `queue_url`.
+    /// Endpoint override, `https://` or `http://`, for a VPC endpoint or an SQS-compatible server. Default: the
+    /// regional endpoint for an AWS `queue_url`, otherwise the host of `queue_url`.
     pub endpoint_url: Option<String>,
-    /// The access key; goes with `secret_access_key`. Default none: then a provider of credentials is needed
+    /// The access key; requires `secret_access_key`. Default none: then a credentials provider is needed
     /// ([`SqsPublisher::connect_with`](crate::SqsPublisher::connect_with)).
     pub access_key_id: Option<String>,
-    /// The secret of `access_key_id`. Never shown.
+    /// The secret of `access_key_id`. Always redacted.
     pub secret_access_key: Option<String>,
-    /// The session token of a temporary access key. Never shown. Default none.
+    /// The session token of a temporary access key. Always redacted. Default none.
     pub session_token: Option<String>,
-    /// PEM file of authorities to trust beside the system's; read once, when the publisher is made. Default none.
+    /// PEM file of CA certificates to trust in addition to the system's; read once, when the publisher is made. Default
+    /// none.
     pub ca_file: Option<PathBuf>,
-    /// How long a request may take from connecting to the end of its answer, 100 ms to 1 h; events that are still
-    /// without an answer then are unconfirmed. A call also waits this long for a free slot. Low: copies while SQS is
-    /// slow. High: a lost answer is noticed late. Default [`DEFAULT_REQUEST_TIMEOUT`].
+    /// Total request timeout, including connecting, 100 ms to 1 h. Events without a response by then are unconfirmed. A
+    /// call also waits this long for a free slot. A low value causes duplicates when the destination is slow; a high
+    /// value delays detection of lost acknowledgements. Default [`DEFAULT_REQUEST_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub request_timeout: Duration,
     /// How long a connection with its TLS handshake may take, at most `request_timeout`. Default
     /// [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
-    /// Requests under way at once, over all calls, 1 to 256; a request carries up to 10 events. Low: slow. High: more
-    /// connections, and throttling by SQS. Default [`DEFAULT_MAX_IN_FLIGHT`].
+    /// Maximum concurrent requests across all calls, 1 to 256, each with up to 10 events. A low value limits
+    /// throughput; a high value uses more connections and risks throttling. Default [`DEFAULT_MAX_IN_FLIGHT`].
     pub max_in_flight: usize,
     /// The largest message, body and attributes together, and the largest sum of a batch; 1 KiB to 1 MiB. A larger
     /// event is rejected before sending. Must not exceed the queue's `MaximumMessageSize`. Default
@@ -72,7 +73,7 @@ pub struct SqsConfig {
     /// Name of the header whose value is sent as `MessageGroupId`, which enables fair queuing between tenants. Standard
     /// queues only. Default none.
     pub tenant_header: Option<String>,
-    /// How events are written. Not read from this table, since it belongs to the route. Default plain.
+    /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
 }
@@ -116,7 +117,7 @@ impl fmt::Debug for SqsConfig {
 }
 
 impl SqsConfig {
-    /// The defaults for one queue.
+    /// Creates a default configuration for a queue.
     pub fn new(queue_url: impl Into<String>) -> Self {
         Self { queue_url: queue_url.into(), ..Self::default() }
     }
@@ -128,7 +129,7 @@ impl SqsConfig {
         self
     }
 
-    /// Sets where requests go.
+    /// Sets the endpoint override.
     #[must_use]
     pub fn with_endpoint_url(mut self, url: impl Into<String>) -> Self {
         self.endpoint_url = Some(url.into());
@@ -150,7 +151,7 @@ impl SqsConfig {
         self
     }
 
-    /// Trusts the authorities of a PEM file beside the system's.
+    /// Trusts the CA certificates in a PEM file in addition to the system's.
     #[must_use]
     pub fn with_ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(file.into());
@@ -164,21 +165,21 @@ impl SqsConfig {
         self
     }
 
-    /// Sets how long a connection may take to open.
+    /// Sets the connection timeout.
     #[must_use]
     pub const fn with_connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Sets how many requests are under way at once.
+    /// Sets the maximum number of concurrent requests.
     #[must_use]
     pub const fn with_max_in_flight(mut self, requests: usize) -> Self {
         self.max_in_flight = requests;
         self
     }
 
-    /// Sets the largest message.
+    /// Sets the maximum message size.
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
@@ -192,7 +193,7 @@ impl SqsConfig {
         self
     }
 
-    /// Sets how events are written.
+    /// Sets the message format.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.format = format;

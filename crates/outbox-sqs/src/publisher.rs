@@ -24,7 +24,7 @@ use crate::encode::{Message, encode};
 use crate::lost_answers::LostAnswers;
 use crate::request::Queue;
 
-/// Publishes to one SQS queue. See the [crate's documentation](crate) for what it promises.
+/// Publishes to one SQS queue. See the [crate's documentation](crate) for its guarantees.
 pub struct SqsPublisher {
     config: SqsConfig,
     queue: Queue,
@@ -35,21 +35,21 @@ pub struct SqsPublisher {
 }
 
 impl SqsPublisher {
-    /// Checks the config and makes a client with the access key in it. It does no I/O but reading `ca_file`:
-    /// connections are opened by the first publish or check, so that a relay starts while SQS is away.
+    /// Validates the configuration and creates a client with its access key. The only I/O is reading `ca_file`. The
+    /// first publish or check connects, so a relay can start while SQS is unavailable.
     ///
     /// # Errors
-    /// Everything that is wrong with the config, each with its field; an absent access key too.
+    /// Returns all validation errors, each naming its field. A missing access key is an error.
     pub fn connect(config: SqsConfig) -> Result<Self, Errors<ConfigError>> {
         let credentials = client::credentials(&config);
         Self::over(config, credentials)
     }
 
-    /// Like [`connect`](Self::connect), with credentials that come from a provider: a role, a profile, the machine's
-    /// own. An access key in the config must then be absent.
+    /// Like [`connect`](Self::connect), with a credentials provider such as a role, a profile or instance credentials.
+    /// The configuration must not contain an access key.
     ///
     /// # Errors
-    /// Everything that is wrong with the config, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn connect_with(
         config: SqsConfig,
         credentials: impl ProvideCredentials + 'static,
@@ -61,13 +61,13 @@ impl SqsPublisher {
         Self::over(config, Some(SharedCredentialsProvider::new(credentials)))
     }
 
-    /// Publishes with a client that the caller made, with TLS, credentials, a proxy or an endpoint of their own.
+    /// Uses an existing client with its own TLS, credentials, proxy or endpoint.
     ///
-    /// Of the options, region, endpoint, access key and `ca_file` are not used. The client's retries and its connect
-    /// time-out are replaced for each request.
+    /// Ignores the region, endpoint, access key and `ca_file`. Overrides the client's retry policy and connect timeout
+    /// for each request.
     ///
     /// # Errors
-    /// Everything that is wrong with the options, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Client, options: SqsConfig) -> Result<Self, Errors<ConfigError>> {
         let errors = options.check_publishing();
         if errors.is_empty() { Ok(Self::new(client, options)) } else { Err(errors.into()) }

@@ -12,7 +12,7 @@ use crate::encode::CLOUDEVENTS_PREFIX;
 
 /// Reads a message that a relay published in this format.
 ///
-/// SQS gives out attributes only when it is asked for them: `receive_message().message_attribute_names("All")`.
+/// SQS returns attributes only on request: `receive_message().message_attribute_names("All")`.
 ///
 /// ```no_run
 /// # async fn shows(message: aws_sdk_sqs::types::Message) -> Result<(), Box<dyn std::error::Error>> {
@@ -23,8 +23,7 @@ use crate::encode::CLOUDEVENTS_PREFIX;
 /// ```
 ///
 /// # Errors
-/// [`Unreadable`] names the attribute, or what else it is, and what is wrong with it. The message will be no better when it
-/// comes again.
+/// Returns [`Unreadable`], naming the invalid attribute or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
     let given = message.message_attributes().into_iter().flatten();
     let mut attributes: BTreeMap<&str, &str> =

@@ -1,6 +1,8 @@
-//! What tests of an outbox need: [`expected`] events, for tests of a service; conformance suites, random events to send there and back, an in-memory store and
-//! publisher, a fault proxy, the history checker, certificates, a crypto provider, and launchers of real services. A
-//! development dependency only.
+//! Test support for the outbox. Use it only as a development dependency.
+//!
+//! Service tests can assert on [`expected`] events. The crate also provides conformance suites, random events for
+//! round-trip tests, an in-memory store and publisher, a fault proxy, the history checker, certificates, a crypto
+//! provider and launchers for real services.
 
 pub mod certificates;
 pub mod crypto;

@@ -1,10 +1,9 @@
-//! What every [`Publisher`] must do, as checks that run against each implementation and its real broker.
+//! The conformance suite for [`Publisher`] implementations, run against their real brokers.
 //!
-//! An implementation gives a [`PublisherHarness`] and calls [`publisher_suite!`](crate::publisher_suite!): one named
-//! test for each check. A check panics when the publisher breaks the contract. A capability that is not declared has
-//! its documented refusal checked; what a harness can't do is *not claimed*: the check then prints so instead of
-//! passing silently. Each result is noted under the name of the package and of the module that calls the macro;
-//! `cargo xtask test` makes a table of them.
+//! Implement [`PublisherHarness`] and call [`publisher_suite!`](crate::publisher_suite!) to generate one test per
+//! check. A check panics if the publisher violates the contract. For an undeclared capability, it verifies the
+//! documented refusal. A check that the harness cannot support prints *not claimed* instead of passing silently.
+//! Results are recorded by package and calling module, and `cargo xtask test` prints them as a table.
 
 pub mod delivery;
 pub mod faults;
@@ -35,24 +34,22 @@ pub const EVENT_TYPE: &str = "changed";
 /// The event type whose topic is full in [`PublisherHarness::with_full_topic`].
 pub const FULL_EVENT_TYPE: &str = "full";
 
-/// The longest that any single step may take: a publisher whose waits are bounded answers far sooner.
+/// The timeout for any single step. A publisher with bounded waits returns much sooner.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// How long [`PublisherHarness::impatient`] may take to give up, connecting included.
+/// How long [`PublisherHarness::impatient`] may take to time out, including connecting.
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
 /// How far away a slow broker is, in each direction: another continent. Opening a connection takes a dozen ways.
 const FAR: Duration = Duration::from_millis(100);
 
-/// A fresh destination for one check. Its methods panic when they can't do their work: that is no finding about the
-/// publisher.
+/// Provides a fresh destination for one check. A panic in these methods is a harness failure, not a publisher failure.
 #[async_trait]
 pub trait PublisherHarness: Send + Sync {
-    /// What the adapter's documentation claims.
+    /// The capabilities that the adapter documents.
     fn claims(&self) -> Capabilities;
 
-    /// What the broker counts of an event beside its payload, towards the largest event of [`claims`](Self::claims).
-    /// By default nothing.
+    /// The non-payload bytes that count towards the size limit in [`claims`](Self::claims). Default zero.
     fn overhead(&self, event: &Envelope) -> usize {
         let _ = event;
         0
@@ -61,7 +58,7 @@ pub trait PublisherHarness: Send + Sync {
     /// A new publisher to the destination, which takes all events of [`AGGREGATE_TYPE`] and [`EVENT_TYPE`].
     async fn publisher(&self) -> Arc<dyn Publisher>;
 
-    /// The same with time-outs that let it give up well within [`IMPATIENCE`].
+    /// Like [`publisher`](Self::publisher), with timeouts well within [`IMPATIENCE`].
     async fn impatient(&self) -> Arc<dyn Publisher>;
 
     /// A publisher to a destination that does not exist. `None`: not claimed.
@@ -73,37 +70,36 @@ pub trait PublisherHarness: Send + Sync {
         None
     }
 
-    /// Everything that has arrived since the beginning, in order, once there are at least `count`; what there is
-    /// after [`PATIENCE`].
+    /// Returns all deliveries in order, once there are at least `count` or [`PATIENCE`] has elapsed.
     async fn arrived(&self, count: usize) -> Vec<Arrived>;
 
-    /// Puts a fault between all publishers and the broker; [`Fault::None`] mends it and cuts what the fault has
-    /// spoilt. `false`: not claimed.
+    /// Injects a fault between all publishers and the broker. [`Fault::None`] clears it and closes affected
+    /// connections. Returns `false` if unsupported.
     async fn set_fault(&self, fault: Fault) -> bool;
 
-    /// Texts that must never be shown, such as the password in the URL.
+    /// Strings that must never appear in output, such as the password in the URL.
     fn secrets(&self) -> Vec<String>;
 }
 
-/// What is wrong between the publisher and its broker.
+/// A network fault between the publisher and its broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Nothing.
+    /// No fault.
     None,
     /// Live connections are cut and new ones refused.
     Refuse,
     /// Connections stay open and nothing passes in either direction.
     Blackhole,
-    /// Requests arrive, their answers don't.
+    /// Requests arrive, but responses are dropped.
     CutReplies,
-    /// Everything passes, this much later in each direction.
+    /// Traffic is delayed by this much in each direction.
     Latency(Duration),
 }
 
-/// A message as it came out of the broker.
+/// A message consumed from the broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrived {
-    /// The event id, from where consumers find it.
+    /// The event ID as consumers read it.
     pub event_id: String,
     /// All headers, the event's own and those of the wire format.
     pub headers: BTreeMap<String, String>,
@@ -114,8 +110,8 @@ pub struct Arrived {
 /// Runs all checks of the publisher suite: expands to one `#[tokio::test]` for each, named as the check.
 ///
 /// The argument is the path of an `async fn() -> Option<H>`, or of a function that returns such a future, with
-/// `H: PublisherHarness`, called once for each check. `None` means that the broker is absent; the function says so
-/// itself. The calling crate needs `tokio` with `macros` and `rt-multi-thread`.
+/// `H: PublisherHarness`, called once for each check. `None` means that the broker is unavailable, which the function
+/// must report. The calling crate needs `tokio` with `macros` and `rt-multi-thread`.
 ///
 /// ```ignore
 /// mod contract {

@@ -1,8 +1,8 @@
-//! What every [`Store`] must do, as checks that run against each implementation.
+//! The conformance suite for [`Store`] implementations.
 //!
-//! An implementation gives a [`StoreHarness`] and calls [`store_suite!`](crate::store_suite!): one named test for
-//! each check. A check panics when the store breaks the contract. What a harness can't do is *not claimed*: the
-//! check then prints so instead of passing silently.
+//! Implement [`StoreHarness`] and call [`store_suite!`](crate::store_suite!) to generate one test per check. A check
+//! panics if the store violates the contract. A check that the harness cannot support prints *not claimed* instead of
+//! passing silently.
 
 pub mod ownership;
 pub mod payloads;
@@ -22,29 +22,28 @@ use outbox_core::{
     Store, Unwanted,
 };
 
-/// A fresh outbox for one check. Its methods panic when they can't do their work: that is no finding about the store.
+/// Provides a fresh outbox for one check. A panic in these methods is a harness failure, not a store failure.
 #[async_trait]
 pub trait StoreHarness: Send + Sync {
-    /// A new relay over the outbox: it owns nothing yet and is another one than all before it.
+    /// Returns the store of a new, distinct relay that owns nothing yet.
     async fn relay(&self) -> Arc<dyn Store>;
 
-    /// Writes these events in one transaction, in this order, and commits it. Their identities, in order.
+    /// Writes these events in one transaction, in this order, and commits it. Returns their event IDs in order.
     async fn insert(&self, events: Vec<NewEvent>) -> Vec<EventId>;
 
-    /// Schedules these events in one transaction, in this order, each for its time. Their identities, in order.
+    /// Schedules these events in one transaction, in this order, each for its time. Returns their event IDs in order.
     async fn schedule(&self, events: Vec<(NewEvent, SystemTime)>) -> Vec<EventId>;
 
     /// Opens a producer's transaction.
     async fn begin(&self) -> Box<dyn OpenTransaction>;
 
-    /// Opens a transaction that has locked the row of this event, and its retry row if there is one: nobody else can delete or
-    /// change them before the end.
+    /// Opens a transaction that locks the event and its retry row, if any, against deletes and updates until it ends.
     async fn lock(&self, id: i64) -> Box<dyn OpenTransaction>;
 
-    /// Lets every relay of the route have lived for long enough to count among those that share it.
+    /// Ages every relay of the route enough to count towards shares.
     async fn age_relays(&self, route: &str);
 
-    /// Lets every lease on the route have ended a moment ago, by the database's clock.
+    /// Expires every lease on the route, by the database clock.
     async fn end_leases(&self, route: &str);
 
     /// The committed events, in id order.
@@ -56,7 +55,7 @@ pub trait StoreHarness: Send + Sync {
     /// The dead letters, oldest first.
     async fn dead_letters(&self) -> Vec<StoredDeadLetter>;
 
-    /// As an operator: lets this blocked event go again, without attempts and crashes.
+    /// As an operator: unblocks the event and resets its attempts and crashes.
     async fn unblock(&self, id: i64);
 
     /// As an operator: makes this waiting event due now.
@@ -68,12 +67,12 @@ pub trait StoreHarness: Send + Sync {
     /// As an operator: removes this event and nothing else; its retry row may stay behind.
     async fn delete_event(&self, id: i64);
 
-    /// Writes and commits an event under an unused id of the caller's choice, whatever the sequence says: what
-    /// producers can't do. Its identity, or `None`: not claimed.
+    /// Commits an event with an explicit, unused row ID, bypassing the sequence, which producers cannot do. Returns its
+    /// event ID, or `None` if unsupported.
     async fn insert_with_id(&self, id: i64, event: NewEvent) -> Option<EventId>;
 }
 
-/// A transaction beside the relays, a producer's mostly. Dropped, it rolls back.
+/// A transaction concurrent with the relays, usually a producer's. Rolls back on drop.
 #[async_trait]
 pub trait OpenTransaction: Send {
     /// Writes an event, whose id is taken now, without committing.
@@ -89,22 +88,22 @@ pub trait OpenTransaction: Send {
 /// A committed event, as the table has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredEvent {
-    /// Its row.
+    /// The row ID.
     pub id: i64,
-    /// Its identity.
+    /// The event ID.
     pub event_id: EventId,
 }
 
 /// A retry row.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredRetry {
-    /// The event's row.
+    /// The row ID.
     pub id: i64,
-    /// Charged attempts.
+    /// The number of attempts used.
     pub attempts: u32,
-    /// Charged crashes.
+    /// The number of crashes attributed to the event.
     pub crashes: u32,
-    /// It waits for an operator.
+    /// The event is blocked until an operator acts.
     pub blocked: bool,
     /// Name of the last error's kind.
     pub kind: String,
@@ -115,23 +114,23 @@ pub struct StoredRetry {
 /// A dead letter.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredDeadLetter {
-    /// The event's identity.
+    /// The event ID.
     pub event_id: EventId,
     /// The event's payload, as it was written.
     pub payload: Payload,
-    /// Charged attempts.
+    /// The number of attempts used.
     pub attempts: u32,
     /// Name of the error's kind.
     pub kind: String,
-    /// Why.
+    /// The error message.
     pub reason: String,
 }
 
 /// Runs all checks of the store suite: expands to one `#[tokio::test]` for each, named as the check.
 ///
-/// The argument is the path of an `async fn() -> Option<H>`, or of a function that returns such a future, with `H: StoreHarness`, called once for each check.
-/// `None` means that the service is absent; the function says so itself. The calling crate needs `tokio` with
-/// `macros` and `rt-multi-thread`.
+/// The argument is the path of an `async fn() -> Option<H>`, or of a function that returns such a future, with
+/// `H: StoreHarness`, called once for each check. `None` means that the service is unavailable, which the function must
+/// report. The calling crate needs `tokio` with `macros` and `rt-multi-thread`.
 ///
 /// ```ignore
 /// mod contract {

@@ -19,10 +19,9 @@ use crate::sign::Keys;
 
 /// Standard Webhooks advises 15 to 30 seconds; with the wait for a connection it stays below the relay's 30 s.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// A healthy endpoint shakes hands within a second; five also cover a slow name server.
+/// Allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// One connection each. A receiver of modest size serves so many at once; at 50 ms a request they are 640 events a
-/// second.
+/// Each request uses one connection. Suits a modest receiver and allows 640 events per second at 50 ms per request.
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 32;
 /// nginx's default for `client_max_body_size`.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
@@ -36,23 +35,23 @@ const MAX_MESSAGE_BYTES: usize = 512 * 1024 * 1024;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Signing {
-    /// As Standard Webhooks says, with each key of `secret`. The default.
+    /// Standard Webhooks signatures, one per key in `secret`. The default.
     #[default]
     Standard,
-    /// Not at all, for an endpoint that knows its callers by a secret URL, a header or a client certificate.
+    /// No signature, for endpoints that authenticate with a secret URL, a header or a client certificate.
     None,
 }
 
-/// Whether connections may go to addresses that are not of the public Internet.
+/// Whether connections may go to non-public IP addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum PrivateAddresses {
-    /// They may. The default, since the host is the operator's own choice and most often a neighbour.
+    /// Allows them. The default, because the operator chooses the host and it is usually internal.
     #[default]
     Allow,
-    /// They may not: loopback, private, link-local (metadata services), shared, multicast, reserved, in IPv4, IPv6 and
-    /// IPv4 inside IPv6. Each connection is judged by the address that it then goes to.
+    /// Refuses loopback, private, link-local (metadata services), shared, multicast and reserved addresses in IPv4,
+    /// IPv6 and IPv4 embedded in IPv6. The address of each connection is checked.
     Refuse,
 }
 
@@ -61,58 +60,56 @@ pub enum PrivateAddresses {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum PlainHttp {
-    /// Only to this machine; the address is checked at each connection. The default.
+    /// Only on loopback; the address is checked at each connection. The default.
     #[default]
     Loopback,
-    /// Anywhere: whoever is on the way reads and changes events, the signature notwithstanding for reading.
+    /// Any host. Intermediaries can read and modify events; signatures provide no confidentiality.
     Anywhere,
 }
 
-/// Where events go and how. Durations and sizes are texts with units when deserialized.
+/// Webhook publisher settings. Durations and sizes are strings with units when deserialized.
 #[derive(Clone, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct WebhookConfig {
-    /// `https://host/path`. The path may hold `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and
-    /// `{header:NAME}`; data is percent-encoded and never leaves its segment. Path and query are never shown. No
-    /// default.
+    /// `https://host/path`. The path may hold `{event_type}`, `{aggregate_type}`, `{aggregate_id}` and `{header:NAME}`;
+    /// data is percent-encoded and never leaves its segment. Path and query are always redacted. No default.
     pub url: String,
     /// Secrets of Standard Webhooks (`whsec_` and base64 of 24 to 64 bytes), separated by white space; up to eight.
-    /// Each request carries a signature by each, so that a receiver can change over. No default.
+    /// Each request carries one signature per secret, to allow rotation. No default.
     pub secret: String,
     /// Whether requests are signed. Default [`Signing::Standard`].
     pub signing: Signing,
     /// The header `authorization` of each request, such as `Bearer …`. Default none.
     pub authorization: Option<String>,
-    /// More headers of each request; their values are secret too. They win over an event's own headers of the same
-    /// name. Default none.
+    /// Additional headers for every request. Values are treated as secrets and override event headers of the same name.
+    /// Default none.
     pub headers: BTreeMap<String, String>,
-    /// How long a request may take from its connection to the head of its answer; then it is unconfirmed. Low: copies
-    /// while the endpoint is slow. High: a lost answer is noticed late. Default [`DEFAULT_REQUEST_TIMEOUT`].
+    /// Time from obtaining a connection to receiving the response headers, after which the event is unconfirmed. A low
+    /// value causes duplicates when the destination is slow; a high value delays detection of lost acknowledgements.
+    /// Default [`DEFAULT_REQUEST_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub request_timeout: Duration,
     /// How long a connection may take: resolving, connecting and TLS together. Default [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
-    /// Requests under way at once, each on its own connection, 1 to 1024. Low: fewer events a second. High: a receiver
-    /// that is flooded. Default [`DEFAULT_MAX_IN_FLIGHT`].
+    /// Maximum concurrent requests, each on its own connection, 1 to 1024. A low value limits throughput; a high value
+    /// can overload the receiver. Default [`DEFAULT_MAX_IN_FLIGHT`].
     pub max_in_flight: usize,
-    /// The largest body that is sent; a larger event is rejected before sending. Default
-    /// [`DEFAULT_MAX_MESSAGE_BYTES`].
+    /// Maximum body size; a larger event is rejected before sending. Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
-    /// Whether connections may go to addresses that are not of the public Internet. Default
-    /// [`PrivateAddresses::Allow`].
+    /// Whether connections may go to non-public IP addresses. Default [`PrivateAddresses::Allow`].
     pub private_addresses: PrivateAddresses,
     /// Where `http://` is accepted. Default [`PlainHttp::Loopback`].
     pub plain_http: PlainHttp,
-    /// PEM file of authorities to trust beside the system's. Default none.
+    /// PEM file of CA certificates to trust in addition to the system's. Default none.
     pub ca_file: Option<PathBuf>,
-    /// PEM file of the client certificate and its chain; goes with `key_file`. Default none.
+    /// PEM file of the client certificate and its chain; requires `key_file`. Default none.
     pub cert_file: Option<PathBuf>,
-    /// PEM file of the client's private key; goes with `cert_file`. Default none.
+    /// PEM file of the client's private key; requires `cert_file`. Default none.
     pub key_file: Option<PathBuf>,
-    /// How events are written. Not a key of this table in a file: a route has one format, whatever its broker.
+    /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
 }
@@ -159,7 +156,7 @@ impl fmt::Debug for WebhookConfig {
 }
 
 impl WebhookConfig {
-    /// The defaults for one URL and secret.
+    /// Creates a default configuration for a URL and secret.
     pub fn new(url: impl Into<String>, secret: impl Into<String>) -> Self {
         Self { url: url.into(), secret: secret.into(), ..Self::default() }
     }
@@ -192,21 +189,21 @@ impl WebhookConfig {
         self
     }
 
-    /// Sets how long a connection may take.
+    /// Sets the connection timeout.
     #[must_use]
     pub const fn with_connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Sets how many requests are under way at once.
+    /// Sets the maximum number of concurrent requests.
     #[must_use]
     pub const fn with_max_in_flight(mut self, requests: usize) -> Self {
         self.max_in_flight = requests;
         self
     }
 
-    /// Sets the largest body.
+    /// Sets the maximum body size.
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
@@ -227,14 +224,14 @@ impl WebhookConfig {
         self
     }
 
-    /// Trusts the authorities of a PEM file beside the system's.
+    /// Trusts the CA certificates in a PEM file in addition to the system's.
     #[must_use]
     pub fn with_ca_file(mut self, file: impl Into<PathBuf>) -> Self {
         self.ca_file = Some(file.into());
         self
     }
 
-    /// Authenticates by a client certificate (PEM) and its private key (PEM).
+    /// Authenticates with a client certificate (PEM) and its private key (PEM).
     #[must_use]
     pub fn with_client_certificate(mut self, cert: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
         self.cert_file = Some(cert.into());
@@ -242,7 +239,7 @@ impl WebhookConfig {
         self
     }
 
-    /// Sets how events are written.
+    /// Sets the message format.
     #[must_use]
     pub fn with_format(mut self, format: Format) -> Self {
         self.format = format;

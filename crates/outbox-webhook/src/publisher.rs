@@ -30,14 +30,14 @@ use crate::scope::Scope;
 use crate::sign::Keys;
 use crate::tls::TlsSource;
 
-/// How long an event of a batch waits for its turn. With both time-outs it is what a publish takes at most, so it is
-/// small enough for the relay's 30 s and large enough for a window of events at a receiver of usual speed.
+/// How long an event waits for a request slot. This plus both timeouts bounds a publish. It fits the relay's 30 s
+/// publish timeout and lets a typical receiver process a full window.
 pub const TURN_PATIENCE: Duration = Duration::from_secs(8);
 /// Servers close idle connections after five seconds and more (Node.js: `keepAliveTimeout`). A request that meets such
 /// a close is unconfirmed, so the connection is given up before.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Publishes to one endpoint. See the [crate's documentation](crate) for what it promises.
+/// Publishes to one endpoint. See the [crate's documentation](crate) for its guarantees.
 pub struct WebhookPublisher {
     config: WebhookConfig,
     rules: Rules,
@@ -54,11 +54,11 @@ pub struct WebhookPublisher {
 }
 
 impl WebhookPublisher {
-    /// Checks the config. It does no I/O: files are read and connections made by the first publish or check, so that a
-    /// relay starts while the endpoint is down.
+    /// Validates the configuration without I/O. The first publish or check reads files and connects, so a relay can
+    /// start while the endpoint is down.
     ///
     /// # Errors
-    /// Everything that is wrong with the config, each with its field.
+    /// Returns all validation errors, each naming its field.
     pub fn connect(config: WebhookConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_requests(), config.check_connecting()) {
             (Ok((rules, keys)), Ok((reach, files))) => {
@@ -80,15 +80,15 @@ impl WebhookPublisher {
         }
     }
 
-    /// Publishes over a client that the caller built, with TLS, credentials or a proxy of their own.
+    /// Uses an existing client with its own TLS, credentials or proxy.
     ///
-    /// Of the options, `ca_file`, `cert_file`, `key_file` and `plain_http` are not used, and `connect_timeout` bounds
-    /// the wait for a connection from outside. The client must not follow redirects or decompress by layers of its own.
-    /// [`Publisher::check`] makes no connection then: it tells what the answers so far say.
+    /// Ignores `ca_file`, `cert_file`, `key_file` and `plain_http`. `connect_timeout` still bounds the wait for a
+    /// connection. The client must not follow redirects or decompress responses. [`Publisher::check`] does not connect;
+    /// it reports on previous responses.
     ///
     /// # Errors
-    /// Everything that is wrong with the options, each with its field; `private_addresses = "refuse"`, which only the
-    /// client's own connector could keep.
+    /// Returns all validation errors, each naming its field. `private_addresses = "refuse"` is an error, because only
+    /// the client's connector could enforce it.
     pub fn from_client<C>(client: Client<C, Full<Bytes>>, options: WebhookConfig) -> Result<Self, Errors<ConfigError>>
     where
         C: Connect + Clone + Send + Sync + 'static,
@@ -139,12 +139,11 @@ impl WebhookPublisher {
         }
     }
 
-    /// Looks closer than [`Publisher::check`], for a command that an operator runs: whether what listens at the endpoint
-    /// speaks HTTP at all, and not, say, PostgreSQL at a port that was mistaken. It sends `OPTIONS *`, which a server
-    /// answers by itself, and no event. Over a client that the caller built it is the same as the check.
+    /// Extends [`Publisher::check`] for operator commands by verifying that the endpoint speaks HTTP, which detects a
+    /// wrong port. Sends `OPTIONS *` and no event. With a supplied client, it is the same as the check.
     ///
     /// # Errors
-    /// Those of the check; `Misconfigured` when the answer is not HTTP's.
+    /// Returns the errors of the check, or `Misconfigured` if the response is not HTTP.
     pub async fn examine(&self) -> Result<(), PublishError> {
         self.check().await?;
         let (Some(connector), endpoint) = (&self.connector, &self.rules.endpoint) else { return Ok(()) };

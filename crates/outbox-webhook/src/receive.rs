@@ -6,13 +6,13 @@ use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
 use crate::encode::{ATTRIBUTE_PREFIX, is_control};
 
-/// Reads a request that a relay sent in this format, from its headers and its whole body. Any server that has the headers as
-/// `http::HeaderMap` will do, such as axum and hyper.
+/// Decodes a request that a relay sent in this format, from its headers and complete body. Works with any server that
+/// uses `http::HeaderMap`, such as axum or hyper.
 ///
-/// **Verify the signature first**, by the rules of Standard Webhooks: nothing here tells who has sent the request.
+/// **Verify the Standard Webhooks signature first**: this function does not authenticate the sender.
 ///
-/// Headers that steer connections, and those of the signature, are left out. What the relay's config adds to each request
-/// is among the event's own headers, and names are in lower case.
+/// Connection and signature headers are omitted. Headers added by the relay's configuration appear among the event's
+/// own. Names are lowercase.
 ///
 /// ```
 /// # fn shows(headers: &hyper::HeaderMap, body: bytes::Bytes) -> Result<(), Box<dyn std::error::Error>> {
@@ -23,7 +23,7 @@ use crate::encode::{ATTRIBUTE_PREFIX, is_control};
 /// ```
 ///
 /// # Errors
-/// [`Unreadable`] names the header, or what else it is, and what is wrong with it. To be answered with 400.
+/// Returns [`Unreadable`], naming the invalid header or other part. Respond with status 400.
 pub fn receive(format: &Format, headers: &HeaderMap, body: Bytes) -> Result<Received, Unreadable> {
     let own = headers.iter().filter(|(name, _)| !is_control(name.as_str()));
     format.read(

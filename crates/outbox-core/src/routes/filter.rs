@@ -6,8 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{InvalidPattern, Pattern};
 
-/// Which events a route matches: those whose aggregate type is matched by one of the first patterns *and* whose event
-/// type is matched by one of the second. An empty list matches all. The default matches every event.
+/// Selects the events of a route. An event matches if its aggregate type *and* its event type each match a pattern in
+/// the corresponding list. An empty list matches everything, as does the default filter.
 ///
 /// ```
 /// use outbox_core::Filter;
@@ -29,10 +29,10 @@ pub struct Filter {
 }
 
 impl Filter {
-    /// Chooses the patterns over aggregate types.
+    /// Sets the aggregate type patterns.
     ///
     /// # Errors
-    /// The first text that is no pattern.
+    /// Fails on the first invalid pattern.
     pub fn aggregate_types<T: Into<String>>(
         mut self,
         patterns: impl IntoIterator<Item = T>,
@@ -41,10 +41,10 @@ impl Filter {
         Ok(self)
     }
 
-    /// Chooses the patterns over event types.
+    /// Sets the event type patterns.
     ///
     /// # Errors
-    /// The first text that is no pattern.
+    /// Fails on the first invalid pattern.
     pub fn event_types<T: Into<String>>(
         mut self,
         patterns: impl IntoIterator<Item = T>,

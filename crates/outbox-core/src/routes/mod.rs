@@ -14,10 +14,11 @@ pub use self::filter::Filter;
 use self::filter::{is_star, overlap};
 pub use self::pattern::{InvalidPattern, Pattern};
 
-/// The most routes of one relay. Each has a reader, a window and at least three database connections of its own.
+/// The maximum number of routes per relay. Each has a reader, a window and at least three database connections of its
+/// own.
 pub const MAX_ROUTES: usize = 32;
 
-/// The most patterns in one list. PostgreSQL compares each row with them one by one.
+/// The maximum number of patterns in one list. PostgreSQL compares each row with them one by one.
 pub const MAX_PATTERNS: usize = 100;
 
 /// A route's name and filter.
@@ -31,7 +32,7 @@ struct Named {
 
 /// The routes of a relay in their order. An event goes to the first one whose filter matches it, and to no other.
 ///
-/// Cheap to clone. Serialized it is what relays compare to find out whether they have the same routes.
+/// Cheap to clone. Relays compare the serialized form to check that they have the same routes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "Vec<Named>")]
 pub struct Routes(Arc<[Named]>);
@@ -42,49 +43,49 @@ impl Serialize for Routes {
     }
 }
 
-/// What is wrong with a list of routes.
+/// A validation error in a list of routes.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum InvalidRoutes {
-    /// There is none.
+    /// The list is empty.
     #[error("at least one route is required")]
     None,
     /// More than [`MAX_ROUTES`].
     #[error("too many routes: {routes}, at most {MAX_ROUTES}")]
     TooMany {
-        /// How many.
+        /// The number of routes.
         routes: usize,
     },
-    /// Two have the same name.
+    /// Two routes have the same name.
     #[error("`{name}` is the name of an earlier route")]
     Name {
-        /// The later one, counted from 0.
+        /// The zero-based index of the later route.
         route: usize,
-        /// The earlier one.
+        /// The index of the earlier route.
         earlier: usize,
-        /// Their name.
+        /// The duplicate name.
         name: String,
     },
     /// More than [`MAX_PATTERNS`] in one list.
     #[error("too many patterns in one list: {patterns}, at most {MAX_PATTERNS}")]
     Patterns {
-        /// The route, counted from 0.
+        /// The zero-based route index.
         route: usize,
-        /// How many.
+        /// The number of patterns.
         patterns: usize,
     },
-    /// Earlier routes take everything that it matches.
+    /// Earlier routes match every event that this route matches.
     #[error("is unreachable: {by} {verb} everything that it matches", by = taken_by(.by), verb = if .by.len() == 1 { "takes" } else { "take" })]
     Unreachable {
-        /// The route, counted from 0.
+        /// The zero-based route index.
         route: usize,
-        /// The names of the routes that leave nothing to it.
+        /// The names of the routes that shadow it.
         by: Vec<String>,
     },
 }
 
 impl InvalidRoutes {
-    /// The route that is to blame, counted from 0; `None` when it is the list.
+    /// The zero-based route index, or `None` if the error concerns the whole list.
     #[must_use]
     pub const fn route(&self) -> Option<usize> {
         match self {
@@ -100,10 +101,10 @@ fn taken_by(names: &[String]) -> String {
 }
 
 impl Routes {
-    /// Puts routes in order.
+    /// Creates an ordered list of routes.
     ///
     /// # Errors
-    /// Everything that is wrong, not only the first.
+    /// Returns all validation errors.
     pub fn new<T: Into<String>>(routes: impl IntoIterator<Item = (T, Filter)>) -> Result<Self, Errors<InvalidRoutes>> {
         let named = |(name, filter): (T, Filter)| Named { name: name.into(), filter };
         Ok(Self::checked(routes.into_iter().map(named).collect())?)
@@ -136,7 +137,7 @@ impl Routes {
         if errors.is_empty() { Ok(Self(routes.into())) } else { Err(errors) }
     }
 
-    /// How many; at least one.
+    /// The number of routes, at least one.
     #[must_use]
     #[expect(clippy::len_without_is_empty, reason = "there is always one")]
     pub fn len(&self) -> usize {
@@ -155,20 +156,20 @@ impl Routes {
         Some(Selection { routes: self.clone(), place })
     }
 
-    /// The place of the route that takes events of these types; `None` when none does.
+    /// Returns the index of the first route that matches these types, if any.
     #[must_use]
     pub fn place_of(&self, aggregate_type: &str, event_type: &str) -> Option<usize> {
         self.0.iter().position(|route| route.filter.matches(aggregate_type, event_type))
     }
 
-    /// Whether no event is left over.
+    /// Whether every possible event matches a route.
     #[must_use]
     pub fn match_all(&self) -> bool {
         self.0.iter().any(|route| route.filter.matches_all())
     }
 
-    /// Pairs of routes, by place, between which events of one aggregate may be divided by their types: those are not
-    /// ordered against each other.
+    /// Returns the index pairs of routes that may split one aggregate's events by type. Order is not preserved across
+    /// routes.
     #[must_use]
     pub fn splits(&self) -> Vec<(usize, usize)> {
         let divide = |first: &Filter, second: &Filter| {
@@ -183,7 +184,7 @@ impl Routes {
         pairs.filter(|(first, second)| divide(&self.0[*first].filter, &self.0[*second].filter)).collect()
     }
 
-    /// In one line, how these routes differ from those that are in force.
+    /// Describes in one line how these routes differ from the active ones.
     #[must_use]
     pub fn difference(&self, in_force: &Self) -> String {
         let mut parts = Vec::new();
@@ -265,13 +266,13 @@ impl Selection {
         &self.routes
     }
 
-    /// The route's place among them, counted from 0.
+    /// The zero-based route index.
     #[must_use]
     pub const fn place(&self) -> usize {
         self.place
     }
 
-    /// Whether an event of these types is one of them.
+    /// Whether the route receives events of these types.
     #[must_use]
     pub fn takes(&self, aggregate_type: &str, event_type: &str) -> bool {
         self.routes.place_of(aggregate_type, event_type) == Some(self.place)

@@ -7,35 +7,35 @@ use thiserror::Error;
 
 use crate::MAX_NAME_BYTES;
 
-/// A pattern over aggregate types or event types: `*` stands for any run of characters, the empty one included;
-/// everything else stands for itself. Upper and lower case differ.
+/// A case-sensitive pattern for aggregate types or event types. `*` matches zero or more characters; all other
+/// characters are literal.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Pattern(String);
 
-/// Why a text is no pattern.
+/// A pattern validation error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum InvalidPattern {
-    /// It is empty, and names never are.
+    /// The pattern is empty, which no name can be.
     #[error("is empty; use `*` to match all names")]
     Empty,
-    /// It is longer than a name may be, so it could match none.
+    /// The pattern exceeds the maximum name length.
     #[error("has {bytes} bytes; names are limited to {MAX_NAME_BYTES}")]
     Long {
         /// Its length.
         bytes: usize,
     },
-    /// It holds NUL, which no name in PostgreSQL does.
+    /// The pattern contains NUL, which PostgreSQL cannot store.
     #[error("must not contain NUL")]
     Nul,
 }
 
 impl Pattern {
-    /// Checks a pattern.
+    /// Validates a pattern.
     ///
     /// # Errors
-    /// [`InvalidPattern`]: it could match no name.
+    /// Returns [`InvalidPattern`] if it could never match a name.
     pub fn new(text: impl Into<String>) -> Result<Self, InvalidPattern> {
         let text = text.into();
         if text.is_empty() {
@@ -51,13 +51,13 @@ impl Pattern {
         Ok(Self(text))
     }
 
-    /// As it was written.
+    /// Returns the original string.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether it stands for this name.
+    /// Whether the pattern matches `name`.
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
         let Some((head, rest)) = self.0.split_once('*') else { return self.0 == name };
@@ -67,14 +67,14 @@ impl Pattern {
         between.split('*').all(|part| left.find(part).map(|at| left = &left[at + part.len()..]).is_some())
     }
 
-    /// Whether it stands for every name for which `other` does.
+    /// Whether the pattern matches every name that `other` matches.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         // A `*` of the other stands for anything, so only a `*` of this one may take it in.
         self.matches(&other.0)
     }
 
-    /// Whether there could be a name for which both stand.
+    /// Whether some name could match both patterns.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.0.as_bytes(), other.0.as_bytes());

@@ -12,8 +12,8 @@ use thiserror::Error;
 use super::{Message, own_headers, percent_encode};
 use crate::{Envelope, Payload, rfc3339_micros};
 
-/// The `source` when none is set: a relative reference, as the specification's own examples have it. Event ids are
-/// unique everywhere, so `source` and `id` together are whatever this is.
+/// The default `source`: a relative reference, as in the specification's examples. Event IDs are globally unique, so
+/// the pair of `source` and `id` is unique for any source.
 pub const DEFAULT_SOURCE: &str = "/outbox";
 
 /// The longest `source`, in bytes: the same bound as for all names that travel with an event.
@@ -28,7 +28,7 @@ pub(super) fn is_structured(content_type: &str) -> bool {
     content_type.trim_ascii_start().get(..START.len()).is_some_and(|start| start.eq_ignore_ascii_case(START))
 }
 
-/// Where the attributes stand.
+/// The CloudEvents content mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CloudEventsMode {
     /// Attributes in headers, body = payload bytes. An event whose payload is a CloudEvent itself is sent as in
@@ -58,13 +58,14 @@ pub enum CloudEventsMode {
 /// percent-encoded as a whole: each such character and each `%`. Any other value stays as it is, also with `%` in it:
 /// consumers read the same value in both modes. (So a consumer can't tell `a%0Ab` from `a`, line feed, `b`.)
 ///
-/// # Own headers
-/// They travel beside the attributes, `traceparent` too. One whose name begins with the attribute prefix of the
-/// protocol, in any case and with `-`, `_` or `:` behind it, is left out: consumers would take it for an attribute.
+/// # Event headers
+/// These are sent alongside the attributes, including `traceparent`. A header whose name starts with the protocol's
+/// attribute prefix, in any case and followed by `-`, `_` or `:`, is omitted, because consumers would read it as an
+/// attribute.
 ///
 /// # Structured mode
-/// A JSON payload is put into `data` as its bytes are, found to be JSON by a scan that keeps no tree. Everything else
-/// is in `data_base64`.
+/// A JSON payload is validated without building a tree and embedded in `data` byte for byte. Other payloads go in
+/// `data_base64`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CloudEvents {
     mode: CloudEventsMode,
@@ -77,26 +78,26 @@ impl Default for CloudEvents {
     }
 }
 
-/// A text can't be the `source` of CloudEvents.
+/// An invalid CloudEvents `source`.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum InvalidSource {
-    /// CloudEvents requires one.
+    /// The source is empty.
     #[error("the source must not be empty")]
     Empty,
     /// It is longer than [`MAX_SOURCE_BYTES`].
     #[error("the source must be at most {MAX_SOURCE_BYTES} bytes, got {bytes}")]
     Long {
-        /// Its length in bytes of UTF-8.
+        /// Its length in UTF-8 bytes.
         bytes: usize,
     },
-    /// It holds a character that a URI can't have there.
+    /// The source contains a character that a URI does not allow at that position.
     #[error("the source must be a URI or a path such as `/orders`; {found:?} must be percent-encoded as %XX")]
     Character {
         /// The first such character.
         found: char,
     },
-    /// What stands before the first colon is no scheme.
+    /// The part before the first colon is not a valid scheme.
     #[error(
         "the source must be a URI or a path such as `/orders`; the part before its first `:` is not a valid scheme"
     )]
@@ -104,10 +105,10 @@ pub enum InvalidSource {
 }
 
 impl CloudEvents {
-    /// Settings with a `source`: a URI reference (RFC 3986) that names this system, best an absolute URI.
+    /// Creates settings with a `source`: a URI reference (RFC 3986) that identifies this system, preferably absolute.
     ///
     /// # Errors
-    /// [`InvalidSource`] when it is empty, too long or no URI reference.
+    /// Returns [`InvalidSource`] if it is empty, too long or not a URI reference.
     pub fn new(mode: CloudEventsMode, source: impl Into<String>) -> Result<Self, InvalidSource> {
         let source = source.into();
         check_source(&source)?;
@@ -120,7 +121,7 @@ impl CloudEvents {
         self
     }
 
-    /// Where the attributes stand.
+    /// The CloudEvents content mode.
     #[must_use]
     pub const fn mode(&self) -> CloudEventsMode {
         self.mode

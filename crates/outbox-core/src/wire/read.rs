@@ -23,41 +23,42 @@ use crate::{EventId, Headers};
 /// How the content type of several CloudEvents in one message begins, which the relay never writes.
 const BATCH: &str = "application/cloudevents-batch";
 
-/// An event as a consumer gets it.
+/// An event decoded by a consumer.
 ///
-/// It has all that an [`Envelope`](crate::Envelope) has but the place in the outbox's order, which is not sent.
+/// Has the data of an [`Envelope`](crate::Envelope) except the row ID, which is not sent.
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Received {
-    /// The event's identity, the same in every copy: the key of the inbox.
+    /// The event ID, identical in every delivery. Use it as the inbox key.
     pub event_id: EventId,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
-    /// What kind of thing the event is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Which one.
+    /// The aggregate ID.
     pub aggregate_id: String,
-    /// When the inserting transaction began. Never an order. CloudEvents can't say it before the year 0 and after 9999.
+    /// Start time of the inserting transaction. Do not use it for ordering. CloudEvents omits it outside years 0 to
+    /// 9999.
     pub created_at: Option<SystemTime>,
-    /// The event's own headers, `traceparent` among them, and what others have added on the way.
+    /// The event's own headers, including `traceparent`, and any added in transit.
     pub headers: Headers,
-    /// What the payload is. Empty when the message does not say it.
+    /// The media type of the payload, or empty if the message has none.
     pub content_type: String,
     /// The body, byte for byte as it was written.
     pub payload: Bytes,
 }
 
 impl Received {
-    /// A header by its name in any letter case: HTTP makes all names lower case. The exact name comes first.
+    /// Looks up a header case-insensitively, because HTTP lowercases names. Prefers an exact match.
     #[must_use]
     pub fn header(&self, name: &str) -> Option<&str> {
         find_header(&self.headers, name).map(|(_, value)| value.as_str())
     }
 
-    /// Reads the payload as JSON.
+    /// Deserializes the payload as JSON.
     ///
     /// # Errors
-    /// [`Unreadable`] when it is not the JSON of a `T`; the source says where.
+    /// Returns [`Unreadable`] if the payload does not match `T`. Its source gives the position.
     pub fn json<'a, T: Deserialize<'a>>(&'a self) -> Result<T, Unreadable> {
         let read = serde_json::from_slice(&self.payload);
         read.map_err(|error| Unreadable::new("the payload", "is not the expected JSON").with_source(error))
@@ -80,8 +81,7 @@ impl fmt::Debug for Received {
     }
 }
 
-/// A message that is no event in the format that was expected. The text names the part and what is wrong with it, and
-/// shows nothing of its value.
+/// A message that is not a valid event in the expected format. Names the invalid part without quoting its value.
 #[derive(Debug, Error)]
 #[error("{part} {problem}")]
 pub struct Unreadable {
@@ -97,7 +97,7 @@ impl Unreadable {
         Self { part: part.into(), problem: problem.into(), source: None }
     }
 
-    /// Keeps the error behind it.
+    /// Attaches the underlying cause.
     #[must_use]
     pub fn with_source(mut self, source: impl Into<Box<dyn Error + Send + Sync>>) -> Self {
         self.source = Some(source.into());

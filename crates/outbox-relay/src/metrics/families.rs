@@ -1,18 +1,18 @@
 //! The metrics by name: an external contract. `docs/metrics.md` is checked against this list.
 
-/// What a family is for whatever collects it.
+/// The Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FamilyKind {
-    /// It only grows until the process ends.
+    /// A value that only increases until the process exits.
     Counter,
-    /// A value now.
+    /// A current value.
     Gauge,
-    /// Counts of durations up to each of some bounds.
+    /// Durations counted in cumulative buckets.
     Histogram,
 }
 
 impl FamilyKind {
-    /// As the text format says it.
+    /// Returns the name in the text exposition format.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -23,17 +23,17 @@ impl FamilyKind {
     }
 }
 
-/// All samples of one name.
+/// A metric family: all samples with one name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Family {
     /// The name.
     pub name: &'static str,
-    /// What it is.
+    /// The Prometheus metric type.
     pub kind: FamilyKind,
     /// Its labels.
     pub labels: &'static [&'static str],
-    /// What it says, in one line.
+    /// The one-line description.
     pub help: &'static str,
 }
 
@@ -46,7 +46,7 @@ macro_rules! families {
             help: $help,
         };)*
 
-        /// Every family that there can be, in the order in which they are shown.
+        /// All metric families, in output order.
         pub const FAMILIES: &[Family] = &[$($constant),*];
     };
 }

@@ -1,5 +1,5 @@
-//! The relay's metrics as Prometheus text (format 0.0.4): what `/metrics` of the binary answers, for those who run the
-//! engine inside a service of their own.
+//! Renders the relay's metrics in Prometheus text format 0.0.4, so an embedding service can serve the same `/metrics`
+//! as the binary.
 //!
 //! ```
 //! use outbox_relay::metrics::{CONTENT_TYPE, Outside, render};
@@ -9,8 +9,7 @@
 //! # }
 //! ```
 //!
-//! The writer is our own: the values are atomics already, and no label needs a registry.
-//! `docs/metrics.md` is the list of all families.
+//! Values are read from atomics, without a registry. `docs/metrics.md` lists all families.
 
 mod families;
 mod text;
@@ -27,7 +26,7 @@ pub use crate::telemetry::recorded::{MAX_EVENT_TYPES, OTHER};
 use crate::telemetry::{DestinationState, histogram};
 use crate::{RelayHealth, RouteHealth};
 
-/// The type of the text, for the answer's header.
+/// The `Content-Type` of the response.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The label `route` of what belongs to the whole outbox and not to one of its routes.
@@ -37,15 +36,15 @@ const ALL_ROUTES: &str = "*";
 const DEAD_KINDS: [&str; 5] =
     ["crash", "undecodable", ErrorKind::Failed.as_str(), ErrorKind::Rejected.as_str(), ErrorKind::Unconfirmed.as_str()];
 
-/// What the engine does not know itself. What is `None` is left out.
+/// Values supplied from outside the engine. Fields that are `None` are omitted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outside {
-    /// Whether the doorbell listens; `None` without a doorbell.
+    /// Whether the relay is listening for commit notifications; `None` if it only polls.
     pub listener_up: Option<bool>,
-    /// What the database said.
+    /// Database statistics.
     pub database: DatabaseFigures,
-    /// What has become of events that are older than they are kept; `None` where nothing is removed for its age.
+    /// Retention statistics; `None` if retention is disabled.
     pub retention: Option<RetentionFigures>,
     /// This process's WAL capture; `None` if it is not configured.
     pub capture: Option<CaptureFigures>,
@@ -84,11 +83,11 @@ pub struct SlotFigures {
     pub safe_bytes: Option<u64>,
 }
 
-/// What this process has removed since its start.
+/// Rows that this process's retention runs have deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RetentionFigures {
-    /// Since when its last whole round has ended, or the process has started.
+    /// Time since the last complete run, or since the process started.
     pub age: Duration,
     /// Published events.
     pub published: u64,
@@ -103,23 +102,23 @@ impl From<&outbox_pg::RetentionHealth> for RetentionFigures {
     }
 }
 
-/// What gauges show of the database, of all routes together. What could not be asked for is `None`.
+/// Database gauges across all routes. Values that could not be queried are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DatabaseFigures {
     /// Events that are committed and not yet confirmed.
     pub pending: Option<u64>,
-    /// That this is an estimate.
+    /// Whether `pending` is an estimate.
     pub pending_estimated: Option<bool>,
-    /// Since when the first of them waits.
+    /// Age of the first pending event.
     pub oldest_pending_age: Option<Duration>,
     /// Events that wait for their next attempt.
     pub retries_waiting: Option<u64>,
     /// Aggregates that wait for an operator.
     pub blocked_aggregates: Option<u64>,
-    /// Dead letters that are there.
+    /// Stored dead letters.
     pub dead_letters: Option<u64>,
-    /// For how long the oldest transaction that writes to the outbox has been open.
+    /// Age of the oldest open transaction that writes to the outbox.
     pub oldest_writer_age: Option<Duration>,
     /// Age in transactions of the oldest snapshot.
     pub oldest_xmin_age: Option<u64>,
@@ -156,8 +155,8 @@ impl From<outbox_pg::Figures> for DatabaseFigures {
     }
 }
 
-/// Everything that is known at this moment as text. Reads memory only. The number of its lines is bounded by the number
-/// of routes, whatever events hold: at most [`MAX_EVENT_TYPES`] event types have a name, the others are [`OTHER`].
+/// Renders the current metrics without I/O. Cardinality is bounded per route: at most [`MAX_EVENT_TYPES`] event types
+/// get their own label, and the rest use [`OTHER`].
 #[must_use]
 pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
     let mut text = Text::default();

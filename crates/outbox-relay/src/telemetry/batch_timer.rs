@@ -8,8 +8,7 @@ use tokio::time::Instant;
 
 use super::health::Counters;
 
-/// What one read brought, from then until the last of its events has left. An event leaves when it is settled, when an
-/// attempt fails and it waits for a retry, and when it is dropped from memory.
+/// Times the events of one read until each has been settled, delayed for a retry or spilled.
 #[derive(Debug)]
 pub(crate) struct BatchTimer {
     counters: Arc<Counters>,
@@ -23,7 +22,7 @@ impl BatchTimer {
         Arc::new(Self { counters: Arc::clone(counters), begun: now, last_settle: AtomicU64::new(0) })
     }
 
-    /// One of its events is settled.
+    /// Records that one of the events was settled.
     pub(crate) fn settled(timer: Option<&Arc<Self>>, now: Instant) {
         if let Some(timer) = timer {
             let micros = u64::try_from(now.saturating_duration_since(timer.begun).as_micros()).unwrap_or(u64::MAX);

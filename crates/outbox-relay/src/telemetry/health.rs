@@ -1,4 +1,4 @@
-//! What a route tells the world about itself: readiness with reasons, and counters.
+//! A route's readiness, counters and gauges.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -10,14 +10,14 @@ use tokio::time::Instant;
 
 use super::recorded::Recorded;
 
-/// How a route's destination stands.
+/// The state of the route's destination.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum DestinationState {
-    /// Nothing is known yet.
+    /// Not checked yet.
     #[default]
     Unknown,
-    /// Events go through.
+    /// Accepting events.
     Up,
     /// Paused as a whole, with the reason.
     Paused(String),
@@ -29,28 +29,28 @@ pub enum DestinationState {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RouteStatus {
-    /// Whether this relay owns a share of the route; one that waits for a share is ready nevertheless.
+    /// Whether this relay owns a share of the route. A relay waiting for a share is still ready.
     pub owner: bool,
     /// How many of the route's 64 buckets this relay owns.
     pub buckets: usize,
-    /// Whether the first bucket is among them: what one relay does for all is done by its owner.
+    /// Whether this relay owns the first bucket, whose owner runs singleton tasks.
     pub leads: bool,
-    /// Relays with other routes are at work, and how ours differ from theirs. Ready nevertheless, so that a rolling
-    /// update goes on, of which this is a step.
+    /// How this relay's routes differ from the active ones. A standby relay is still ready, so a rolling update can
+    /// proceed.
     pub standby: Option<String>,
-    /// What stands between the route and the database, if anything.
+    /// The current database error, if any.
     pub store_error: Option<String>,
-    /// Events that were sent and can't be deleted or written back, since somebody has locked their rows for longer than a few
-    /// seconds. They hold up no others until they fill the window.
+    /// Sent events that cannot be deleted or updated because another session has locked their rows for more than a few
+    /// seconds. They block no others until they fill the window.
     pub locked: usize,
-    /// How the destination stands.
+    /// The state of the route's destination.
     pub destination: DestinationState,
-    /// The route has ended.
+    /// The route has stopped.
     pub ended: bool,
 }
 
 impl RouteStatus {
-    /// `None` when ready, otherwise why not.
+    /// Returns why the route is not ready, or `None` if it is ready.
     #[must_use]
     pub fn not_ready(&self) -> Option<String> {
         if self.ended {
@@ -71,19 +71,19 @@ impl RouteStatus {
     }
 }
 
-/// The first event found that no route takes. It stays in the outbox until a route does, or somebody removes it.
+/// The first event found that matches no route. It stays in the outbox until a route matches it or it is deleted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Unrouted {
-    /// Its row.
+    /// The row ID.
     pub id: i64,
-    /// Its identity.
+    /// The event ID.
     pub event_id: EventId,
-    /// What it is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
-    /// When the transaction that wrote it began, by the database's clock.
+    /// Start time of the inserting transaction, by the database clock.
     pub created_at: SystemTime,
 }
 
@@ -95,35 +95,35 @@ impl Unrouted {
     }
 }
 
-/// Counters of a route since its start. They only grow.
+/// Monotonic counters since the route started.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Counters {
     /// Events confirmed by the broker.
     pub published: AtomicU64,
-    /// Copies that the broker reported as duplicates.
+    /// Events that the broker reported as duplicates.
     pub duplicates_reported: AtomicU64,
-    /// Charged attempts.
+    /// Failures that used an attempt.
     pub failed: AtomicU64,
     /// Dead letters written.
     pub dead_letters: AtomicU64,
-    /// Events given up that stay in their place, so that their aggregates wait for an operator.
+    /// Events that failed permanently and blocked their aggregate.
     pub blocked: AtomicU64,
     /// Late commits found by the look-back.
     pub late_look_back: AtomicU64,
-    /// Late commits found only by the full sweep: anything but 0 is a defect.
+    /// Late commits found only by the full sweep: a nonzero value indicates a bug.
     pub late_full_sweep: AtomicU64,
-    /// Published events that were deleted without a copy, since the history refused it.
+    /// Published events deleted without a history row because the insert failed.
     pub history_lost: AtomicU64,
     /// Leases lost.
     pub lease_losses: AtomicU64,
     /// Reads made.
     pub reads: AtomicU64,
-    /// How often an event was dropped for want of room, to be read again.
+    /// Times an event was spilled: dropped from memory to be read again.
     pub spilled: AtomicU64,
-    /// How often the destination as a whole began to fail; an outage counts once, however many errors it has.
+    /// Outages of the whole destination. Each counts once, regardless of its number of errors.
     pub outages: AtomicU64,
-    /// What has labels of its own or a distribution; [`metrics`](crate::metrics) shows it.
+    /// Labelled counters and histograms, rendered by [`metrics`](crate::metrics).
     pub(crate) recorded: Recorded,
 }
 
@@ -133,24 +133,23 @@ impl Counters {
     }
 }
 
-/// How much a route holds at this moment.
+/// A route's current gauges.
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Gauges {
     /// Events handed to the publisher whose deletion or write-back has not committed yet.
     pub in_flight: AtomicU64,
-    /// Events in memory that wait for a retry, a paused topic or their turn to be sent alone.
+    /// Events in memory that wait for a retry, a paused topic or isolation.
     pub waiting: AtomicU64,
-    /// Aggregates of which events were dropped for want of room and will be read again.
+    /// Aggregates with events that were dropped from memory and will be read again.
     pub spilled_aggregates: AtomicU64,
-    /// Given up events that stay in their place and hold up their aggregates, as far as they have been read; counted once
-    /// a second.
+    /// Blocked events that the route has read so far. Updated once per second.
     pub blocked: AtomicU64,
     /// Retries and dead letters that the database refuses to store; their aggregates wait, and they are tried again.
     pub refused_write_backs: AtomicU64,
-    /// Topics that are paused, also while the destination as a whole is.
+    /// Paused topics, counted even while the whole destination is paused.
     pub paused_topics: AtomicU64,
-    /// The destination's breaker: 0 closed, 1 half-open (a probe is under way), 2 open.
+    /// The destination's breaker: 0 closed, 1 half-open (a probe is in flight), 2 open.
     pub breaker: AtomicU64,
 }
 
@@ -159,7 +158,7 @@ impl Gauges {
         gauge.store(value as u64, Relaxed);
     }
 
-    /// A route that is not ours holds nothing.
+    /// Resets the gauges of a route that is no longer owned.
     pub(crate) fn clear(&self) {
         let Self { in_flight, waiting, spilled_aggregates, refused_write_backs, paused_topics, breaker: _, blocked } =
             self;
@@ -169,11 +168,11 @@ impl Gauges {
     }
 }
 
-/// When a route's loop last turned, and how often it has.
+/// The heartbeat of a route's loop: its last iteration and the iteration count.
 #[derive(Debug)]
 pub(crate) struct Pulse {
     born: Instant,
-    /// Milliseconds after `born`, plus 1; 0 before the first turn.
+    /// Milliseconds after `born`, plus 1; 0 before the first iteration.
     last: AtomicU64,
     turns: AtomicU64,
 }
@@ -190,7 +189,7 @@ impl Pulse {
         self.last.store(self.millis(now).saturating_add(1), Relaxed);
     }
 
-    /// How long ago the last turn was.
+    /// Time since the last iteration.
     fn since(&self) -> Option<Duration> {
         let last = self.last.load(Relaxed).checked_sub(1)?;
         Some(Duration::from_millis(self.millis(Instant::now()).saturating_sub(last)))
@@ -201,7 +200,7 @@ impl Pulse {
     }
 }
 
-/// A handle on a route's status and counters; cheap to clone and to ask, never touches the database.
+/// A handle to a route's status and counters. Cheap to clone and query; never accesses the database.
 #[derive(Debug, Clone)]
 pub struct RouteHealth {
     name: String,
@@ -228,7 +227,7 @@ impl RouteHealth {
         &self.name
     }
 
-    /// The state now.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> RouteStatus {
         self.status.borrow().clone()
@@ -240,16 +239,17 @@ impl RouteHealth {
         self.status.clone()
     }
 
-    /// Whether the route's loop has not turned for this long, although it runs: it turns every few seconds also when
-    /// it is idle, when its calls to database and broker hang, and during an outage. Only the start, a take-over and
-    /// the end wait for the database in between; each such call ends within 20 s with the PostgreSQL store.
-    /// `false` before the run and after its end.
+    /// Whether the route is running but its loop has not iterated for `limit`. Returns `false` before and after the
+    /// run.
+    ///
+    /// The loop iterates every few seconds even when idle, during outages and while database or broker calls hang. Only
+    /// startup, takeover and shutdown wait for the database, for at most 20 s per call with the PostgreSQL store.
     #[must_use]
     pub fn is_stuck(&self, limit: Duration) -> bool {
         !self.status.borrow().ended && self.pulse.since().is_some_and(|since| since > limit)
     }
 
-    /// Turns of the route's loop so far: what a defect that spins shows in.
+    /// The number of loop iterations, for detecting a busy loop.
     #[must_use]
     pub fn turns(&self) -> u64 {
         self.pulse.turns.load(Relaxed)

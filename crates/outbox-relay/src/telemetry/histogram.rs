@@ -1,10 +1,10 @@
-//! How durations are spread, in a fixed number of buckets.
+//! A duration histogram with fixed buckets.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
-/// Upper bounds of the buckets in milliseconds: from a local broker's answer to an event that waited out an outage of
-/// hours. One set for all, so that they can be compared; 5 s is an alert's threshold.
+/// Bucket upper bounds in milliseconds, from a local acknowledgement to an outage of hours. All histograms share them
+/// so they can be compared. An alert depends on the 5 s bound.
 pub(crate) const BOUNDS_MS: [u64; 17] =
     [1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000, 600_000, 7_200_000];
 
@@ -18,7 +18,7 @@ pub(crate) struct Histogram {
 /// A histogram at one moment.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
-    /// Of each bucket alone.
+    /// Non-cumulative bucket counts.
     pub(crate) counts: Vec<u64>,
     pub(crate) sum: Duration,
 }

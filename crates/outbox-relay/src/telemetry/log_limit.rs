@@ -1,13 +1,13 @@
-//! A bound on log lines of one kind: the first ones in full, then a count. Pure.
+//! Rate-limits one kind of log message and counts suppressed messages. Pure.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long a count of lines lasts: a few lines a minute are enough to see that something goes on.
+/// The rate limit period. A few lines per minute are enough to show an ongoing problem.
 pub(crate) const PERIOD: Duration = Duration::from_secs(20);
 
-/// Lines of one kind written in full in one period: enough to see what kind of events they are about.
+/// Messages per period: enough to show which events are affected.
 pub(crate) const LINES: u32 = 20;
 
 /// Counts lines of one kind.
@@ -43,7 +43,7 @@ impl LogLimit {
         false
     }
 
-    /// How many were left out, once their period is over.
+    /// Takes the number of suppressed messages once their period has ended.
     pub(crate) fn take_left_out(&mut self, now: Instant) -> Option<u64> {
         (self.left_out > 0 && self.is_over(now)).then(|| std::mem::take(&mut self.left_out))
     }

@@ -1,11 +1,11 @@
-//! One outage, a few lines: the first error in full, then counts, then one line when it is over.
+//! Logs an outage as its first error, periodic counts and a recovery message.
 
 use tokio::time::Instant;
 
 use super::log_limit::{LogLimit, PERIOD};
 
-/// Outages of one dependency that are told from beginning to end in one period. One that comes and goes faster is
-/// told only as long as it lasts then.
+/// Outages per dependency that are logged in full in one period. Further outages of a flapping dependency are logged
+/// only if they persist.
 const OUTAGES: u32 = 2;
 
 /// The log of one dependency.
@@ -22,7 +22,7 @@ struct Outage {
     since: Instant,
     reported: Instant,
     errors: u64,
-    /// A line about it was written, so its end gets one too.
+    /// The outage was logged, so its recovery is logged too.
     told: bool,
 }
 

@@ -1,4 +1,4 @@
-//! What a route records for its metrics beside plain counters. Everything here is bounded, whatever events hold.
+//! A route's labelled counters and histograms. Their size is bounded regardless of event data.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,17 +8,17 @@ use outbox_core::{ErrorKind, WakeCause};
 
 use super::histogram::Histogram;
 
-/// Event types of failures that are told by name, for each route; the others are [`OTHER`]. A service has some dozens of
-/// them; each is a series for each kind of error in whatever collects them.
+/// The maximum number of event type labels on a route's failures; the rest use [`OTHER`]. A typical service has a few
+/// dozen types, and each adds one series per error kind.
 pub const MAX_EVENT_TYPES: usize = 100;
 
-/// A longer event type is [`OTHER`] too, and so is one with control characters: a label is no place for texts.
+/// Event types that are longer or contain control characters also use [`OTHER`].
 const MAX_EVENT_TYPE_BYTES: usize = 100;
 
-/// The label of event types that have none of their own.
+/// The fallback event type label.
 pub const OTHER: &str = "other";
 
-/// Counts by the name of a kind.
+/// Counts by error kind.
 pub(crate) type ByKind = BTreeMap<&'static str, u64>;
 
 #[derive(Debug, Default)]
@@ -57,7 +57,7 @@ impl Recorded {
         *lock(&self.wakeups).entry(cause.as_str()).or_default() += 1;
     }
 
-    /// An event that was written then is confirmed now. Two clocks: what comes from the future has taken no time.
+    /// Records delivery latency. Negative values caused by clock skew count as zero.
     pub(crate) fn delivered(&self, created_at: SystemTime) {
         self.deliveries.observe(SystemTime::now().duration_since(created_at).unwrap_or_default());
     }
@@ -79,7 +79,7 @@ impl Recorded {
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each change is whole by itself, so a panic elsewhere has spoilt nothing.
+    // Each update leaves the data consistent, so poisoning can be ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -1,4 +1,4 @@
-//! What a route tells: status, counters, heartbeat, observers, and log lines that could become many.
+//! Reports a route's status, counters, heartbeat, observer notifications and rate-limited logs.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,8 +13,7 @@ use super::log_limit::{LINES, LogLimit};
 use super::outage_log::OutageLog;
 use crate::observer::Observers;
 
-/// Kinds of calls of the store. That one works says nothing about another: a right, a lock or a broken index may
-/// stop one of them alone.
+/// Kinds of store calls, tracked separately because a missing privilege, a lock or a corrupt index can affect only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StoreCall {
     /// Acquiring, confirming and opening a lane.
@@ -27,9 +26,9 @@ pub(crate) enum StoreCall {
     Refresh,
     ResetCrashes,
     Renew,
-    /// Taking more of the route and giving some of it back.
+    /// Acquiring and releasing buckets.
     Rebalance,
-    /// Writing down what others have locked, when it leaves no room for anything else.
+    /// Deleting or updating locked events that fill the window.
     Locked,
     /// A read that has neither finished nor timed out yet.
     Overdue,
@@ -38,15 +37,15 @@ pub(crate) enum StoreCall {
 /// The route is not ready while a read has been running for this long.
 const READ_OVERDUE: Duration = Duration::from_secs(5);
 
-/// How often it is said that events are locked.
+/// The interval between log messages about locked events.
 const LOCKED_LINES: Duration = Duration::from_secs(60);
 
-/// Kinds of log lines of which only the first ones of a period are written in full.
+/// Kinds of rate-limited log messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lines {
     /// An attempt failed, or an event becomes a dead letter.
     Events,
-    /// A topic is paused or works again.
+    /// A topic is paused or resumed.
     Topics,
     /// Found only by the full sweep.
     Sweep,
@@ -54,7 +53,7 @@ pub(crate) enum Lines {
     Panics,
     /// A write-back or a deletion that the database refuses.
     Refused,
-    /// Published events without a copy.
+    /// A failed history insert.
     History,
 }
 
@@ -78,7 +77,7 @@ pub(crate) struct Reporter {
     pulse: Arc<Pulse>,
     pub(crate) observers: Observers,
     store_log: OutageLog,
-    /// The kinds of calls that do not work now, with the last error of each.
+    /// The failing kinds of calls, each with its last error.
     failing: BTreeMap<StoreCall, String>,
     limits: [LogLimit; Lines::ALL.len()],
     /// Set while locked events are being reported.
@@ -87,7 +86,7 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     pub(crate) fn new(route: &str) -> Self {
-        // Not ready until the database has answered once.
+        // Not ready until the database has responded once.
         let unreached = "not connected yet".to_owned();
         let connecting = RouteStatus { store_error: Some(unreached.clone()), ..RouteStatus::default() };
         Self {
@@ -127,7 +126,7 @@ impl Reporter {
         });
     }
 
-    /// Relays with other routes are at work, and how ours differ; `None` when they are not.
+    /// Sets how this relay's routes differ from the active ones, or `None` if it is not on standby.
     pub(crate) fn standby(&self, difference: Option<String>) {
         self.update(|status| status.standby = difference);
     }
@@ -167,8 +166,8 @@ impl Reporter {
         }
     }
 
-    /// Others have locked the rows of so many events for long, so that what became of these can't be written down. `is_full` when
-    /// they leave no room for anything else.
+    /// Reports events whose outcome cannot be stored because their rows remain locked. `is_full` means that they fill
+    /// the window.
     pub(crate) fn locked(&mut self, events: usize, is_full: bool, now: Instant) {
         self.update(|status| status.locked = events);
         let route = &self.route;
@@ -194,7 +193,7 @@ impl Reporter {
         }
     }
 
-    /// The session ends, and leaves so many locked events behind.
+    /// Reports the locked events that remain when the pipeline stops.
     pub(crate) fn leaves_locked(&mut self, events: usize) {
         if events > 0 {
             let route = &self.route;
@@ -205,13 +204,13 @@ impl Reporter {
         self.store_succeeded(StoreCall::Locked);
     }
 
-    /// The database answers and no session is under way whose calls could fail.
+    /// Records that the database responds while no pipeline is running.
     pub(crate) fn store_reachable(&mut self) {
         self.failing.clear();
         self.tell_store();
     }
 
-    /// What stands between the route and the database, if anything.
+    /// The current database error, if any.
     pub(crate) fn store_error(&self) -> Option<String> {
         self.failing.values().next().cloned()
     }
@@ -230,7 +229,7 @@ impl Reporter {
         at.and_then(|at| self.limits.get_mut(at)).is_none_or(|limit| limit.permit(now))
     }
 
-    /// A turn of a loop: it is alive, and what was left out of the log is counted there.
+    /// Records a heartbeat and logs the counts of suppressed messages.
     pub(crate) fn turn(&mut self, now: Instant) {
         self.pulse.beat(now);
         for (limit, (_, what)) in self.limits.iter_mut().zip(Lines::ALL) {

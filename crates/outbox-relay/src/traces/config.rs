@@ -11,14 +11,14 @@ use crate::{ConfigError, Errors};
 /// Where OTLP over HTTP takes spans, below the endpoint.
 const PATH: &str = "/v1/traces";
 
-/// Where spans go, and under which name.
+/// Trace export settings.
 #[derive(Clone)]
 #[non_exhaustive]
 pub struct TracesConfig {
-    /// The collector, such as `http://127.0.0.1:4318`. `/v1/traces` is added unless it ends so.
+    /// The collector, such as `http://127.0.0.1:4318`. `/v1/traces` is appended if absent.
     pub endpoint: String,
-    /// Header `authorization` of each request, such as `Bearer …`. Refused over plain HTTP to another machine.
-    /// Default: none.
+    /// Header `authorization` of each request, such as `Bearer …`. Refused over plain HTTP to a remote host. Default:
+    /// none.
     pub authorization: Option<String>,
     /// Supplies a rotated value of `authorization` for each request. Used only if `authorization` is set. Default `None`.
     pub authorization_source: Option<outbox_core::SecretSource>,
@@ -34,7 +34,7 @@ pub(super) struct Target {
 }
 
 impl TracesConfig {
-    /// To a collector that asks for no login.
+    /// Creates a configuration without authentication.
     pub fn new(endpoint: impl Into<String>) -> Self {
         Self {
             endpoint: endpoint.into(),
@@ -51,17 +51,17 @@ impl TracesConfig {
         self
     }
 
-    /// Chooses another `service.name`.
+    /// Sets `service.name`.
     #[must_use]
     pub fn with_service_name(mut self, name: impl Into<String>) -> Self {
         self.service_name = name.into();
         self
     }
 
-    /// Checks each value and how they fit together. No text shows a secret.
+    /// Validates the settings individually and in combination. Errors never contain secrets.
     ///
     /// # Errors
-    /// Everything that is wrong, not only the first.
+    /// Returns all validation errors.
     pub fn validate(&self) -> Result<(), Errors<ConfigError>> {
         self.target()?;
         Ok(())

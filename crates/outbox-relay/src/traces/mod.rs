@@ -1,8 +1,8 @@
 //! Spans for events that belong to a trace, sent to an OpenTelemetry collector by OTLP over HTTP (feature `traces`).
 //!
-//! An event belongs to a trace when its header `traceparent` is a valid W3C trace context that says *sampled*. Each
-//! time that such an event is sent, one span tells where it went, how long the broker took and what it answered.
-//! Messages are not changed, and a collector that is slow or away costs spans, never events.
+//! An event belongs to a trace if its `traceparent` header is a valid, *sampled* W3C trace context. Each publish of
+//! such an event produces one span with its destination, duration and outcome. Messages are unchanged. A slow or
+//! unavailable collector loses spans, never events.
 //!
 //! ```no_run
 //! # use std::sync::Arc;
@@ -55,7 +55,7 @@ impl Traces {
     /// Starts a task that sends spans. It connects when there is one to send.
     ///
     /// # Errors
-    /// Everything that is wrong with the configuration.
+    /// Returns all validation errors.
     ///
     /// # Panics
     /// Outside of a tokio runtime.
@@ -67,20 +67,20 @@ impl Traces {
         Ok(Self { spans, stop, exporter })
     }
 
-    /// The same publisher, with a span for each event of a trace that it sends.
+    /// Wraps a publisher to record a span for each traced event.
     ///
-    /// `route` and `system` stand in the spans, the second as `messaging.system`: `rabbitmq`, `kafka`, `aws_sqs`, or
-    /// any other short name.
+    /// `route` and `system` become span attributes. `system` is `messaging.system`: `rabbitmq`, `kafka`, `aws_sqs` or
+    /// another short name.
     #[must_use]
     pub fn watch(&self, publisher: Arc<dyn Publisher>, route: &str, system: &'static str) -> Arc<dyn Publisher> {
         let watched = Arc::new(Watched { route: route.to_owned(), system });
         Arc::new(TracedPublisher::new(publisher, watched, self.spans.clone()))
     }
 
-    /// Sends what is left, for two seconds at most. Spans that come later are dropped.
+    /// Flushes pending spans for at most two seconds. Later spans are dropped.
     ///
     /// # Cancel safety
-    /// What has not been sent when it is dropped may still be sent while the runtime lives.
+    /// If the future is dropped, pending spans may still be sent while the runtime is running.
     pub async fn finish(mut self) {
         self.stop.cancel();
         if timeout(GOODBYE, &mut self.exporter).await.is_err() {

@@ -5,18 +5,18 @@ use std::collections::{HashMap, HashSet};
 use bytes::Bytes;
 use outbox_core::{ErrorKind, EventId, Headers, PublishError};
 
-/// An event that has arrived.
+/// A delivered event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Delivered {
-    /// Place in the order.
+    /// The row ID, which determines order.
     pub id: i64,
-    /// Its identity.
+    /// The event ID.
     pub event_id: EventId,
-    /// What the event is about.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Which one.
+    /// The aggregate ID.
     pub aggregate_id: String,
-    /// What happened.
+    /// The event type.
     pub event_type: String,
     /// The topic that it went to.
     pub topic: String,
@@ -55,7 +55,7 @@ pub struct PublisherView<'a> {
 }
 
 impl PublisherView<'_> {
-    /// Everything that has arrived, in order.
+    /// All deliveries, in order.
     #[must_use]
     pub fn delivered(&self) -> &[Delivered] {
         &self.state.delivered
@@ -76,13 +76,13 @@ impl PublisherView<'_> {
         inversions
     }
 
-    /// How many of the arrivals were copies of an earlier one.
+    /// The number of duplicate deliveries.
     #[must_use]
     pub fn copies(&self) -> usize {
         self.state.delivered.len() - self.state.seen.len()
     }
 
-    /// How often this event was handed over, whatever became of it.
+    /// The number of times this event was passed to `publish`, regardless of outcome.
     #[must_use]
     pub fn times(&self, event: EventId) -> usize {
         self.state.times.get(&event).copied().unwrap_or(0)
@@ -100,7 +100,7 @@ impl PublisherView<'_> {
         self.state.most_in_flight
     }
 
-    /// How often an event was handed over while another of its aggregate was in flight, in the same call or not.
+    /// How often an event was published while another of its aggregate was in flight, in the same call or not.
     #[must_use]
     pub const fn overlaps(&self) -> usize {
         self.state.overlaps

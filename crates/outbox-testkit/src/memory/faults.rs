@@ -40,22 +40,22 @@ pub enum Call {
     RetryStates,
 }
 
-/// What happens to one call.
+/// A fault injected into one call.
 #[derive(Debug, Clone)]
 pub enum Fault {
-    /// Nothing: lets a call pass, so that the next fault hits the call after it.
+    /// No fault. Defers the next fault to the following call.
     Pass,
-    /// It fails and has done nothing.
+    /// The call fails with no effect.
     Refuse(StoreErrorKind),
-    /// Its work commits, then it fails: the answer was lost.
+    /// The call commits and then fails, simulating a lost response.
     FailAfterWork(StoreErrorKind),
-    /// It waits before its work.
+    /// The call waits before executing.
     HoldBefore(Hold),
-    /// Its work commits (a read takes its snapshot), then it waits before it answers.
+    /// The call commits, or a read takes its snapshot, and then waits before returning.
     HoldAfter(Hold),
-    /// It takes this long, on tokio's clock, before its work.
+    /// The call is delayed on tokio's clock before executing.
     Delay(Duration),
-    /// It panics before its work: a defect that ends the task which made it.
+    /// The call panics before executing, which ends the calling task.
     Panic,
 }
 

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// How long the waits of the memory store and publisher last before they panic, on tokio's clock: long enough for
-/// every retry schedule under paused time, an end at last for a test that waits for what never comes.
+/// The timeout, on tokio's clock, after which waits on the memory store and publisher panic. Long enough for any retry
+/// schedule under paused time.
 pub const PATIENCE: Duration = Duration::from_secs(3600);
 
-/// A barrier that stands until it is released. Clones are the same barrier.
+/// A barrier that blocks calls until released. Clones share the barrier.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
@@ -39,7 +39,7 @@ struct State {
 }
 
 impl Hold {
-    /// A barrier that stands.
+    /// Creates a closed barrier.
     #[must_use]
     pub fn new() -> Self {
         Self { state: Arc::new(watch::Sender::new(State { arrivals: 0, released: false })) }
@@ -65,7 +65,7 @@ impl Hold {
         assert!(in_time, "no call came to the hold: {self:?}");
     }
 
-    /// Lets all calls pass, the waiting ones and those to come.
+    /// Releases all waiting and future calls.
     pub fn release(&self) {
         self.state.send_modify(|state| state.released = true);
     }

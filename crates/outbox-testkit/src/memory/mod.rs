@@ -1,8 +1,8 @@
-//! A store and a publisher in memory, for tests of an engine under paused time.
+//! An in-memory store and publisher for engine tests under paused time.
 //!
-//! Both live on tokio's clock, keep the contracts of `outbox-core` to the letter, and can be told to misbehave:
-//! refuse a call, fail after its work was done, hold it, delay it. Nothing in them sleeps to wait for something to
-//! happen: a test awaits a condition ([`MemoryStore::wait_until`], [`MemoryPublisher::wait_until`], [`Hold::reached`]).
+//! Both use tokio's clock, follow the `outbox-core` contracts and support fault injection: a call can be refused, fail
+//! after committing, be held or be delayed. Tests await conditions instead of sleeping ([`MemoryStore::wait_until`],
+//! [`MemoryPublisher::wait_until`], [`Hold::reached`]).
 
 mod arrivals;
 mod faults;

@@ -18,11 +18,11 @@ use super::script::Scripted;
 type Script = Arc<dyn Fn(&Envelope, usize) -> Scripted + Send + Sync>;
 type Topic = Box<dyn Fn(&Envelope) -> String + Send + Sync>;
 
-/// A destination in memory.
+/// An in-memory destination.
 ///
-/// By default everything is confirmed at once and the capabilities are [`Capabilities::CAUTIOUS`]. What is declared
-/// is kept: with `keeps_order_in_batch` nothing of an aggregate is sent after its first failure in a call, with
-/// `deduplicates` a second copy of an event id does not arrive, and a body above `max_event_bytes` is rejected.
+/// By default, it confirms every event immediately and declares [`Capabilities::CAUTIOUS`]. It honours declared
+/// capabilities: `keeps_order_in_batch` stops an aggregate at its first failure in a call, `deduplicates` drops
+/// repeated event IDs, and a body above `max_event_bytes` is rejected.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
@@ -48,7 +48,7 @@ pub struct MemoryPublisher {
 }
 
 impl MemoryPublisher {
-    /// A destination that takes everything.
+    /// Creates a destination that accepts every event.
     #[must_use]
     pub fn new() -> Self {
         Self {
@@ -62,7 +62,7 @@ impl MemoryPublisher {
         }
     }
 
-    /// Declares what the broker can do; it is kept.
+    /// Sets the capabilities to declare and honour.
     #[must_use]
     pub fn with_capabilities(mut self, capabilities: Capabilities) -> Self {
         self.capabilities = capabilities;
@@ -76,15 +76,15 @@ impl MemoryPublisher {
         self
     }
 
-    /// How long the broker takes to answer a call after everything has arrived, on tokio's clock. Default zero.
+    /// Sets the delay between delivery and acknowledgement, on tokio's clock. Default zero.
     #[must_use]
     pub const fn with_latency(mut self, latency: Duration) -> Self {
         self.latency = latency;
         self
     }
 
-    /// How long a call waits for its answers before the open ones are `Unconfirmed`, on tokio's clock. By default
-    /// for ever, so that the caller's own time-out can be tested.
+    /// Sets how long a call waits, on tokio's clock, before outstanding events are `Unconfirmed`. Unlimited by default,
+    /// so the caller's own timeout can be tested.
     #[must_use]
     pub const fn with_answer_timeout(mut self, timeout: Duration) -> Self {
         self.answer_timeout = Some(timeout);
@@ -98,12 +98,12 @@ impl MemoryPublisher {
         self
     }
 
-    /// Says what happens to each event; the number is 1 when this event is handed over for the first time.
+    /// Scripts the outcome of each event. The number counts publishes of that event, starting at 1.
     pub fn set_script(&self, script: impl Fn(&Envelope, usize) -> Scripted + Send + Sync + 'static) {
         *lock(&self.script) = Arc::new(script);
     }
 
-    /// The destination goes away: every event and every check gets `Unavailable`, and nothing arrives.
+    /// Starts an outage: every event and every check gets `Unavailable`, and nothing arrives.
     pub fn set_down(&self) {
         self.refuse(PublishError::new(ErrorKind::Unavailable, "the destination is down"));
     }
@@ -114,19 +114,19 @@ impl MemoryPublisher {
         self.changed.send_replace(());
     }
 
-    /// The destination is back.
+    /// Ends an outage.
     pub fn set_up(&self) {
         lock(&self.state).down = None;
         self.changed.send_replace(());
     }
 
-    /// Everything that has arrived, in order.
+    /// All deliveries, in order.
     #[must_use]
     pub fn delivered(&self) -> Vec<Delivered> {
         lock(&self.state).delivered.clone()
     }
 
-    /// The ids of what has arrived, in order.
+    /// The row IDs of all deliveries, in order.
     #[must_use]
     pub fn delivered_ids(&self) -> Vec<i64> {
         lock(&self.state).delivered.iter().map(|event| event.id).collect()
@@ -138,12 +138,12 @@ impl MemoryPublisher {
         lock(&self.state).checks
     }
 
-    /// Looks at the state. The closure runs under a lock: it must not call the publisher.
+    /// Inspects the state. The closure runs under a lock: it must not call the publisher.
     pub fn view<T>(&self, look: impl FnOnce(&PublisherView<'_>) -> T) -> T {
         look(&PublisherView { state: &lock(&self.state) })
     }
 
-    /// Waits until this many events have arrived, copies counted.
+    /// Waits until this many events have arrived, including duplicates.
     ///
     /// # Panics
     /// After [`PATIENCE`].
@@ -151,7 +151,7 @@ impl MemoryPublisher {
         self.wait_until(|view| view.delivered().len() >= arrivals).await;
     }
 
-    /// Waits until the state is as wanted; looks again after each change.
+    /// Waits until the predicate holds, rechecking after each change.
     ///
     /// # Panics
     /// After [`PATIENCE`], with the state.

@@ -7,22 +7,22 @@ use super::Hold;
 /// What happens to one event that is handed to a [`MemoryPublisher`](super::MemoryPublisher).
 #[derive(Debug, Clone)]
 pub enum Scripted {
-    /// It arrives and is confirmed.
+    /// The event is delivered and confirmed.
     Confirm,
-    /// It is confirmed as a copy that the broker had already; nothing arrives.
+    /// The event is confirmed as a duplicate and not delivered.
     ConfirmDuplicate,
-    /// It does not arrive, and this error says so.
+    /// The event is not delivered and fails with this error.
     Fail(PublishError),
-    /// It arrives, and yet the outcome is this error: a lost answer when its kind is `Unconfirmed`.
+    /// The event is delivered but fails with this error. `Unconfirmed` simulates a lost acknowledgement.
     DeliverAndFail(PublishError),
-    /// It does not arrive and its slot stays empty.
+    /// The event is not delivered and gets no outcome.
     Forget,
-    /// It arrives and its slot stays empty.
+    /// The event is delivered but gets no outcome.
     DeliverAndForget,
-    /// The publish call waits here, then goes on with what follows. Events of the same call that come after it
-    /// wait too; other calls do not.
+    /// The publish call waits for the hold, then applies the inner action. Later events in the same call also wait;
+    /// other calls do not.
     Hold(Hold, Box<Self>),
-    /// The publish call panics here; what came before it in the batch has arrived.
+    /// The publish call panics after delivering the earlier events of the batch.
     Panic,
 }
 
@@ -39,7 +39,7 @@ impl Scripted {
         Self::DeliverAndFail(PublishError::new(kind, "as the test says"))
     }
 
-    /// Waits for the hold's release, then goes on with `then`.
+    /// Waits for the hold's release, then continues with `then`.
     #[must_use]
     pub fn hold(hold: &Hold, then: Self) -> Self {
         Self::Hold(hold.clone(), Box::new(then))

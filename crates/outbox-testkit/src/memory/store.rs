@@ -140,7 +140,7 @@ impl MemoryStore {
         inserted
     }
 
-    /// Writes an event that reads come back with [`Claimed::defect`](outbox_core::Claimed::defect), and commits.
+    /// Commits an event that reads return with a [`Claimed::defect`](outbox_core::Claimed::defect).
     ///
     /// # Panics
     /// When the event is not valid otherwise.
@@ -151,8 +151,8 @@ impl MemoryStore {
         inserted
     }
 
-    /// Writes an event under an id of the test's choice, past the sequence and its lock: what no producer can do.
-    /// Below `low` only a sweep finds it.
+    /// Inserts an event with an explicit row ID, bypassing the sequence and its lock, which producers cannot do. Below
+    /// the low watermark, only a sweep finds it.
     ///
     /// # Panics
     /// When the event is not valid or the id is taken.
@@ -179,7 +179,7 @@ impl MemoryStore {
         self.schedule_at(event, self.relay.shared.system_time() + delay)
     }
 
-    /// The same for a time, which may have passed.
+    /// Schedules an event for a time, which may be in the past.
     ///
     /// # Panics
     /// When the event is not valid.
@@ -188,7 +188,7 @@ impl MemoryStore {
         scheduled.unwrap_or_else(|error| panic!("the test's event is not valid: {error}"))
     }
 
-    /// Opens a transaction. Dropped, it rolls back.
+    /// Opens a transaction that rolls back on drop.
     #[must_use]
     pub fn begin(&self) -> MemoryTransaction {
         let created_at = self.relay.shared.system_time();
@@ -196,12 +196,12 @@ impl MemoryStore {
         MemoryTransaction { shared, holder: None, rows: Vec::new(), locked: Vec::new(), created_at }
     }
 
-    /// Says what happens to the next call of this kind by this relay for which nothing is said yet.
+    /// Queues a fault for this relay's next unscripted call of this kind.
     pub fn script(&self, call: Call, fault: Fault) {
         lock(&self.relay.plan).push(call, fault);
     }
 
-    /// Refuses every call of this relay until [`set_up`](Self::set_up). Producers are not hindered.
+    /// Refuses every call of this relay until [`set_up`](Self::set_up). Producers are unaffected.
     pub fn set_down(&self, kind: StoreErrorKind) {
         lock(&self.relay.plan).down = Some(kind);
     }
@@ -211,39 +211,38 @@ impl MemoryStore {
         lock(&self.relay.plan).down = None;
     }
 
-    /// Moves the database's clock ahead of tokio's, for all relays: leases end and retries become due, while the
-    /// relays' own clocks notice nothing.
+    /// Advances the database clock for all relays without advancing tokio's, so leases expire and retries become due.
     pub fn skip_time(&self, by: Duration) {
         *lock(&self.relay.shared.clock) += by;
         self.relay.shared.changed.send_replace(());
     }
 
-    /// Lets every relay of a route have lived for long enough to count among those that share it.
+    /// Ages every relay of the route enough to count towards shares.
     pub fn age_relays(&self, route: &str) {
         self.statement(|tables, _| tables.owners.age_relays(route));
     }
 
-    /// Lets all leases on a route have ended, whoever owns it.
+    /// Expires every lease on the route, by the database clock.
     pub fn end_leases(&self, route: &str) {
         self.statement(|tables, now| tables.owners.end_leases(route, now));
     }
 
-    /// The server was replaced: every open lane answers [`StoreErrorKind::Restarted`] from now on.
+    /// Simulates a server replacement: open lanes return [`StoreErrorKind::Restarted`] from now on.
     pub fn restart(&self) {
         self.statement(|tables, _| tables.epoch += 1);
     }
 
-    /// Empties the outbox and lets ids start again at 1; open lanes answer [`StoreErrorKind::Restarted`].
+    /// Empties the outbox and restarts IDs at 1. Open lanes return [`StoreErrorKind::Restarted`].
     pub fn truncate(&self) {
         self.statement(|tables, _| tables.truncate());
     }
 
-    /// An operator makes a waiting event due now. `false` when it has no retry row.
+    /// Makes a waiting event due now, as an operator would. Returns `false` if it has no retry row.
     pub fn make_due(&self, id: i64) -> bool {
         self.statement(|tables, now| tables.retries.get_mut(&id).map(|row| row.due = now).is_some())
     }
 
-    /// An operator lets a blocked event go again: no attempts, no crashes, due now. `false` when it is not blocked.
+    /// Unblocks an event, resets its attempts and crashes, and makes it due now. Returns `false` if it is not blocked.
     pub fn unblock(&self, id: i64) -> bool {
         self.statement(|tables, now| {
             let blocked = tables.retries.get_mut(&id).filter(|row| row.blocked);
@@ -254,12 +253,12 @@ impl MemoryStore {
         })
     }
 
-    /// An operator removes a retry row. `false` when there is none.
+    /// Deletes a retry row, as an operator would. Returns `false` if there is none.
     pub fn clear_retry(&self, id: i64) -> bool {
         self.statement(|tables, _| tables.retries.remove(&id).is_some())
     }
 
-    /// An operator deletes an event; its retry row, if any, stays behind. `false` when there is none.
+    /// Deletes an event but not its retry row. Returns `false` if the event does not exist.
     pub fn delete_event(&self, id: i64) -> bool {
         self.statement(|tables, _| tables.rows.remove(&id).is_some())
     }
@@ -270,14 +269,14 @@ impl MemoryStore {
         self.relay.calls(call)
     }
 
-    /// Looks at the committed state. The closure runs under the store's lock: it must not call the store.
+    /// Inspects the committed state. The closure runs under the store's lock: it must not call the store.
     pub fn view<T>(&self, look: impl FnOnce(&StoreView<'_>) -> T) -> T {
         let now = self.relay.shared.now();
         let tables = lock(&self.relay.shared.tables);
         look(&StoreView { tables: &tables, relay: &self.relay, now })
     }
 
-    /// Waits until the state is as wanted; looks again after each call and each change.
+    /// Waits until the predicate holds, rechecking after each call and change.
     ///
     /// # Panics
     /// After [`PATIENCE`], with the state.

@@ -12,25 +12,25 @@ use uuid::Uuid;
 
 use super::owners::Owners;
 
-/// Where an event went: its place in the order and its identity.
+/// The IDs of an inserted event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Inserted {
-    /// Its row.
+    /// The row ID.
     pub id: i64,
-    /// Its identity.
+    /// The event ID.
     pub event_id: EventId,
 }
 
-/// What an earlier attempt left behind.
+/// The state recorded by earlier attempts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RetryRow {
-    /// The event's row.
+    /// The row ID.
     pub id: i64,
-    /// Charged attempts so far.
+    /// The number of attempts used.
     pub attempts: u32,
-    /// Charged crashes so far.
+    /// The number of crashes attributed to the event.
     pub crashes: u32,
-    /// It waits for an operator.
+    /// The event is blocked until an operator acts.
     pub blocked: bool,
     /// Name of the last error's kind.
     pub kind: String,
@@ -40,16 +40,16 @@ pub struct RetryRow {
     pub due: Instant,
 }
 
-/// An event that was given up.
+/// A dead-lettered event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DeadLetter {
     /// The event.
     pub envelope: Envelope,
-    /// Charged attempts.
+    /// The number of attempts used.
     pub attempts: u32,
     /// Name of the error's kind.
     pub kind: String,
-    /// Why.
+    /// The error message.
     pub reason: String,
 }
 

@@ -8,7 +8,7 @@ use outbox_core::Event;
 use super::store::Shared;
 use super::tables::{Inserted, Row};
 
-/// An open transaction, a producer's mostly. It takes ids when it inserts and shows its events when it commits.
+/// An open transaction, usually a producer's. Inserts allocate IDs immediately and become visible on commit.
 #[derive(Debug)]
 pub struct MemoryTransaction {
     pub(super) shared: Arc<Shared>,
@@ -19,7 +19,7 @@ pub struct MemoryTransaction {
 }
 
 impl MemoryTransaction {
-    /// Takes the next id; nobody sees the event before the commit.
+    /// Inserts an event with the next ID. It is invisible until the commit.
     ///
     /// # Panics
     /// When the event is not valid.
@@ -41,24 +41,24 @@ impl MemoryTransaction {
         inserted
     }
 
-    /// Locks the row of a committed event and its retry row, as `SELECT … FOR UPDATE` does: no relay can delete or change them
-    /// before the end.
+    /// Locks a committed event and its retry row, like `SELECT … FOR UPDATE`. No relay can delete or update them until
+    /// the transaction ends.
     ///
     /// # Panics
-    /// When there is none, or somebody else has locked it.
+    /// If the event does not exist or another transaction has locked it.
     pub fn lock(&mut self, id: i64) {
         let is_ours = self.shared.statement(|tables, _| tables.rows.contains_key(&id) && tables.locked.insert(id));
         assert!(is_ours, "there is no event {id}, or it is locked");
         self.locked.push(id);
     }
 
-    /// Shows all events at once.
+    /// Makes all events visible atomically.
     pub fn commit(mut self) {
         let rows = std::mem::take(&mut self.rows);
         self.end(rows);
     }
 
-    /// Drops all events; their ids are gone for ever.
+    /// Discards all events. Their IDs are never reused.
     pub fn rollback(self) {
         drop(self);
     }

@@ -19,7 +19,7 @@ pub struct StoreView<'a> {
 }
 
 impl StoreView<'_> {
-    /// How many events are there: pending, in flight and waiting.
+    /// The number of stored events: pending, in flight and waiting.
     #[must_use]
     pub fn pending(&self) -> usize {
         self.tables.rows.len()
@@ -74,26 +74,26 @@ impl StoreView<'_> {
         self.tables.settled
     }
 
-    /// How many rows forward reads have looked at since the store was made, whatever route they belong to.
+    /// The total number of rows scanned by forward reads, including rows of other routes.
     #[must_use]
     pub const fn looked_at(&self) -> u64 {
         self.tables.looked_at
     }
 
-    /// Who owns the whole route under a lease that has not ended.
+    /// The relay that holds an unexpired lease on the whole route, if any.
     #[must_use]
     pub fn owner(&self, route: &str) -> Option<Uuid> {
         let shares = self.shares(route).into_iter();
         shares.filter(|(_, buckets)| *buckets == Buckets::COUNT).map(|(owner, _)| owner).next()
     }
 
-    /// Who owns how many buckets of the route under a lease that has not ended.
+    /// The number of buckets owned by each relay with an unexpired lease.
     #[must_use]
     pub fn shares(&self, route: &str) -> BTreeMap<Uuid, usize> {
         self.tables.owners.shares(route, self.now)
     }
 
-    /// How many owners of the route in a row have ended without a release and left events behind.
+    /// The number of consecutive owners that stopped without releasing the route and left events pending.
     #[must_use]
     pub fn deaths(&self, route: &str) -> u32 {
         self.tables.owners.deaths(route)

@@ -1,4 +1,4 @@
-//! Scheduled events that are due: one task of the relay, whatever its routes, has the store give them their place.
+//! Promotes due scheduled events into the outbox. One task serves all routes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,29 +13,28 @@ use crate::engine::task::pause;
 use crate::telemetry::OutageLog;
 use crate::telemetry::RouteStatus;
 
-/// How often it is looked for them when nothing is said.
+/// The default polling interval.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 
-/// The shortest pause after an error: a server that starts is not kept busy, and a right that is missing not asked for all
-/// the time.
+/// The minimum delay after an error, to avoid hammering a server that is starting or denies access.
 const AFTER_ERROR: Duration = Duration::from_secs(5);
 
-/// The pause where events were refused and more are due: each refusal is an error in the server's log.
+/// The delay when events were rejected and more are due, because each rejection logs a server error.
 const AFTER_REFUSALS: Duration = Duration::from_secs(1);
 
-/// A look that takes long and finds nothing is followed by a pause of so many times its length, up to [`AFTER_ERROR`], as after
-/// one that takes too long. Events that were promoted and can't be vacuumed yet, under an old snapshot, are passed by each time.
+/// After a slow, empty poll, waits this multiple of its duration, up to [`AFTER_ERROR`] as for a timeout. Each poll
+/// rescans promoted rows that an old snapshot keeps from being vacuumed.
 const REST: u32 = 20;
 
-/// After so many errors in a row the routes would tell of an outage, if it were one.
+/// After this many consecutive errors, the routes would have reported a real outage.
 const NO_OUTAGE: u32 = 3;
 
-/// Asks the store again and again.
+/// Polls the store for due events.
 #[derive(Debug)]
 pub(crate) struct Promoter {
     store: Arc<dyn Store>,
     interval: Duration,
-    /// The route on whose behalf the database's connections are used.
+    /// The route whose database connections are used.
     route: String,
     routes: Vec<watch::Receiver<RouteStatus>>,
     log: OutageLog,
@@ -54,8 +53,8 @@ impl Promoter {
         Self { store, interval, route: route.to_owned(), routes, log, errors: 0 }
     }
 
-    /// Has everything moved that is due now, but what is refused; less when asked to stop. An outage of the database is waited
-    /// for; what fails otherwise is told, and keeps nobody from what is there to be sent.
+    /// Promotes all due events except rejected ones, stopping early on shutdown. Waits through database outages. Other
+    /// errors are logged and do not block pending events.
     pub(crate) async fn promote_due(&mut self, shutdown: &CancellationToken) {
         while !shutdown.is_cancelled() {
             let promoted = tokio::select! {
@@ -73,7 +72,7 @@ impl Promoter {
         }
     }
 
-    /// Runs until asked to stop. What was asked for last is done or not: the store does it as a whole.
+    /// Runs until shutdown. Cancelling a promotion is safe because it is atomic.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         let (begun, beat) = (Instant::now(), Beat::new(self.interval, fastrand::f64()));
         let mut rest = beat.pause(Duration::ZERO);
@@ -103,7 +102,7 @@ impl Promoter {
         }
     }
 
-    /// One relay looks for all: the owner of the first route's first bucket. When it dies, whoever takes that over goes on.
+    /// Only the owner of the first route's first bucket polls. The role fails over with that bucket.
     fn leads(&self) -> bool {
         self.routes.first().is_some_and(|route| route.borrow().leads)
     }
@@ -122,7 +121,7 @@ impl Promoter {
             }
             Err(error) => {
                 self.errors = self.errors.saturating_add(1);
-                // Of an outage of the database the routes tell; here only of what fails here alone.
+                // The routes report database outages; log only errors specific to promotion.
                 let is_outage = error.kind() == StoreErrorKind::Unavailable
                     && (self.errors < NO_OUTAGE
                         || self.routes.iter().any(|route| route.borrow().store_error.is_some()));

@@ -1,5 +1,5 @@
-//! Events that no route takes: they stay where they are, and somebody must be told. A slow reader of its own looks for
-//! the first of them; it never holds more than that one.
+//! Reports events that match no route and therefore stay in the outbox. A throttled reader finds the first one and
+//! holds no others.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,17 +12,16 @@ use tokio_util::sync::CancellationToken;
 use crate::engine::task::pause;
 use crate::telemetry::{LogLimit, RouteStatus, Unrouted};
 
-/// Between two reads while the end of the outbox has not been reached: a search that nobody waits for must not be load.
+/// The delay between reads before the end of the outbox, which keeps the scan's load low.
 const BEHIND: Duration = Duration::from_secs(1);
 
-/// Between two looks at the end of the outbox, or at an event that was found and may be gone.
+/// The delay before rechecking the end of the outbox, or whether the found event still exists.
 const LOOK_AGAIN: Duration = Duration::from_secs(5);
 
-/// How often an event that stays is told of.
+/// The interval between log messages about a remaining event.
 const LINES: Duration = Duration::from_secs(60);
 
-/// Looks for events that no route takes as long as one of the routes is owned here: until then other routes may be in
-/// force.
+/// Scans for unrouted events while this relay owns a route. Otherwise different routes may be active.
 #[derive(Debug)]
 pub(crate) struct Watcher {
     store: Arc<dyn Store>,
@@ -32,7 +31,7 @@ pub(crate) struct Watcher {
     log: LogLimit,
 }
 
-/// The event that was found, as its lane knows it.
+/// The row ID and ordering key of the found event.
 struct Found {
     id: i64,
     key: u64,
@@ -47,7 +46,7 @@ impl Watcher {
         self.found.subscribe()
     }
 
-    /// Runs until asked to stop. The routes tell of outages of the database; here they are waited out.
+    /// Runs until shutdown. Waits through database outages, which the routes report.
     pub(crate) async fn run(mut self, shutdown: CancellationToken) {
         while !shutdown.is_cancelled() {
             if self.owners.iter().any(|status| status.borrow().owner) {
@@ -59,14 +58,14 @@ impl Watcher {
                 if let Err(error) = ended {
                     tracing::debug!(%error, "restarting the scan for unrouted events");
                 }
-                // Of another database, or of one whose routes others have taken over, nothing is known.
+                // The result is stale if the database or the active routes have changed.
                 self.found.send_replace(None);
             }
             pause(BEHIND, &shutdown).await;
         }
     }
 
-    /// From zero on until something stands in the way, or no route is owned any more.
+    /// Scans from ID zero until an error occurs or no route is owned.
     async fn search(&mut self) -> Result<(), StoreError> {
         let mut lane = self.store.open_unrouted_lane(&self.routes).await?;
         lane.limit_event_bytes(0);
@@ -74,7 +73,7 @@ impl Watcher {
         while self.owners.iter().any(|status| status.borrow().owner) {
             let behind = match self.look(&mut *lane, &mut found).await {
                 Ok(behind) => behind,
-                // The request was taken in all the same.
+                // The lane applied the request despite the error.
                 Err(error) if error.kind() == StoreErrorKind::Unavailable => false,
                 Err(error) => return Err(error),
             };
@@ -84,16 +83,16 @@ impl Watcher {
         Ok(())
     }
 
-    /// One read: for the next event, or for the one that was found. Whether there is more to look at.
+    /// Reads the next event or rechecks the found one. Returns whether more remains to scan.
     async fn look(&self, lane: &mut dyn Lane, found: &mut Option<Found>) -> Result<bool, StoreError> {
         let (scope, dropped) = match found {
-            // Dropped and asked for by its key it comes again, if it is there.
+            // Dropping the event and reading its key returns it again if it still exists.
             Some(Found { id, key }) => {
                 (ReadScope::Keys { keys: vec![*key], after: id.saturating_sub(1), through: *id }, vec![*id])
             }
             None => (ReadScope::Forward, Vec::new()),
         };
-        // The first event passes whatever its size; of more than one the bodies would be read for nothing.
+        // The first event is returned regardless of size. Reading further payloads would be wasted.
         let (forget, unwanted) = (Vec::new(), Unwanted::default());
         let request = ReadRequest { scope, max_events: 1, max_bytes: 1, forget, dropped, unwanted };
         let gone = found.as_ref().map(|found| found.id);

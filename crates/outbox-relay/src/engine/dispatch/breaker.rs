@@ -1,4 +1,4 @@
-//! Whether a destination may be sent to. Pure: the caller brings the time.
+//! A destination's circuit breaker. Pure: the caller supplies the time.
 
 use std::time::Duration;
 
@@ -15,18 +15,18 @@ enum State {
     HalfOpen,
 }
 
-/// Closed: events flow. Open: nothing is sent until the pause is over. Half-open: a probe is under way.
+/// Closed: events flow. Open: nothing is sent until the pause is over. Half-open: a probe is in flight.
 #[derive(Debug)]
 pub(super) struct Breaker {
     state: State,
-    /// Failures since an event was last confirmed; a destination that only answers probes does not reset it.
+    /// Failures since the last acknowledgement. Successful probes do not reset it.
     streak: u32,
     probe_max: Duration,
 }
 
 impl Breaker {
     pub(super) fn new(probe_max: Duration) -> Self {
-        // It begins with a probe: readiness is known before the first event comes.
+        // Start with a probe, so readiness is known before the first event.
         Self { state: State::Closed, streak: 0, probe_max }
     }
 
@@ -42,15 +42,14 @@ impl Breaker {
         }
     }
 
-    /// A failure of the destination. While it is open or probing already, nothing changes: the answers of one
-    /// outage count once.
+    /// Records a failure. Ignored while open or half-open, so one outage counts once.
     pub(super) fn trip(&mut self, now: Instant, random: f64) {
         if self.state == State::Closed {
             self.pause(now, random);
         }
     }
 
-    /// Starts a probe at once, for a destination of which nothing is known yet.
+    /// Probes an unchecked destination immediately.
     pub(super) fn probe_first(&mut self, now: Instant) {
         self.state = State::Open { until: now };
     }
@@ -80,19 +79,19 @@ impl Breaker {
         self.pause(now, random);
     }
 
-    /// The destination confirmed an event: the next failure begins with a short pause again.
+    /// Resets the backoff after an acknowledgement.
     pub(super) fn confirmed(&mut self) {
         self.streak = 0;
     }
 
-    /// The probe under way was given up with the session that made it: the next one begins at once.
+    /// Probes again immediately, because the in-flight probe was dropped with its pipeline.
     pub(super) fn probe_lost(&mut self, now: Instant) {
         if self.state == State::HalfOpen {
             self.state = State::Open { until: now };
         }
     }
 
-    /// Between half and the whole of the bound, so that an outage of hours costs about one probe per `probe_max`.
+    /// Waits 50% to 100% of the backoff, so a long outage costs about one probe per `probe_max`.
     fn pause(&mut self, now: Instant, random: f64) {
         self.streak = self.streak.saturating_add(1);
         let backoff = Backoff::new(INITIAL_PAUSE, self.probe_max);

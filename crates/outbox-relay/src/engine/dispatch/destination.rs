@@ -1,4 +1,4 @@
-//! What is known about the destination; it outlives an ownership.
+//! Destination health, which is kept across ownership changes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,25 +11,25 @@ use crate::RouteConfig;
 use crate::telemetry::Counters;
 use crate::telemetry::OutageLog;
 
-/// Whether the destination may be sent to, and what is told about it.
+/// Gates publishing and reports the destination's status.
 ///
-/// A good probe says that the destination can be reached, not that it takes events: a full queue, a closed pipe and
-/// a broker whose answers get lost all pass it. So a probe closes the breaker, and what ends an outage is a confirm,
-/// except where the outage was about reaching the destination and no event has proved the probe wrong since.
+/// A successful probe proves only reachability: it passes despite a full queue, a closed pipe or lost acknowledgements.
+/// A probe therefore closes the breaker, but only an acknowledgement ends the outage. The exception is a connectivity
+/// outage in which no publish has contradicted the probe.
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(super) breaker: Breaker,
     log: OutageLog,
     counters: Arc<Counters>,
-    /// Why it is paused as a whole.
+    /// The error that pauses the whole destination.
     error: Option<PublishError>,
-    /// When it began to fail, or to work.
+    /// When the destination last changed between failing and healthy.
     since: Instant,
-    /// Whether a probe or an event has been answered.
+    /// Whether any probe or publish has completed.
     known: bool,
-    /// A good probe ends the outage.
+    /// A successful probe ends the outage.
     probe_tells: bool,
-    /// A good probe has ended an outage and no event has been confirmed since.
+    /// A probe ended an outage, and no event has been acknowledged since.
     unproven: bool,
 }
 
@@ -62,8 +62,8 @@ impl Destination {
         self.known
     }
 
-    /// A session begins. The one before took its probe with it, and its events, of which one could have ended the
-    /// outage: a probe tells again.
+    /// Trusts probes again, because the previous pipeline dropped its probe and the events that could have ended the
+    /// outage.
     pub(super) fn pipeline_started(&mut self, now: Instant) {
         self.breaker.probe_lost(now);
         if self.error.is_some() {
@@ -74,7 +74,7 @@ impl Destination {
         }
     }
 
-    /// An event's answer puts the blame on the destination.
+    /// Records a publish failure attributed to the destination.
     pub(super) fn failed(&mut self, error: &PublishError, now: Instant, random: f64) {
         self.known = true;
         if self.breaker.is_closed() {
@@ -83,7 +83,7 @@ impl Destination {
         self.breaker.trip(now, random);
     }
 
-    /// A probe was answered.
+    /// Records a probe result.
     pub(super) fn probed(&mut self, result: Result<(), PublishError>, now: Instant, random: f64) {
         self.known = true;
         match result {
@@ -101,7 +101,7 @@ impl Destination {
         }
     }
 
-    /// An event was confirmed. While the breaker is open that says nothing: another answer of the same time opened it.
+    /// Records an acknowledgement. It proves nothing while the breaker is open, because a concurrent failure opened it.
     pub(super) fn confirmed(&mut self, now: Instant) {
         self.known = true;
         if self.breaker.is_closed() {
@@ -111,7 +111,7 @@ impl Destination {
         }
     }
 
-    /// The outage was not the destination's fault, or concerned events that are no longer there.
+    /// Ends an outage that was misattributed or whose events are gone.
     pub(super) fn cleared(&mut self, now: Instant) {
         if self.breaker.is_closed() && self.error.take().is_some() {
             self.since = now;

@@ -1,4 +1,4 @@
-//! Topics that are paused because their destination is missing, refuses us or is silent. Pure.
+//! Topics paused because their destination is missing, refuses events or is unresponsive. Pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -10,24 +10,24 @@ use tokio::time::Instant;
 /// The first pause of a topic; doubles up to the route's `probe_max`.
 const INITIAL_PAUSE: Duration = Duration::from_millis(250);
 
-/// Topics that may be paused by name. A template over aggregate ids can name any number of them; beyond this many
-/// the destination as a whole is paused.
+/// The limit on paused topics, since a template with aggregate IDs can produce any number. Beyond it, the whole
+/// destination is paused.
 pub(super) const MAX_PAUSED_TOPICS: usize = 10_000;
 
-/// Calls with probes that are under way at once: paused topics must leave publish calls to the others.
+/// Concurrent probe calls, limited to leave publish calls for healthy topics.
 const MAX_CALLS: usize = 4;
 
-/// While events wait to be sent alone, and so long after, a call to silent topics begins so rarely: it is out for as long as a
-/// publisher waits for a confirm, and all that is out has to end first.
+/// The minimum interval between probes of unresponsive topics while events await isolation, and for this long
+/// afterwards. Such a probe runs to its timeout, and isolation waits for all in-flight calls.
 const BESIDE_LONE: Duration = Duration::from_secs(60);
 
 /// Why a topic is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pause {
-    /// The destination refuses what goes there. Such a topic is probed by itself: a broker that closes a channel over one
-    /// event leaves those beside it unexplained.
+    /// The destination refuses the topic's events. It is probed alone, because a broker that closes a channel over one
+    /// event leaves the outcome of the others unknown.
     Refused,
-    /// No answer comes, and the destination answers otherwise.
+    /// The topic is unresponsive although the destination responds.
     Silent,
 }
 
@@ -40,7 +40,7 @@ struct Paused {
     reason: String,
 }
 
-/// Topics that are not being probed, by the time of their next probe: each turn of the loop asks for the first.
+/// Topics not being probed, ordered by next probe time. Each loop iteration checks the first.
 type Line = BTreeSet<(Instant, Arc<str>)>;
 
 /// The paused topics. A paused topic is probed with one event at a time.
@@ -49,11 +49,11 @@ pub(super) struct Topics {
     paused: BTreeMap<Arc<str>, Paused>,
     refused: Line,
     silent: Line,
-    /// Calls with probes that are under way.
+    /// Probe calls in flight.
     calls: usize,
-    /// When the last one to silent topics began.
+    /// When the last probe of unresponsive topics started.
     asked_silent: Option<Instant>,
-    /// When events waited last to be sent alone.
+    /// When an event last awaited isolation.
     lone_waited: Option<Instant>,
     probe_max: Duration,
 }
@@ -72,7 +72,7 @@ impl Topics {
             return true;
         };
         let changed = paused.why != why;
-        // Events that were under way when it was paused answer late: they do not count again.
+        // Late outcomes of events that were in flight when the topic was paused do not count again.
         if (paused.probing || paused.until <= now)
             && let Some((name, mut paused)) = self.remove(topic)
         {
@@ -84,7 +84,7 @@ impl Topics {
         false
     }
 
-    /// Begins the pause that the topic's streak calls for.
+    /// Starts the backoff for the topic's failure count.
     fn wait(&mut self, name: Arc<str>, mut paused: Paused, now: Instant, random: f64) {
         paused.probing = false;
         paused.until = now + Backoff::new(INITIAL_PAUSE, self.probe_max).jittered(paused.streak, random);
@@ -107,7 +107,7 @@ impl Topics {
         Some((name, paused))
     }
 
-    /// Whether this topic can be paused by name.
+    /// Whether the topic can be paused individually.
     pub(super) fn has_room_for(&self, topic: &str) -> bool {
         self.paused.len() < MAX_PAUSED_TOPICS || self.paused.contains_key(topic)
     }
@@ -120,22 +120,22 @@ impl Topics {
         self.paused.len()
     }
 
-    /// The topic under its shared name when it is paused.
+    /// Returns the topic's shared name if it is paused.
     pub(super) fn paused(&self, topic: &str) -> Option<Arc<str>> {
         self.paused.get_key_value(topic).map(|(name, _)| Arc::clone(name))
     }
 
-    /// An event went through.
+    /// Resumes a topic after an acknowledgement.
     pub(super) fn resume(&mut self, topic: &str) -> bool {
         self.remove(topic).is_some()
     }
 
-    /// An event waits to be sent alone.
+    /// Records that an event awaits isolation.
     pub(super) fn isolation_waits(&mut self, now: Instant) {
         self.lone_waited = Some(now);
     }
 
-    /// Whether a call with probes may begin, and to which topics.
+    /// Returns the kind of topic for which a probe call may start.
     pub(super) fn due(&self, now: Instant) -> Option<Pause> {
         let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < BESIDE_LONE);
         let is_early = is_recent(self.lone_waited) && is_recent(self.asked_silent);
@@ -146,7 +146,7 @@ impl Topics {
         due.filter(|_| self.calls < MAX_CALLS).map(|(_, why)| why)
     }
 
-    /// A call to such topics begins.
+    /// Records the start of a probe call.
     pub(super) fn calling(&mut self, why: Pause, now: Instant) {
         self.calls += 1;
         if why == Pause::Silent {
@@ -154,11 +154,11 @@ impl Topics {
         }
     }
 
-    /// A call has ended. Topics of which it says nothing are probed again after the same pause.
+    /// Records the end of a probe call. Topics without a result are probed again after the same delay.
     pub(super) fn probe_ended(&mut self, topics: &[Arc<str>], now: Instant, mut random: impl FnMut() -> f64) {
         self.calls = self.calls.saturating_sub(1);
         if !topics.iter().any(|topic| self.paused.contains_key(topic)) {
-            // All work again, so it has held nobody up, and neither will the next.
+            // All topics recovered, so the call delayed nothing and the next needs no throttling.
             self.asked_silent = None;
         }
         for topic in topics {
@@ -170,7 +170,7 @@ impl Topics {
         }
     }
 
-    /// A topic whose probe is due; it counts as being probed from now on.
+    /// Returns a topic whose probe is due and marks it as being probed.
     pub(super) fn begin_probe(&mut self, why: Pause, now: Instant) -> Option<Arc<str>> {
         let line = self.line(why);
         line.first().filter(|(until, _)| *until <= now)?;
@@ -187,7 +187,7 @@ impl Topics {
         due.filter(|until| *until > now).min()
     }
 
-    /// How many are paused, and the reason of one of them.
+    /// The number of paused topics and the reason for one of them.
     pub(super) fn summary(&self) -> Option<(usize, String)> {
         let (name, paused) = self.paused.first_key_value()?;
         Some((self.paused.len(), format!("topic `{name}`: {}", paused.reason)))

@@ -1,4 +1,4 @@
-//! What was dropped for want of room, so that it is read again. Pure.
+//! Tracks spilled events and plans their refills. Pure.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -14,34 +14,34 @@ use crate::Ordering;
 pub(super) const EVENTS_PER_KEY: usize = 64;
 
 /// Ordering keys that may be spilled at once; each costs about 100 bytes. At the limit the route stops reading new
-/// events until some have gone out.
+/// events until some have drained.
 pub(super) const MAX_SPILLED_KEYS: usize = 1_000_000;
 
-/// Keys read again by one statement: enough to fill a batch when each has one event.
+/// Keys per refill: enough to fill a batch when each has one event.
 const KEYS_PER_READ: usize = 1_000;
 
-/// Keys of which new events are not even read: the store compares each row with them.
+/// The limit on heavy keys, because the store compares each row with them.
 const MAX_HEAVY: usize = 100;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Dropped {
     range: Range,
-    /// Dropped since the read under way began: it may not have seen these.
+    /// Spilled since the current refill began, and possibly missed by it.
     fresh: Option<Range>,
     state: State,
-    /// Events that were dropped, since it had to wait the last time.
+    /// Events spilled since the key was last gated.
     drops: usize,
-    /// Reads of it that were made: so often it had room again.
+    /// Refills since the key was last stuck. Each doubles its share.
     reads: u32,
     is_heavy: bool,
-    /// Without an order: dropped while the range was about to be read, or was being read. It comes after the range, however
-    /// many pages that has: an event that may go must not wait for those before it that may not.
+    /// On an unordered route, events spilled while a refill was pending or running. They are read after all pages of
+    /// `range`, so that ready events do not wait behind stuck ones.
     next: Option<Range>,
-    /// When that may be read, if it must wait.
+    /// The earliest time to read `next`, if it is delayed.
     next_from: Option<Instant>,
 }
 
-/// Ids from the first to the last, both included.
+/// An inclusive range of IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Range {
     first: i64,
@@ -56,27 +56,28 @@ impl Range {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Its events in memory come first.
+    /// Waiting for the key's queued events to drain.
     Behind,
-    /// Queued to be read again.
+    /// Queued for a refill.
     Requested,
-    /// Not before this time: its first event waits for a retry or a paused topic.
+    /// Delayed until this time, because the first event waits for a retry or a paused topic.
     Gated(Instant),
-    /// A read is under way; after it the key is gated if a time is given.
+    /// A refill is in flight. If a time is set, the key is gated afterwards.
     Reading(Option<Instant>),
 }
 
-/// The spilled keys with the first and last id that was dropped of each.
+/// The spilled keys, each with the range of its spilled IDs.
 ///
-/// A key leaves only when a read of its whole range, begun after the last drop, left nothing dropped.
+/// A key is removed only when a refill that began after the last spill has covered its whole range without spilling
+/// again.
 ///
-/// A key of which very many were dropped is *heavy*: forward reads pass its events over, so that those behind them come in
-/// time. What they have passed counts as dropped. The range ends with an event that was there, never behind it: an
-/// aggregate's next events may not be visible yet, and a read that stops between them would part them.
+/// A key with many spilled events is *heavy*: forward reads skip its events to reach other keys sooner, and skipped
+/// events count as spilled. A range always ends at an event that was visible. Beyond it, an aggregate's next events may
+/// be uncommitted, and a refill that stopped between them would separate them.
 #[derive(Debug)]
 pub(super) struct Spill {
     ordering: Ordering,
-    /// Events of a batch. So many dropped ones make a key heavy.
+    /// The batch size. A key becomes heavy after spilling this many events.
     batch: usize,
     heavy: Vec<u64>,
     keys: HashMap<u64, Dropped>,
@@ -104,19 +105,19 @@ impl Spill {
         self.keys.len()
     }
 
-    /// Whether this id of this key comes after something of the key that was dropped.
+    /// Whether the key has a spilled event before `id`.
     pub(super) fn is_ahead_of(&self, key: u64, id: i64) -> bool {
         self.keys
             .get(&key)
             .is_some_and(|dropped| dropped.range.first < id || dropped.fresh.is_some_and(|fresh| fresh.first < id))
     }
 
-    /// Whether something of this key was dropped after the read under way began.
+    /// Whether the key spilled an event after the current refill began.
     pub(super) fn dropped_meanwhile(&self, key: u64) -> bool {
         self.keys.get(&key).is_some_and(|dropped| dropped.fresh.is_some())
     }
 
-    /// Whether this id of this key lies in a dropped range.
+    /// Whether `id` is in one of the key's spilled ranges.
     pub(super) fn covers(&self, key: u64, id: i64) -> bool {
         let within = |range: Range| range.first <= id && id <= range.last;
         self.keys.get(&key).is_some_and(|dropped| {
@@ -124,7 +125,7 @@ impl Spill {
         })
     }
 
-    /// Notes that an event was dropped. The key waits behind its events in memory until it is called requested.
+    /// Records a spilled event. The key is not refilled until [`Spill::request`] is called.
     pub(super) fn drop_event(&mut self, key: u64, id: i64) {
         let event = Range { first: id, last: id };
         let is_known = self.keys.contains_key(&key);
@@ -157,28 +158,28 @@ impl Spill {
         *self = Self::new(self.ordering, self.batch);
     }
 
-    /// How many events of a spilled key may be in memory: a read that brings few costs nearly as much as one that brings
-    /// many. So the keys that are far behind share a batch, if they are few. Each begins small, since it may be stuck.
+    /// The number of events a spilled key may queue. A small refill costs nearly as much as a large one, so a few
+    /// lagging keys share a whole batch. Each starts small because it may be stuck.
     pub(super) fn share(&self, key: u64) -> usize {
         let reads = self.keys.get(&key).map_or(0, |dropped| dropped.reads);
         let fair = (self.batch / self.keys.len().max(1)).max(EVENTS_PER_KEY);
         EVENTS_PER_KEY.saturating_mul(1 << reads).min(fair)
     }
 
-    /// What the next forward read need not return. No read of keys may be under way.
+    /// The events that the next forward read may skip. No refill may be in flight.
     pub(super) fn unwanted(&self) -> Unwanted {
         let firsts = self.heavy.iter().filter_map(|key| self.keys.get(key)).map(|dropped| dropped.range.first);
         Unwanted { above: firsts.max().unwrap_or(i64::MAX), keys: self.heavy.clone() }
     }
 
-    /// A forward read has passed over this key up to and with this event.
+    /// Records that a forward read skipped the key's events up to and including `id`.
     pub(super) fn passed_over(&mut self, key: u64, id: i64) {
         if let Some(dropped) = self.keys.get_mut(&key) {
             dropped.range.last = dropped.range.last.max(id);
         }
     }
 
-    /// The key has room in memory: its dropped events may be read. No effect on a key that is gated or not spilled.
+    /// Requests a refill for a key that has room. Does nothing if the key is gated or not spilled.
     pub(super) fn request(&mut self, key: u64) {
         if let Some(dropped) = self.keys.get_mut(&key)
             && dropped.state == State::Behind
@@ -188,9 +189,8 @@ impl Spill {
         }
     }
 
-    /// The key's first event may not go before `until`: read it again then. Of two times the earlier holds. That goes
-    /// for a key that is requested for later events too: read again at once, its first event would be given up at once
-    /// for want of room, and the same read would be made over and over.
+    /// Delays the key's refill until its first event is due, keeping the earlier of two deadlines. This also delays a
+    /// requested refill, which would otherwise spill the first event again and repeat in a loop.
     pub(super) fn gate(&mut self, key: u64, until: Instant) {
         let Some(dropped) = self.keys.get_mut(&key) else { return };
         (dropped.reads, dropped.drops) = (0, 0);
@@ -207,7 +207,7 @@ impl Spill {
         }
     }
 
-    /// Opens the key's gate before its time.
+    /// Opens the key's gate early.
     pub(super) fn open(&mut self, key: u64, now: Instant) {
         let Some(dropped) = self.keys.get_mut(&key) else { return };
         match &mut dropped.state {
@@ -224,7 +224,7 @@ impl Spill {
         }
     }
 
-    /// The key has to wait: should it be read, then for a few events.
+    /// Resets the share of a stuck key, so its next refill is small.
     pub(super) fn stalled(&mut self, key: u64) {
         if let Some(dropped) = self.keys.get_mut(&key) {
             dropped.reads = 0;
@@ -252,12 +252,12 @@ impl Spill {
         }
     }
 
-    /// Whether the key is spilled, and nothing but room keeps its events away.
+    /// Whether the key is spilled and waits only for memory.
     pub(super) fn is_coming(&self, key: u64) -> bool {
         self.keys.get(&key).is_some_and(|dropped| !matches!(dropped.state, State::Gated(_) | State::Reading(Some(_))))
     }
 
-    /// Nothing of this key is to be read again.
+    /// Stops tracking the key.
     pub(super) fn forget(&mut self, key: u64) {
         if self.keys.remove(&key).is_some_and(|dropped| dropped.is_heavy) {
             self.heavy.retain(|heavy| *heavy != key);
@@ -268,7 +268,7 @@ impl Spill {
         !self.requested.is_empty()
     }
 
-    /// The next read: the keys that have waited longest, all in one statement.
+    /// Starts one refill for the keys that have waited longest.
     pub(super) fn begin(&mut self) -> Option<Refill> {
         let mut keys = Vec::new();
         let (mut first, mut last, mut room) = (i64::MAX, i64::MIN, 0_usize);
@@ -286,12 +286,12 @@ impl Spill {
                 keys.push(key);
             }
         }
-        // Ids are positive, so the subtraction can't overflow; saturating for what a table may hold anyway.
+        // IDs are normally positive; saturate in case the table holds others.
         (!keys.is_empty()).then(|| Refill { keys, after: first.saturating_sub(1), through: last, room })
     }
 
-    /// The read has ended and covered every id up to `covered`; what was dropped since it began stays. An abandoned
-    /// read covered nothing. Returns the keys that are still spilled.
+    /// Finishes a refill that scanned all IDs up to `covered`; an abandoned refill covers none. Events spilled
+    /// meanwhile stay spilled. Returns the keys that are still spilled.
     pub(super) fn end(&mut self, refill: &Refill, covered: i64) -> Vec<u64> {
         let mut left = Vec::new();
         for &key in &refill.keys {
