@@ -6,7 +6,7 @@
 //! | an idempotent consumer | [`inbox::Inbox`] |
 //! | a relay of your own | [`PgStore`], [`Doorbell`], [`Retention`], [`Sampler`] |
 //! | change data capture | the module `wal` (feature `wal`) |
-//! | a tool for operators | [`migrate`], [`check`], [`status`], and by state [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
+//! | a tool for operators | [`migrate`], [`check`], [`status`], [`events`], [`routes`], [`audit`], and by state [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
 //!
 //! Events must be written on your transaction's `sqlx` connection, so the `sqlx` version is part of the public API.
 
@@ -22,7 +22,7 @@ mod store;
 #[cfg(feature = "wal")]
 pub mod wal;
 
-pub use admin::{blocked, check, dead_letters, history, operator, retries, scheduled, status};
+pub use admin::{audit, blocked, check, dead_letters, events, history, operator, retries, routes, scheduled, status};
 pub use db::config::PgConfig;
 pub use db::schema::{InvalidSchemaName, SchemaName};
 pub use doorbell::{Doorbell, DoorbellError, DoorbellHealth};

@@ -9,10 +9,28 @@ use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::admin::operator::{Change, Changed, Operator, Selector, system_time};
+use crate::admin::status::Count;
 use crate::db::session;
 
 /// The maximum events changed per transaction.
 pub const MAX_CHANGED: u32 = 1_000;
+
+/// The maximum number of dead letters that [`reasons`] counts.
+pub const MAX_GROUPED: u32 = 200_000;
+
+/// The dead letters that share one error.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Reason {
+    /// The kind of error.
+    pub kind: String,
+    /// The error text.
+    pub error: String,
+    /// How many dead letters have it.
+    pub events: u64,
+    /// When the latest of them was dead-lettered.
+    pub last_at: SystemTime,
+}
 
 /// A dead letter without its body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,6 +98,25 @@ pub async fn list(
     selector.page(conn, schema, include_str!("sql/dead_letters_list.sql"), after, most, DeadLetter::from_row).await
 }
 
+/// Groups up to [`MAX_GROUPED`] dead letters by error. Returns the `limit` largest groups and the total of all groups.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn reasons(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    limit: u32,
+) -> Result<(Vec<Reason>, Count), sqlx::Error> {
+    let read = |(kind, error, events, last_at, total): (String, String, i64, i64, i64)| {
+        (Reason { kind, error, events: events.unsigned_abs(), last_at: system_time(last_at) }, total.unsigned_abs())
+    };
+    let sql = include_str!("sql/dead_letters_reasons.sql");
+    let groups = selector.page(conn, schema, sql, MAX_GROUPED.into(), limit.max(1), read).await?;
+    let rows = groups.first().map_or(0, |(_, total)| *total);
+    Ok((groups.into_iter().map(|(reason, _)| reason).collect(), Count { rows, exact: rows < u64::from(MAX_GROUPED) }))
+}
+
 /// Returns the dead letters with this event id and their bodies. An event can be dead-lettered more than once.
 ///
 /// # Errors
@@ -144,7 +181,11 @@ pub async fn discard(
 ) -> Result<Changed, sqlx::Error> {
     let change = Change {
         action: "dead-letters discard",
-        choose: include_str!("sql/dead_letters_discard_lock.sql"),
+        // Retention runs as the relay, which cannot read error texts.
+        choose: match selector.error {
+            None => include_str!("sql/dead_letters_discard_lock.sql"),
+            Some(_) => include_str!("sql/dead_letters_lock.sql"),
+        },
         change: include_str!("sql/dead_letters_discard.sql"),
         option: None,
         most: MAX_CHANGED,

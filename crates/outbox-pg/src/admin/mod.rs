@@ -1,10 +1,13 @@
 //! Operator queries and audited changes.
 
+pub mod audit;
 pub mod blocked;
 pub mod check;
 pub mod dead_letters;
+pub mod events;
 pub mod history;
 pub mod operator;
 pub mod retries;
+pub mod routes;
 pub mod scheduled;
 pub mod status;

@@ -46,6 +46,9 @@ pub struct Selector {
     /// Matches this error kind, such as `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
+    /// Failed with exactly this error text.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
     /// Matches events that failed, were scheduled or were published at or after this database time.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub since: Option<SystemTime>,
@@ -58,7 +61,7 @@ pub struct Selector {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Operator {
-    /// The operating system user.
+    /// The actor: an operating system user, or the name that an API or console user supplied.
     pub os_user: Option<String>,
     /// The reason for the change.
     pub reason: Option<String>,
@@ -153,6 +156,13 @@ impl Selector {
         self
     }
 
+    /// Selects events that failed with exactly this error text.
+    #[must_use]
+    pub fn with_error(mut self, error: impl Into<String>) -> Self {
+        self.error = Some(error.into());
+        self
+    }
+
     /// Sets the inclusive start time.
     #[must_use]
     pub const fn with_since(mut self, time: SystemTime) -> Self {
@@ -167,7 +177,7 @@ impl Selector {
         self
     }
 
-    /// The parameters $1 to $9 of each statement that selects: where to begin, how many, and the conditions.
+    /// The parameters $1 to $10 of each statement that selects: where to begin, how many, and the conditions.
     pub(crate) fn arguments(&self, after: i64, most: u32) -> Result<PgArguments, sqlx::Error> {
         let event_ids: Vec<Uuid> = self.event_ids.iter().map(|id| id.as_uuid()).collect();
         let mut arguments = PgArguments::default();
@@ -181,7 +191,7 @@ impl Selector {
             for time in [self.since, self.before] {
                 arguments.add(time.map(micros))?;
             }
-            Ok(())
+            arguments.add(self.error.as_deref())
         };
         add().map_err(sqlx::Error::Encode)?;
         Ok(arguments)

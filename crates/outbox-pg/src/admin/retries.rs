@@ -7,7 +7,10 @@ use sqlx::PgConnection;
 use uuid::Uuid;
 
 use crate::SchemaName;
-use crate::admin::operator::Selector;
+use crate::admin::operator::{Change, Changed, Operator, Selector};
+
+/// The maximum number of events that one transaction changes.
+pub const MAX_CHANGED: u32 = 10_000;
 
 /// An event waiting for a retry. On an ordered route, later events of its aggregate wait too.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,6 +53,27 @@ pub async fn list(
     most: u32,
 ) -> Result<Vec<Waiting>, sqlx::Error> {
     selector.page(conn, schema, include_str!("sql/retries_list.sql"), after, most, Waiting::from_row).await
+}
+
+/// Ends the backoff of up to [`MAX_CHANGED`] events with ids above `after`, and writes an audit row. Attempt counts are kept.
+///
+/// # Errors
+/// Returns the database error; nothing was changed unless the connection was lost.
+pub async fn retry_now(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    operator: &Operator,
+    after: i64,
+) -> Result<Changed, sqlx::Error> {
+    let change = Change {
+        action: "retries now",
+        choose: include_str!("sql/retries_lock.sql"),
+        change: include_str!("sql/retries_now.sql"),
+        option: None,
+        most: MAX_CHANGED,
+    };
+    change.make(conn, schema, selector, operator, after).await
 }
 
 impl Waiting {

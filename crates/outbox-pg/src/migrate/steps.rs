@@ -74,6 +74,12 @@ pub(crate) const STEPS: &[Step] = &[
         down: include_str!("../../migrations/20261225000002_enqueue_jsonb.down.sql"),
     },
     Step {
+        version: 20_261_225_000_003,
+        name: "route_pause",
+        up: include_str!("../../migrations/20261225000003_route_pause.up.sql"),
+        down: include_str!("../../migrations/20261225000003_route_pause.down.sql"),
+    },
+    Step {
         version: 20_261_225_000_004,
         name: "capture",
         up: include_str!("../../migrations/20261225000004_capture.up.sql"),

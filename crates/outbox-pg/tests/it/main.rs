@@ -33,5 +33,6 @@ mod roles;
 mod routes;
 mod scheduled;
 mod schema_names;
+mod search;
 mod status;
 mod store_contract;

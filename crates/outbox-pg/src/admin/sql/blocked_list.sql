@@ -1,5 +1,6 @@
 -- Called by: blocked::list. $1 after (exclusive), $2 most rows, $3 event ids, $4 aggregate type, $5 aggregate id, $6 event
 -- type, $7 kind, $8 since and $9 before in microseconds; what is null selects all. Blocked events with what became of them.
+-- $10 is the exact error text.
 -- Index: retries_pkey from $1 on. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
        coalesce(r.last_error_kind, ''), coalesce(r.last_error, ''),
@@ -14,5 +15,6 @@ SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attem
    AND ($7::text IS NULL OR r.last_error_kind = $7)
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
+   AND ($10::text IS NULL OR r.last_error = $10)
  ORDER BY r.id
  LIMIT $2

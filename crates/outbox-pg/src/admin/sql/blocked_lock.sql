@@ -1,4 +1,4 @@
--- Called by: blocked::retry and blocked::skip, when it is their turn. $1 to $9 as in blocked_list.sql. A row that a relay
+-- Called by: blocked::retry and blocked::skip, when it is their turn. $1 to $10 as in blocked_list.sql. A row that a relay
 -- changes meanwhile is looked at again: one that is blocked no more is not returned. With the bytes of their bodies as
 -- they are stored.
 -- Index: retries_pkey from $1 on. Locks: the rows, FOR UPDATE, in the order of their ids.
@@ -16,6 +16,7 @@ SELECT r.id, r.event_id,
    AND ($7::text IS NULL OR r.last_error_kind = $7)
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
+   AND ($10::text IS NULL OR r.last_error = $10)
  ORDER BY r.id
  LIMIT $2
    FOR UPDATE

@@ -1,6 +1,7 @@
 -- Called by: dead_letters::list. $1 after (exclusive), $2 most rows, $3 event ids, $4 aggregate type, $5 aggregate id, $6 event
 -- type, $7 kind, $8 since and $9 before in microseconds; what is null selects all. No bodies. Rows with the id of the last
 -- one come too, so that the next page misses none.
+-- $10 is the exact error text.
 -- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: AccessShareLock.
 SELECT d.id, d.event_id, d.aggregate_type, d.aggregate_id, d.event_type, d.attempts, d.reason_kind, d.reason,
        CASE WHEN isfinite(d.died_at)
@@ -14,5 +15,6 @@ SELECT d.id, d.event_id, d.aggregate_type, d.aggregate_id, d.event_type, d.attem
    AND ($7::text IS NULL OR d.reason_kind = $7)
    AND ($8::bigint IS NULL OR d.died_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR d.died_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
+   AND ($10::text IS NULL OR d.reason = $10)
  ORDER BY d.id
  FETCH FIRST ($2::bigint) ROWS WITH TIES

@@ -1,4 +1,4 @@
--- Called by: dead_letters::redrive, when it is its turn. $1 to $9 as in dead_letters_list.sql.
+-- Called by: dead_letters::redrive, and discard by error text. $1 to $10 as in dead_letters_list.sql.
 -- With the bytes of their bodies as they are stored.
 -- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the rows, FOR UPDATE, in the order of their ids.
 SELECT d.id, d.event_id,
@@ -13,6 +13,7 @@ SELECT d.id, d.event_id,
    AND ($7::text IS NULL OR d.reason_kind = $7)
    AND ($8::bigint IS NULL OR d.died_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR d.died_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
+   AND ($10::text IS NULL OR d.reason = $10)
  ORDER BY d.id
  FETCH FIRST ($2::bigint) ROWS WITH TIES
    FOR UPDATE

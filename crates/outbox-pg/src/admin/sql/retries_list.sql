@@ -1,4 +1,4 @@
--- Called by: retries::list. $1 to $9 as in blocked_list.sql. Events that wait for their next attempt, and in how many
+-- Called by: retries::list. $1 to $10 as in blocked_list.sql. Events that wait for their next attempt, and in how many
 -- microseconds it is due; null for never.
 -- Index: retries_pkey from $1 on. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
@@ -15,5 +15,6 @@ SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attem
    AND ($7::text IS NULL OR r.last_error_kind = $7)
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
+   AND ($10::text IS NULL OR r.last_error = $10)
  ORDER BY r.id
  LIMIT $2

@@ -1,4 +1,4 @@
--- Called by: scheduled::cancel, when it is its turn. $1 to $9 as in scheduled_list.sql. It waits for a relay that is just
+-- Called by: scheduled::cancel, when it is its turn. $1 to $10 as in scheduled_list.sql. It waits for a relay that is just
 -- promoting one of them, which is not returned then. With the bytes of their bodies as they are stored.
 -- Index: scheduled_pkey from $1 on, or scheduled_event_id. Locks: the rows, FOR UPDATE, in the order of their ids.
 SELECT s.id, s.event_id,
@@ -10,7 +10,7 @@ SELECT s.id, s.event_id,
    AND ($4::text IS NULL OR s.aggregate_type = $4)
    AND ($5::text IS NULL OR s.aggregate_id = $5)
    AND ($6::text IS NULL OR s.event_type = $6)
-   AND $7::text IS NULL
+   AND $7::text IS NULL AND $10::text IS NULL
    AND ($8::bigint IS NULL OR s.created_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR s.created_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
  ORDER BY s.id

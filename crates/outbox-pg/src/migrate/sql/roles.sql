@@ -61,6 +61,7 @@ GRANT UPDATE, DELETE ON {schema}.retries TO {operator};
 GRANT INSERT, UPDATE, DELETE ON {schema}.dead_letters TO {operator};
 GRANT DELETE ON {schema}.history TO {operator};
 GRANT INSERT, UPDATE ON {schema}.capture_position TO {operator};
+GRANT UPDATE (paused_routes) ON {schema}.config_in_force TO {operator};
 GRANT EXECUTE
   ON FUNCTION {schema}.redrive(uuid), {schema}.history_partitions(), {schema}.purge_history(timestamptz, bigint) TO {operator};
 -- When and who are not granted: they are the database's word.

@@ -1,0 +1,54 @@
+//! The log of operator changes.
+
+use std::time::SystemTime;
+
+use sqlx::{AssertSqlSafe, PgConnection};
+
+use crate::SchemaName;
+use crate::admin::operator::system_time;
+use crate::db::session;
+
+/// One committed change.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Entry {
+    /// Its position in the log.
+    pub id: i64,
+    /// When its transaction began.
+    pub done_at: SystemTime,
+    /// The database login.
+    pub login: String,
+    /// The name that the client supplied. It is not verified.
+    pub actor: Option<String>,
+    /// The command, such as `dead-letters redrive`.
+    pub action: String,
+    /// The selection, as JSON.
+    pub filter: Option<String>,
+    /// The number of events or routes changed.
+    pub affected: u64,
+    /// The operator's reason.
+    pub reason: Option<String>,
+}
+
+type Row = (i64, i64, String, Option<String>, String, Option<String>, i64, Option<String>);
+
+/// Lists up to `limit` entries with ids below `before`, newest first.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn list(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    before: Option<i64>,
+    limit: u32,
+) -> Result<Vec<Entry>, sqlx::Error> {
+    let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/audit_list.sql")))).persistent(false);
+    let mut tx = session::looking(conn).await?;
+    let rows: Vec<Row> = query.bind(before.unwrap_or(i64::MAX)).bind(i64::from(limit)).fetch_all(&mut *tx).await?;
+    tx.commit().await?;
+    let entry = |(id, done_at, login, actor, action, filter, affected, reason): Row| {
+        let (done_at, affected) = (system_time(done_at), affected.unsigned_abs());
+        Entry { id, done_at, login, actor, action, filter, affected, reason }
+    };
+    Ok(rows.into_iter().map(entry).collect())
+}

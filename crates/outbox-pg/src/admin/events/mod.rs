@@ -1,0 +1,163 @@
+//! Finds events in any state.
+//!
+//! The backlog and the history have no index on event or aggregate ids, because it would slow down every write. A search
+//! therefore scans them in chunks, newest first, until its page is full or its time is up, and returns a [`Cursor`] to
+//! continue from. Call these functions inside a [`snapshot`].
+
+mod chunk;
+mod cursor;
+mod record;
+
+use std::time::{Duration, Instant};
+
+use outbox_core::EventId;
+use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres, Transaction};
+
+use self::chunk::Chunk;
+use self::cursor::Table;
+pub use self::cursor::{Cursor, InvalidCursor};
+pub use self::record::{Content, Record, State};
+use crate::SchemaName;
+use crate::admin::operator::Selector;
+
+/// The maximum number of events that [`failing`] returns.
+const MAX_FAILING: i64 = 10_000;
+
+/// The parameters of a [`search`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Search {
+    /// Which events to return.
+    pub selector: Selector,
+    /// Only events in this state.
+    pub state: Option<State>,
+    /// [`Page::next`] of the previous page.
+    pub cursor: Option<Cursor>,
+    /// The page size. Dead letters that share the last one's id are returned as well.
+    pub limit: u32,
+    /// After this time, the search stops at the next chunk boundary. Tables that fit one chunk never stop it.
+    pub budget: Duration,
+}
+
+impl Search {
+    /// A search of all states, from the beginning.
+    #[must_use]
+    pub const fn new(selector: Selector, limit: u32, budget: Duration) -> Self {
+        Self { selector, state: None, cursor: None, limit, budget }
+    }
+}
+
+/// The result of a [`search`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page {
+    /// Failing, dead, scheduled, pending and then published events, each newest first.
+    pub records: Vec<Record>,
+    /// Where to continue; `None` when everything has been searched.
+    pub next: Option<Cursor>,
+    /// Whether the time budget ended the search.
+    pub cut_short: bool,
+    /// Tables that a search of all states skipped because this login cannot read them.
+    pub unreadable: Vec<&'static str>,
+}
+
+/// Begins a read-only transaction with a single snapshot, in which each statement is limited to `timeout`.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn snapshot(conn: &mut PgConnection, timeout: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
+    let begin = include_str!("sql/begin.sql").replace("{limit_ms}", &timeout.as_millis().max(1).to_string());
+    conn.begin_with(AssertSqlSafe(begin)).await
+}
+
+/// Returns one page of matching events.
+///
+/// # Errors
+/// Returns the database error, including a missing privilege when the search names a state.
+pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Search) -> Result<Page, sqlx::Error> {
+    let (started, mut page, mut missing) = (Instant::now(), Page::default(), search.limit.max(1));
+    let wanted = |table: &Table| {
+        search.state.is_none_or(|state| state.table() == *table)
+            && search.cursor.is_none_or(|cursor| cursor.table <= *table)
+    };
+    for table in Table::ALL {
+        if !wanted(&table) {
+            continue;
+        }
+        if search.state.is_none() && !is_readable(conn, schema, table).await? {
+            page.unreadable.push(table.name());
+            continue;
+        }
+        for (mut top, selector) in chunk::starts(conn, schema, &search.selector, table, search.cursor).await? {
+            while top.position > 0 {
+                let chunk = Chunk::below(conn, schema, &selector, top).await?;
+                let records = chunk.records(conn, schema, &selector, search.state, missing).await?;
+                missing = missing.saturating_sub(u32::try_from(records.len()).unwrap_or(u32::MAX));
+                page.records.extend(records);
+                top.position = chunk.floor;
+                if missing == 0 {
+                    return Ok(Page { next: page.records.last().map(|record| record.cursor), ..page });
+                }
+                if top.position > 0 && started.elapsed() >= search.budget {
+                    return Ok(Page { next: Some(top), cut_short: true, ..page });
+                }
+            }
+        }
+    }
+    Ok(page)
+}
+
+/// The relay role can read all tables but these two.
+async fn is_readable(conn: &mut PgConnection, schema: &SchemaName, table: Table) -> Result<bool, sqlx::Error> {
+    if !matches!(table, Table::DeadLetters | Table::History) {
+        return Ok(true);
+    }
+    let query = sqlx::query_scalar(include_str!("sql/readable.sql")).persistent(false);
+    query.bind(format!("{}.{}", schema.quoted(), table.name())).fetch_one(conn).await
+}
+
+/// Returns the event if it is still where an earlier search found it. Does not scan.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn at(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    event_id: EventId,
+    cursor: Cursor,
+) -> Result<Option<Record>, sqlx::Error> {
+    let selector = Selector::default().with_event_ids([event_id]);
+    Ok(Chunk::at(cursor).records(conn, schema, &selector, None, 1).await?.pop())
+}
+
+/// Returns the headers and payload of an event, each truncated to `max_length` characters (bytes, if binary).
+///
+/// # Errors
+/// Returns the database error, or `RowNotFound` if the record comes from another snapshot and has moved since.
+pub async fn content(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    record: &Record,
+    max_length: u32,
+) -> Result<Content, sqlx::Error> {
+    let (selector, sql) = (Selector::default().with_event_ids([record.event_id]), include_str!("sql/content.sql"));
+    // PostgreSQL values are smaller than 1 GiB.
+    let rows = Chunk::at(record.cursor).query(conn, schema, sql, &selector, None, max_length.min(1 << 30)).await?;
+    let (headers, payload, payload_bytes, content_type, size, truncated): (_, _, _, _, i32, _) =
+        FromRow::from_row(rows.first().ok_or(sqlx::Error::RowNotFound)?)?;
+    Ok(Content { headers, payload, payload_bytes, content_type, size: size.unsigned_abs(), truncated })
+}
+
+/// Returns up to 10,000 retrying and blocked events with these aggregate ids, oldest first.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn failing(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    aggregate_ids: &[&str],
+) -> Result<Vec<Record>, sqlx::Error> {
+    let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/failing.sql")))).persistent(false);
+    let rows = query.bind(aggregate_ids).bind(MAX_FAILING).fetch_all(conn).await?;
+    rows.iter().map(|row| Record::from_row(row, Table::Retries, 0)).collect()
+}

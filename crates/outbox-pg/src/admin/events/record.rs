@@ -1,0 +1,137 @@
+//! An event in any state, as a search returns it.
+
+use std::time::SystemTime;
+
+use outbox_core::EventId;
+use sqlx::Row as _;
+use sqlx::postgres::PgRow;
+
+use super::cursor::{Cursor, Table};
+use crate::admin::operator::system_time;
+
+/// The state of an event, as in the `all_events` view.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum State {
+    /// Committed, with no failed attempt.
+    Pending,
+    /// Failed, and waiting for its next attempt.
+    Retrying,
+    /// Out of attempts, and waiting for an operator.
+    Blocked,
+    /// Not yet due.
+    Scheduled,
+    /// A dead letter.
+    Dead,
+    /// Acknowledged by the broker and kept in the history.
+    Published,
+}
+
+impl State {
+    /// Every state.
+    pub const ALL: &[Self] =
+        &[Self::Pending, Self::Retrying, Self::Blocked, Self::Scheduled, Self::Dead, Self::Published];
+
+    /// The stable, lower-case name.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Pending => "pending",
+            Self::Retrying => "retrying",
+            Self::Blocked => "blocked",
+            Self::Scheduled => "scheduled",
+            Self::Dead => "dead",
+            Self::Published => "published",
+        }
+    }
+
+    /// The state with this name.
+    #[must_use]
+    pub fn named(name: &str) -> Option<Self> {
+        Self::ALL.iter().copied().find(|state| state.as_str() == name)
+    }
+
+    pub(super) const fn table(self) -> Table {
+        match self {
+            Self::Pending => Table::Events,
+            Self::Retrying | Self::Blocked => Table::Retries,
+            Self::Scheduled => Table::Scheduled,
+            Self::Dead => Table::DeadLetters,
+            Self::Published => Table::History,
+        }
+    }
+}
+
+/// An event without its payload and headers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Record {
+    /// Where it was found. A search from here returns the events after it.
+    pub cursor: Cursor,
+    /// Its state.
+    pub state: State,
+    /// Its position in delivery order. Scheduled events are numbered separately.
+    pub id: i64,
+    /// The deduplication key.
+    pub event_id: EventId,
+    /// The type of its aggregate.
+    pub aggregate_type: String,
+    /// The id of its aggregate.
+    pub aggregate_id: String,
+    /// Its type.
+    pub event_type: String,
+    /// Its bucket, while it awaits delivery.
+    pub bucket: Option<u16>,
+    /// Attempts counted so far.
+    pub attempts: u32,
+    /// The kind of the last error.
+    pub kind: Option<String>,
+    /// The last error.
+    pub error: Option<String>,
+    /// The start of the transaction that wrote it.
+    pub created_at: SystemTime,
+    /// The time of its publication, last failure or creation. `since` and `before` compare with this.
+    pub changed_at: SystemTime,
+    /// When its next attempt or scheduled delivery is due.
+    pub due_at: Option<SystemTime>,
+}
+
+impl Record {
+    pub(super) fn from_row(row: &PgRow, table: Table, partition: u32) -> Result<Self, sqlx::Error> {
+        let time = |column: &str| row.try_get::<Option<i64>, _>(column).map(|micros| micros.map(system_time));
+        Ok(Self {
+            cursor: Cursor { table, partition, position: row.try_get("position")? },
+            state: State::named(row.try_get("state")?).ok_or_else(|| sqlx::Error::Decode("unknown state".into()))?,
+            id: row.try_get("id")?,
+            event_id: EventId::from_uuid(row.try_get("event_id")?),
+            aggregate_type: row.try_get("aggregate_type")?,
+            aggregate_id: row.try_get("aggregate_id")?,
+            event_type: row.try_get("event_type")?,
+            bucket: row.try_get::<Option<i16>, _>("bucket")?.map(i16::unsigned_abs),
+            attempts: row.try_get::<i32, _>("attempts")?.unsigned_abs(),
+            kind: row.try_get("kind")?,
+            error: row.try_get("error")?,
+            created_at: time("created_at")?.unwrap_or(SystemTime::UNIX_EPOCH),
+            changed_at: time("changed_at")?.unwrap_or(SystemTime::UNIX_EPOCH),
+            due_at: time("due_at")?,
+        })
+    }
+}
+
+/// The headers and payload of an event.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Content {
+    /// The headers as stored.
+    pub headers: Option<String>,
+    /// A JSON payload.
+    pub payload: Option<String>,
+    /// A binary payload.
+    pub payload_bytes: Option<Vec<u8>>,
+    /// The content type, if the producer set one.
+    pub content_type: Option<String>,
+    /// The size of the whole payload in bytes.
+    pub size: u32,
+    /// Whether the headers or the payload were truncated.
+    pub truncated: bool,
+}

@@ -1,0 +1,14 @@
+-- Called by: events::failing. $1 aggregate ids, $2 maximum rows. The columns of search.sql, oldest first.
+-- Index: retries_pkey (all of it; it is empty in the steady state), events_pkey. Locks: AccessShareLock.
+SELECT r.id AS position, CASE WHEN r.blocked THEN 'blocked' ELSE 'retrying' END AS state, r.id, r.event_id,
+       r.aggregate_type, r.aggregate_id, e.event_type, r.bucket, r.attempts, r.last_error_kind AS kind,
+       r.last_error AS error, (extract(epoch FROM e.created_at) * 1000000)::bigint AS created_at,
+       CASE WHEN isfinite(r.updated_at) THEN (extract(epoch FROM r.updated_at) * 1000000)::bigint END AS changed_at,
+       CASE WHEN isfinite(r.next_attempt_at) AND NOT r.blocked
+            THEN (extract(epoch FROM r.next_attempt_at) * 1000000)::bigint END AS due_at
+  FROM {schema}.retries AS r
+ CROSS JOIN LATERAL (SELECT event_type, created_at FROM {schema}.events
+                      WHERE id = r.id AND event_id = r.event_id OFFSET 0) AS e
+ WHERE r.aggregate_id = ANY ($1::text[])
+ ORDER BY r.id
+ LIMIT $2

@@ -1,0 +1,6 @@
+-- Called by: search.sql and content.sql.
+-- Index: dead_letters_pkey or dead_letters_event_id. Locks: AccessShareLock.
+SELECT d.*, d.id AS position, 'dead' AS state, NULL::smallint AS bucket, d.reason_kind AS kind, d.reason AS error,
+       d.died_at AS changed_at, NULL::timestamptz AS due_at
+  FROM {schema}.dead_letters AS d
+ WHERE d.id < $1 AND d.id >= $11

@@ -1,0 +1,12 @@
+-- Called by: events::search. $1 the qualified history table. Its partitions, newest first and the default one last, with
+-- their size in pages and their bounds in microseconds. Readers may lack EXECUTE on history_partitions().
+-- Index: catalog only. Locks: AccessShareLock.
+SELECT c.oid::bigint, coalesce(pg_relation_size(c.oid), 0) / current_setting('block_size')::bigint,
+       (extract(epoch FROM b.bounds[1]::timestamptz) * 1000000)::bigint,
+       (extract(epoch FROM b.bounds[2]::timestamptz) * 1000000)::bigint
+  FROM pg_catalog.pg_inherits AS i
+  JOIN pg_catalog.pg_class AS c ON c.oid = i.inhrelid
+ CROSS JOIN LATERAL regexp_match(pg_get_expr(c.relpartbound, c.oid), 'FROM \(''([^'']+)''\) TO \(''([^'']+)''\)')
+                    AS b (bounds)
+ WHERE i.inhparent = $1::text::regclass
+ ORDER BY 3 DESC NULLS LAST

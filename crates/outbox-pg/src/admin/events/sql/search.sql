@@ -1,0 +1,23 @@
+-- Called by: events::search, once per chunk. {source} is one of the from_*.sql files, which share one column list and
+-- return the positions from $11 (inclusive) to $1 (exclusive). $2 maximum rows, $3 to $10 the selector, $12 state,
+-- $13 the history partition.
+-- Index: see the source. Locks: AccessShareLock.
+SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, bucket, attempts, kind, error,
+       CASE WHEN isfinite(created_at) THEN (extract(epoch FROM created_at) * 1000000)::bigint END AS created_at,
+       CASE WHEN isfinite(changed_at) THEN (extract(epoch FROM changed_at) * 1000000)::bigint END AS changed_at,
+       CASE WHEN isfinite(due_at) THEN (extract(epoch FROM due_at) * 1000000)::bigint END AS due_at
+  FROM (SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, bucket, attempts, kind, error,
+               created_at, changed_at, due_at
+          FROM ({source}) AS source
+         WHERE ($3::uuid[] IS NULL OR event_id = ANY ($3::uuid[]))
+           AND ($4::text IS NULL OR aggregate_type = $4)
+           AND ($5::text IS NULL OR aggregate_id = $5)
+           AND ($6::text IS NULL OR event_type = $6)
+           AND ($7::text IS NULL OR kind = $7)
+           AND ($8::bigint IS NULL OR changed_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
+           AND ($9::bigint IS NULL OR changed_at < timestamptz 'epoch' + $9 * interval '1 microsecond')
+           AND ($10::text IS NULL OR error = $10)
+           AND ($12::text IS NULL OR state = $12)
+         ORDER BY position DESC
+         FETCH FIRST ($2::bigint) ROWS WITH TIES) AS page
+ ORDER BY position DESC

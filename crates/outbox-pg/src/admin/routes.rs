@@ -1,0 +1,178 @@
+//! Lists, pauses and resumes routes.
+//!
+//! A pause is stored by route name, so it survives restarts and configuration changes. Relays read it when they join a
+//! route and with each lease renewal.
+
+use std::time::SystemTime;
+
+use outbox_core::{Buckets, Condition, Routes};
+use sqlx::{AssertSqlSafe, PgConnection};
+
+use crate::SchemaName;
+use crate::admin::operator::{self, Operator, system_time};
+use crate::admin::status::COUNT_LIMIT;
+use crate::db::session;
+
+/// The routes of an outbox and the relays that run them.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Routing {
+    /// The routes in force; `None` before the first relay has run, or if a newer version's format cannot be read.
+    pub routes: Option<Routes>,
+    /// All pauses, including those of routes that are no longer in force.
+    pub pauses: Vec<Pause>,
+    /// One entry per live relay and route.
+    pub members: Vec<Member>,
+}
+
+/// An operator's pause of a route.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Pause {
+    /// The route's name.
+    pub route: String,
+    /// The operator's reason.
+    pub reason: String,
+    /// The operator's name, or else the database login.
+    pub actor: String,
+    /// When the route was paused.
+    pub since: SystemTime,
+}
+
+/// A live relay on one route.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Member {
+    /// The route's name.
+    pub route: String,
+    /// The relay's name.
+    pub name: String,
+    /// The relay's version.
+    pub version: String,
+    /// `false` for an older relay, which keeps publishing on a paused route.
+    pub supports_pause: bool,
+    /// Its latest health report; the default if it has sent none.
+    pub condition: Condition,
+    /// The buckets that it owns.
+    pub buckets: Buckets,
+}
+
+/// The number of undelivered events with one aggregate type and event type.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backlog {
+    /// Their aggregate type.
+    pub aggregate_type: String,
+    /// Their event type.
+    pub event_type: String,
+    /// How many there are.
+    pub events: u64,
+}
+
+impl Routing {
+    /// The route in force that takes such an event.
+    #[must_use]
+    pub fn route_of(&self, aggregate_type: &str, event_type: &str) -> Option<&str> {
+        let routes = self.routes.as_ref()?;
+        routes.iter().nth(routes.place_of(aggregate_type, event_type)?).map(|(name, _)| name)
+    }
+
+    /// The pause of a route, if it is paused.
+    #[must_use]
+    pub fn pause_of(&self, route: &str) -> Option<&Pause> {
+        self.pauses.iter().find(|pause| pause.route == route)
+    }
+}
+
+type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>);
+
+/// Returns the routes in force, their pauses and their relays.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routing, sqlx::Error> {
+    let sql = |template: &str| AssertSqlSafe(schema.sql(template));
+    let mut tx = session::looking(conn).await?;
+    let routes: Option<Option<String>> = sqlx::query_scalar(sql(include_str!("sql/routes_config.sql")))
+        .persistent(false)
+        .fetch_optional(&mut *tx)
+        .await?;
+    let pauses =
+        sqlx::query_as(sql(include_str!("sql/routes_pauses.sql"))).persistent(false).fetch_all(&mut *tx).await?;
+    let members =
+        sqlx::query_as(sql(include_str!("sql/routes_relays.sql"))).persistent(false).fetch_all(&mut *tx).await?;
+    tx.commit().await?;
+    let pause = |(route, reason, actor, since)| Pause { route, reason, actor, since: system_time(since) };
+    let member = |(route, name, version, supports_pause, condition, buckets): MemberRow| {
+        let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
+        let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
+        Member { route, name, version, supports_pause, condition, buckets }
+    };
+    Ok(Routing {
+        routes: routes.flatten().and_then(|json| serde_json::from_str(&json).ok()),
+        pauses: pauses.into_iter().map(pause).collect(),
+        members: members.into_iter().map(member).collect(),
+    })
+}
+
+/// Counts the oldest [`COUNT_LIMIT`] undelivered events by type, largest group first.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Backlog>, sqlx::Error> {
+    let query = sqlx::query_as(AssertSqlSafe(schema.sql(include_str!("sql/routes_backlog.sql")))).persistent(false);
+    let mut tx = session::looking(conn).await?;
+    let rows = query.bind(COUNT_LIMIT.cast_signed()).fetch_all(&mut *tx).await?;
+    tx.commit().await?;
+    let group = |(aggregate_type, event_type, events): (_, _, i64)| Backlog {
+        aggregate_type,
+        event_type,
+        events: events.unsigned_abs(),
+    };
+    Ok(rows.into_iter().map(group).collect())
+}
+
+/// Pauses a route, which need not exist yet, and writes an audit row. Returns `false` if it was already paused.
+///
+/// # Errors
+/// Returns the database error. Safe to retry.
+pub async fn pause(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    route: &str,
+    operator: &Operator,
+) -> Result<bool, sqlx::Error> {
+    change(conn, schema, "routes pause", include_str!("sql/routes_pause.sql"), route, operator).await
+}
+
+/// Resumes a route and writes an audit row. Returns `false` if it was not paused.
+///
+/// # Errors
+/// Returns the database error. Safe to retry.
+pub async fn resume(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    route: &str,
+    operator: &Operator,
+) -> Result<bool, sqlx::Error> {
+    change(conn, schema, "routes resume", include_str!("sql/routes_resume.sql"), route, operator).await
+}
+
+async fn change(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    action: &str,
+    sql: &str,
+    route: &str,
+    operator: &Operator,
+) -> Result<bool, sqlx::Error> {
+    let mut tx = operator::begin(conn, schema).await?;
+    let query = sqlx::query(AssertSqlSafe(schema.sql(sql))).persistent(false);
+    let query = query.bind(route).bind(&operator.reason).bind(&operator.os_user);
+    let changed = query.execute(&mut *tx).await?.rows_affected() > 0;
+    if changed {
+        operator::audit(&mut tx, schema, action, &serde_json::json!({ "route": route }), operator, 1).await?;
+    }
+    tx.commit().await?;
+    Ok(changed)
+}

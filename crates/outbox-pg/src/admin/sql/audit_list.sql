@@ -1,0 +1,8 @@
+-- Called by: audit::list. $1 before (exclusive), $2 maximum rows. Newest first.
+-- Index: audit_pkey. Locks: AccessShareLock.
+SELECT id, CASE WHEN isfinite(done_at) THEN (extract(epoch FROM done_at) * 1000000)::bigint ELSE 0 END,
+       who, os_user, action, filter::text, affected, reason
+  FROM {schema}.audit
+ WHERE id < $1
+ ORDER BY id DESC
+ LIMIT $2
