@@ -3,6 +3,7 @@
 mod destination;
 mod locked;
 mod ownership;
+mod pauses;
 mod promote;
 mod settle;
 mod write_back;
@@ -22,6 +23,7 @@ use uuid::Uuid;
 
 use self::destination::Destination;
 use self::ownership::{Newcomer, OwnershipSql};
+use self::pauses::Pauses;
 use self::promote::PromoteSql;
 use self::settle::{History, SettleSql};
 use self::write_back::WriteBackSql;
@@ -54,6 +56,7 @@ pub struct PgStore {
     is_shared_out: AtomicBool,
     relay_name: String,
     destinations: HashMap<String, Destination>,
+    pauses: Pauses,
     history: History,
     ownership: OwnershipSql,
     settle: SettleSql,
@@ -79,6 +82,7 @@ impl PgStore {
             is_shared_out: AtomicBool::new(false),
             relay_name: relay_name.into(),
             destinations: HashMap::new(),
+            pauses: Pauses::default(),
             history: History::Off,
             ownership: OwnershipSql::new(&config.schema),
             settle: SettleSql::new(&config.schema),
@@ -168,7 +172,7 @@ impl Store for PgStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.share_out(route.routes())?;
         let (sessions, standby) = self.route(route.name());
-        let newcomer = Newcomer { name: &self.relay_name, standby };
+        let newcomer = Newcomer { name: &self.relay_name, standby, pauses: &self.pauses };
         ownership::acquire(&sessions, &self.ownership, newcomer, route, lease).await
     }
 
@@ -182,8 +186,19 @@ impl Store for PgStore {
 
     async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
         let route = ownership.route();
-        ownership::renew(&self.sessions(route), &self.ownership, ownership, condition, self.destinations.get(route))
-            .await
+        ownership::renew(
+            &self.sessions(route),
+            &self.ownership,
+            ownership,
+            condition,
+            self.destinations.get(route),
+            &self.pauses,
+        )
+        .await
+    }
+
+    fn is_paused(&self, route: &str) -> bool {
+        self.pauses.contains(route)
     }
 
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError> {

@@ -22,12 +22,13 @@ use outbox_core::{
 };
 use sqlx::postgres::{PgArguments, PgConnection};
 use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, Executor as _, Postgres};
+use sqlx::{AssertSqlSafe, Executor as _, Postgres, Row as _};
 use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::db::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sessions};
 use crate::store::destination::Destination;
+use crate::store::pauses::Pauses;
 
 /// The longest time for a call on a few rows. A renewal has at most a third of its lease.
 const DEADLINE: Duration = Duration::from_secs(5);
@@ -87,6 +88,8 @@ pub(crate) struct Newcomer<'a> {
     pub(crate) name: &'a str,
     /// The id of its row while it stands by; as a member it has another.
     pub(crate) standby: Uuid,
+    /// Receives the route's pause, so that a restarted relay publishes nothing before its first renewal.
+    pub(crate) pauses: &'a Pauses,
 }
 
 impl Newcomer<'_> {
@@ -168,7 +171,7 @@ async fn take(
     if let Some(newcomer) = joins {
         make_buckets(connection, sql, &route).await?;
         let register = newcomer.row(&sql.register, owner, &ownership, &fingerprint);
-        connection.execute(register.bind(newcomer.standby)).await?;
+        newcomer.pauses.set(&route, connection.fetch_one(register.bind(newcomer.standby)).await?.try_get(0)?);
     } else {
         let lock = sqlx::query_scalar(AssertSqlSafe(&*sql.lock_relay)).persistent(false).bind(owner);
         let is_member: Option<bool> = lock.fetch_optional(&mut *connection).await?;
@@ -270,13 +273,14 @@ pub(crate) async fn renew(
     ownership: &Ownership,
     condition: &Condition,
     destination: Option<&Destination>,
+    pauses: &Pauses,
 ) -> Result<Renewal, StoreError> {
     // Two more are left before the lease ends.
     let deadline = DEADLINE.min(ownership.lease / 3);
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;
         session.begin(&sql.begin, deadline).await?;
-        let standing: Option<(i64, i64, Option<i64>, i64, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
+        let standing: Option<(i64, i64, Option<i64>, i64, bool, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
             .persistent(false)
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
@@ -289,7 +293,8 @@ pub(crate) async fn renew(
             .fetch_optional(session.connection())
             .await?;
         session.commit().await?;
-        let standing = standing.map(|(relays, sharing, before, free, differs)| {
+        let standing = standing.map(|(relays, sharing, before, free, differs, paused)| {
+            pauses.set(ownership.route(), paused);
             if let Some(destination) = destination {
                 destination.compared(ownership.route(), differs);
             }

@@ -2,10 +2,11 @@
 -- operators. No row: another relay has declared this one dead. Besides: how many live relays the route has; as standing.sql
 -- counts, how many share it and how many of them come before this one, null while this one is new; and how many buckets it
 -- might take, as take_buckets.sql counts.
--- $5 is the digest of its destination; the last column tells whether a live relay has another. The digest is matched as text,
+-- $5 is the digest of its destination; the fifth column tells whether a live relay has another. The digest is matched as text,
 -- because JSON operators fail on escapes that the database's encoding lacks.
 -- A relay is new for the first third of its lease and seems alive for half of it after a renewal, of which it makes three
 -- in that time: one that dies again and again takes no share from the others.
+-- The last column tells whether the route is paused.
 -- Index: relays_pkey, buckets_pkey (64 rows). Locks: the relay's row.
 WITH own AS (
   UPDATE {schema}.relays
@@ -33,5 +34,6 @@ SELECT (SELECT count(*) + 1 FROM others),
                WHEN true THEN b.bucket <> ALL ($3::smallint[])
                ELSE NOT EXISTS (SELECT FROM {schema}.relays AS r
                                  WHERE r.id = b.owner AND r.lease_end >= clock_timestamp()) END),
-       EXISTS (SELECT FROM others WHERE differs)
+       EXISTS (SELECT FROM others WHERE differs),
+       EXISTS (SELECT FROM {schema}.config_in_force WHERE paused_routes ? own.route)
   FROM own

@@ -3,8 +3,8 @@
 -- It is called about once a second and writes three times in a lease. Who waits owns nothing and shares nothing.
 -- Index: relays_pkey. Locks: the row, which is nobody else's.
 INSERT INTO {schema}.relays AS r
-       (id, route, name, lease_end, config_fingerprint, version, condition, renewed_at)
-VALUES ($1, $6, $2, clock_timestamp() + make_interval(secs => $3), $5, $4, $7::text::json, clock_timestamp())
+       (id, route, name, lease_end, config_fingerprint, version, condition, renewed_at, supports_pause)
+VALUES ($1, $6, $2, clock_timestamp() + make_interval(secs => $3), $5, $4, $7::text::json, clock_timestamp(), true)
 ON CONFLICT (id) DO UPDATE
    SET lease_end = excluded.lease_end, config_fingerprint = excluded.config_fingerprint,
        condition = excluded.condition, renewed_at = excluded.renewed_at
