@@ -16,7 +16,7 @@ const PROGRAMS: [(&str, &str); 7] = [
     ("python3", "Python 3.10 or later with pip"),
 ];
 
-const DOWNLOADS: [fn() -> Result<()>; 12] = [
+const DOWNLOADS: [fn() -> Result<()>; 13] = [
     || outbox_services::nats::Binary::pinned("2.11.11").map(drop),
     || install::nextest(&progress).map(drop),
     || install::pgbouncer(&progress).map(drop),
@@ -26,6 +26,7 @@ const DOWNLOADS: [fn() -> Result<()>; 12] = [
     || install::kubernetes_schemas(&progress).map(drop),
     || install::kubernetes_tools(&progress).map(drop),
     || install::compose(&progress).map(drop),
+    || outbox_services::browser::playwright(&progress).map(drop),
     || drivers::psycopg(&progress).map(drop),
     || drivers::node_pg(&progress).map(drop),
     || drivers::jdbc(&progress).map(drop),

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::install::{debian, fresh, make_base_dir, part_of, publish, remove};
+use crate::install::{debian, fresh, make_base_dir, npm, part_of, publish, remove};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
@@ -46,22 +46,7 @@ pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 /// # Errors
 /// When Node.js or npm is missing, or finds no such package.
 pub fn node_pg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    let target = make_base_dir()?.join("node-pg");
-    let modules = target.join("node_modules");
-    if modules.join("pg").is_dir() {
-        return Ok(modules);
-    }
-    progress("pg for Node.js: downloading with npm (about 1 MB)");
-    let work = fresh(&part_of(&target))?;
-    run(Command::new("npm")
-        .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"])
-        .arg(&work)
-        .arg(NODE_PG)
-        .current_dir(&work))
-    .map_err(|error| absent("pg for Node.js", "Node.js with npm", &error))?;
-    publish(&work, &target)?;
-    remove(&work)?;
-    Ok(modules)
+    npm("node-pg", &[NODE_PG], progress)
 }
 
 /// Downloads the JDBC driver with `apt-get` and returns its archive. Returns at once when it is there already.

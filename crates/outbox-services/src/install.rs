@@ -252,6 +252,27 @@ fn python(package: &str, size: &str, progress: &dyn Fn(&str)) -> Result<PathBuf>
     Ok(target)
 }
 
+/// Downloads Node.js packages into a directory of this name, unless it exists, and returns its `node_modules`.
+pub(crate) fn npm(name: &str, packages: &[&str], progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    let target = make_base_dir()?.join(name);
+    if !target.is_dir() {
+        let wanted = packages.join(", ");
+        progress(&format!("{wanted}: downloading with npm"));
+        let work = fresh(&part_of(&target))?;
+        run(Command::new("npm")
+            .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"])
+            .arg(&work)
+            .args(packages)
+            .current_dir(&work))
+        .map_err(|error| {
+            ServiceError::new(format!("{wanted} could not be downloaded (install Node.js with npm): {error}"))
+        })?;
+        publish(&work, &target)?;
+        remove(&work)?;
+    }
+    Ok(target.join("node_modules"))
+}
+
 /// `helm` and `kubectl`: the system's where it has both, else downloaded from conda-forge.
 ///
 /// # Errors
@@ -294,16 +315,31 @@ fn tools<const N: usize>(
 }
 
 /// Where a program is that the system has.
-fn on_path(program: &str) -> Option<PathBuf> {
+pub(crate) fn on_path(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
 /// Downloads Debian packages with `apt-get` and unpacks them at `target`, after `prepare` has seen the tree.
 pub(crate) fn debian(packages: &[&str], target: &Path, prepare: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
+    unpack_debian(&["download"], packages, target, prepare)
+}
+
+/// Like [`debian`], and also unpacks the dependencies that this system lacks.
+pub(crate) fn debian_with_dependencies(packages: &[&str], target: &Path) -> Result<()> {
+    let download = ["install", "--download-only", "--reinstall", "--no-install-recommends", "--yes"];
+    unpack_debian(&download, packages, target, |_| Ok(()))
+}
+
+fn unpack_debian(
+    download: &[&str],
+    packages: &[&str],
+    target: &Path,
+    prepare: impl FnOnce(&Path) -> Result<()>,
+) -> Result<()> {
     let work = fresh(&part_of(target))?;
-    let (downloads, root) = (work.join("packages"), work.join("root"));
-    for dir in ["packages", "root", "lists/partial", "cache/archives/partial"] {
+    let (downloads, root) = (work.join("cache/archives"), work.join("root"));
+    for dir in ["root", "lists/partial", "cache/archives/partial"] {
         let made = fs::create_dir_all(work.join(dir));
         made.map_err(|error| ServiceError::while_doing("can't make the download directory", error))?;
     }
@@ -320,7 +356,7 @@ pub(crate) fn debian(packages: &[&str], target: &Path, prepare: impl FnOnce(&Pat
         command
     };
     run(apt().arg("update"))?;
-    run(apt().arg("download").args(packages))?;
+    run(apt().args(download).args(packages))?;
     for package in files(&downloads, "deb")? {
         run(Command::new("dpkg").arg("-x").arg(&package).arg(&root))?;
     }

@@ -10,6 +10,7 @@
 //!
 //! A server ends with its launcher's `Drop`; should the whole process be killed, its [`process::Guard`] ends it.
 
+pub mod browser;
 pub mod drivers;
 pub mod install;
 pub mod kafka;

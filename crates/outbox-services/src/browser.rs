@@ -1,0 +1,59 @@
+//! Headless Chromium and the Node.js tools that test and lint the console.
+
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use crate::install::{debian_with_dependencies, make_base_dir, npm, on_path};
+use crate::{Result, ServiceError};
+
+/// Selects a Chromium or Chrome executable that is not on the `PATH`.
+const CHROMIUM_VARIABLE: &str = "OUTBOX_TEST_CHROMIUM";
+
+const PROGRAMS: [&str; 3] = ["chromium-headless-shell", "chromium", "google-chrome"];
+
+const NODE_PACKAGES: [&str; 6] = [
+    "playwright-core@1.64.1",
+    "eslint@9.39.1",
+    "@eslint/js@9.39.1",
+    "@eslint/css@0.14.1",
+    "globals@14.0.0",
+    "typescript@5.9.3",
+];
+
+/// Installs Playwright, ESLint and TypeScript, and returns their `node_modules` directory.
+///
+/// # Errors
+/// When npm is missing or cannot download them.
+pub fn node_modules(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    npm("console-tools", &NODE_PACKAGES, progress)
+}
+
+/// Returns a `node` command whose script can load `playwright-core` and finds the browser in `OUTBOX_TEST_CHROMIUM`.
+/// Downloads Chromium if none is installed.
+///
+/// # Errors
+/// When a download fails.
+pub fn playwright(progress: &dyn Fn(&str)) -> Result<Command> {
+    let mut node = Command::new("node");
+    node.env("NODE_PATH", node_modules(progress)?);
+    let configured = std::env::var_os(CHROMIUM_VARIABLE).map(PathBuf::from);
+    if let Some(installed) = configured.or_else(|| PROGRAMS.into_iter().find_map(on_path)) {
+        node.env(CHROMIUM_VARIABLE, installed);
+        return Ok(node);
+    }
+    let root = make_base_dir()?.join("chromium");
+    if !root.is_dir() {
+        progress("Chromium: downloading with apt-get (about 100 MB)");
+        debian_with_dependencies(&["chromium-headless-shell", "chromium-common"], &root).map_err(|error| {
+            let remedy = format!("install Chromium or Chrome, or set {CHROMIUM_VARIABLE}");
+            ServiceError::new(format!("Chromium could not be downloaded ({remedy}): {error}"))
+        })?;
+    }
+    let libraries = format!("lib/{}-linux-gnu", std::env::consts::ARCH);
+    let path = format!("{0}/{libraries}:{0}/usr/{libraries}:{0}/usr/{libraries}/pulseaudio", root.display());
+    node.env(CHROMIUM_VARIABLE, root.join("usr/lib/chromium/chromium-headless-shell")).env("LD_LIBRARY_PATH", path);
+    if !Path::new("/etc/fonts").is_dir() {
+        node.env("FONTCONFIG_PATH", root.join("etc/fonts")).env("XDG_DATA_HOME", root.join("usr/share"));
+    }
+    Ok(node)
+}
