@@ -7,7 +7,7 @@ use std::time::Instant;
 use outbox_services::install::POSTGRES_MAJORS;
 
 use crate::cargo::{LIBRARIES, bin_dir, cargo, has_subcommand, must, share_lock};
-use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, test, tidy};
+use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, scripts, test, tidy};
 
 /// Features of `outbox-relay` that `--full` checks one by one, as it does what each crate offers by default. The short run
 /// leaves them to the look that `tidy` takes at each one's dependencies: every set builds them anew.
@@ -73,6 +73,7 @@ impl Steps {
     fn run_all(&mut self, full: bool) -> Outcome {
         self.step("format", || must(&mut cargo(&["fmt", "--all", "--check"])))?;
         self.step("tidy", || tidy::run(&[]))?;
+        self.step("console scripts", scripts::lint)?;
         self.step("clippy, all features", || clippy(&["--workspace", "--all-features"]))?;
         let (oldest, newest) = (*POSTGRES_MAJORS.start(), *POSTGRES_MAJORS.end());
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });

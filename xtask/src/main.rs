@@ -12,6 +12,7 @@ mod dist;
 mod drivers;
 mod fuzz;
 mod prerequisites;
+mod scripts;
 mod servers;
 mod services;
 mod test;
@@ -22,7 +23,7 @@ use std::process::ExitCode;
 const HELP: &str = "\
 cargo xtask <command>
 
-  demo [--broker stdout|rabbitmq|nats|sqs|kafka|webhook] [...]
+  demo [--broker stdout|rabbitmq|nats|sqs|kafka|webhook] [--ui] [...]
                                            start the required services and run the demo
   test [--full] [--pg MAJOR] [--relays N] [nextest arguments]
                                            run all tests against real services; --relays sets relays per test

@@ -22,6 +22,10 @@ pub(crate) struct Limits {
     pub(super) scan_rows: u32,
     /// Total size of the dead letters returned with their payloads.
     pub(super) payload_bytes: u64,
+    /// Time after which an event search returns a cursor.
+    pub(super) search_budget: Duration,
+    /// Characters shown of an event's payload, and of its headers.
+    pub(super) content_length: u32,
 }
 
 impl Limits {
@@ -31,6 +35,8 @@ impl Limits {
         scan_timeout: Duration::from_secs(3_600),
         scan_rows: 500_000,
         payload_bytes: u64::MAX,
+        search_budget: Duration::from_secs(20),
+        content_length: u32::MAX,
     };
 
     /// A request shares the relay's memory.
@@ -39,6 +45,8 @@ impl Limits {
         scan_timeout: Duration::from_secs(10),
         scan_rows: 1_000,
         payload_bytes: 8 * 1024 * 1024,
+        search_budget: Duration::from_millis(700),
+        content_length: 64 * 1024,
     };
 }
 

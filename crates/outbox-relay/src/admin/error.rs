@@ -50,7 +50,7 @@ impl AdminError {
         let grant = format!("; GRANT {role} to this role (`migrate roles` prints it)");
         let (code, fix) = match state.as_deref() {
             Some("42501") => (ErrorCode::Denied, grant.as_str()),
-            Some("42P01" | "42883" | "3F000") => (ErrorCode::Unavailable, "; run `outbox-relay migrate up`"),
+            Some("42P01" | "42703" | "42883" | "3F000") => (ErrorCode::Unavailable, "; run `outbox-relay migrate up`"),
             Some("55P03") => (ErrorCode::Busy, "; another session holds a lock: try again"),
             Some("57014") => {
                 (ErrorCode::Busy, "; another session holds a lock, or the server is overloaded: try again")

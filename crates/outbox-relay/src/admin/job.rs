@@ -3,15 +3,16 @@
 use std::collections::VecDeque;
 use std::time::{Instant, SystemTime};
 
-use outbox_core::{Bisect, EventId};
+use outbox_core::{Bisect, EventId, rfc3339_micros};
 use outbox_pg::dead_letters::Redriven;
 use outbox_pg::history::Published;
 use outbox_pg::operator::{Changed, Operator, Selector};
-use outbox_pg::{SchemaName, blocked, dead_letters, history, retention, scheduled};
+use outbox_pg::{SchemaName, blocked, dead_letters, history, retention, retries, scheduled};
 
 use super::database::{Database, TIMEOUT, query, read, within};
 use super::error::{AdminError, ErrorCode, Result};
 use super::request::{Action, Change, ensure};
+use super::response::{Count, Preview};
 
 /// Consecutive history scans without progress after which a replay fails.
 const MAX_CONFLICTS: u32 = 10;
@@ -90,6 +91,18 @@ impl Job {
         }
     }
 
+    /// Counts the selection with a single query.
+    pub(super) async fn preview(mut self) -> Result<Preview> {
+        let count = if matches!(self.action, Action::Redrive | Action::Discard) {
+            let (_, total) = read!(self.database, dead_letters::reasons, &self.selector, 1);
+            Count { rows: total.rows, exact: total.exact }
+        } else {
+            let counted = Box::pin(self.count(0)).await?;
+            Count { rows: counted.affected, exact: counted.next.is_none() }
+        };
+        Ok(Preview { count, since: self.selector.since.map(rfc3339_micros), before: rfc3339_micros(self.cutoff()) })
+    }
+
     /// Processes one batch. After an error or cancellation, the batch may or may not have committed.
     pub(crate) async fn step(&mut self) -> Result<()> {
         let Some(after) = self.progress.next else { return Ok(()) };
@@ -103,6 +116,10 @@ impl Job {
     async fn count(&mut self, after: i64) -> Result<Changed> {
         let (selector, cutoff) = (&self.selector, self.cutoff());
         Ok(match self.action {
+            Action::RetryNow => {
+                let limit = retries::MAX_CHANGED;
+                counted(&read!(self.database, retries::list, selector, after, limit), limit, |row| row.id)
+            }
             Action::RetryBlocked | Action::SkipBlocked => {
                 let limit = blocked::MAX_CHANGED;
                 counted(&read!(self.database, blocked::list, selector, after, limit), limit, |row| row.id)
@@ -128,6 +145,7 @@ impl Job {
         let (selector, operator, cutoff) = (&self.selector, &self.operator, self.cutoff());
         let (conn, schema) = self.database.open().await?;
         match self.action {
+            Action::RetryNow => query(schema, retries::retry_now(conn, schema, selector, operator, after)).await,
             Action::RetryBlocked => query(schema, blocked::retry(conn, schema, selector, operator, after)).await,
             Action::SkipBlocked => query(schema, blocked::skip(conn, schema, selector, operator, after)).await,
             Action::Discard => query(schema, dead_letters::discard(conn, schema, selector, operator, after)).await,

@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, parse_rfc3339};
+use outbox_pg::events::{Cursor, State};
 use outbox_pg::operator::Selector;
 
 use super::error::{AdminError, Result};
@@ -21,6 +22,8 @@ pub(crate) struct Filter {
     pub(crate) aggregate_id: Option<String>,
     pub(crate) event_type: Option<String>,
     pub(crate) kind: Option<String>,
+    /// The exact text of the last error.
+    pub(crate) error: Option<String>,
     /// An age or an RFC 3339 timestamp, like `before`.
     pub(crate) since: Option<String>,
     pub(crate) before: Option<String>,
@@ -36,6 +39,7 @@ pub(crate) struct Page {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
+    RetryNow,
     RetryBlocked,
     SkipBlocked,
     Redrive,
@@ -62,6 +66,24 @@ pub(crate) struct Change {
     pub(crate) actor: Option<String>,
 }
 
+/// A search across event states.
+#[derive(Debug)]
+pub(crate) struct EventQuery {
+    pub(crate) filter: Filter,
+    pub(crate) state: Option<String>,
+    pub(crate) cursor: Option<String>,
+    pub(crate) limit: u32,
+}
+
+/// Pauses or resumes a route.
+#[derive(Debug)]
+pub(crate) struct RouteChange {
+    pub(crate) route: String,
+    pub(crate) paused: bool,
+    pub(crate) reason: Option<String>,
+    pub(crate) actor: Option<String>,
+}
+
 /// When a scheduled event becomes due.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Due {
@@ -71,7 +93,15 @@ pub(crate) enum Due {
 
 impl Filter {
     pub(crate) fn has_conditions(&self) -> bool {
-        let texts = [&self.aggregate_type, &self.aggregate_id, &self.event_type, &self.kind, &self.since, &self.before];
+        let texts = [
+            &self.aggregate_type,
+            &self.aggregate_id,
+            &self.event_type,
+            &self.kind,
+            &self.error,
+            &self.since,
+            &self.before,
+        ];
         !self.event_ids.is_empty() || texts.into_iter().any(Option::is_some)
     }
 
@@ -91,7 +121,7 @@ impl Filter {
         ensure(is_ordered, "since", "must be earlier than `before`")?;
         let mut selector = Selector::default().with_event_ids(self.event_ids);
         (selector.aggregate_type, selector.aggregate_id) = (self.aggregate_type, self.aggregate_id);
-        (selector.event_type, selector.kind) = (self.event_type, self.kind);
+        (selector.event_type, selector.kind, selector.error) = (self.event_type, self.kind, self.error);
         (selector.since, selector.before) = (since, before);
         Ok(selector)
     }
@@ -107,6 +137,7 @@ impl Change {
         let has_cutoff = self.until()?.is_some() || self.after == 0;
         ensure(has_cutoff, "until", "is required with `after`; use the value from the previous response")?;
         ensure(action != Action::Replay || filter.kind.is_none(), "kind", "published events have no error kind")?;
+        ensure(action != Action::Replay || filter.error.is_none(), "error", "published events have no error")?;
         ensure(filter.all || filter.has_conditions(), "all", "is required when no event filter is given")?;
         let has_reason = action != Action::Discard || self.reason.is_some() || self.dry_run;
         ensure(has_reason, "reason", "is missing; give a reason for permanently deleting dead letters")
@@ -117,6 +148,24 @@ impl Change {
         let invalid = || AdminError::invalid("until", format!("`{}` is not an RFC 3339 timestamp", excerpt(text)));
         parse_rfc3339(text).map(Some).ok_or_else(invalid)
     }
+}
+
+impl RouteChange {
+    pub(crate) fn validate(&self) -> Result<()> {
+        let has_reason = self.reason.as_ref().is_some_and(|reason| !reason.trim().is_empty());
+        ensure(has_reason || !self.paused, "reason", "is missing; tell other operators why the route is paused")
+    }
+}
+
+pub(super) fn parse_state(name: &str) -> Result<State> {
+    State::named(name).ok_or_else(|| {
+        let names: Vec<&str> = State::ALL.iter().map(|state| state.as_str()).collect();
+        AdminError::invalid("state", format!("`{}` is not a state; use one of {}", excerpt(name), names.join(", ")))
+    })
+}
+
+pub(super) fn parse_cursor(field: &'static str, text: Option<&str>) -> Result<Option<Cursor>> {
+    text.map(str::parse::<Cursor>).transpose().map_err(|error| AdminError::invalid(field, error.to_string()))
 }
 
 pub(super) fn ensure(condition: bool, field: &'static str, message: &str) -> Result<()> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use outbox_core::{EventId, rfc3339_micros};
-use outbox_pg::{SchemaName, blocked, dead_letters, retries, scheduled, status};
+use outbox_pg::{SchemaName, audit, blocked, dead_letters, retries, scheduled, status};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -14,7 +14,7 @@ pub(crate) struct Items<T> {
     pub(crate) items: Vec<T>,
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct EventSummary {
     /// Sequence number, used as the pagination cursor.
     pub(crate) id: i64,
@@ -70,6 +70,47 @@ pub(crate) struct DeadLetter {
     pub(crate) dead_seconds: f64,
 }
 
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Reasons {
+    /// The 100 most frequent errors.
+    pub(crate) items: Vec<Reason>,
+    /// All matching dead letters, counted up to 200,000.
+    pub(crate) total: Count,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct Reason {
+    pub(crate) kind: String,
+    pub(crate) error: String,
+    pub(crate) events: u64,
+    #[schema(format = DateTime)]
+    pub(crate) last_at: String,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct AuditEntry {
+    pub(crate) id: i64,
+    #[schema(format = DateTime)]
+    pub(crate) done_at: String,
+    /// The database login.
+    pub(crate) login: String,
+    /// The name that the client supplied; not verified.
+    pub(crate) actor: Option<String>,
+    pub(crate) action: String,
+    /// The selection, as JSON text.
+    pub(crate) filter: Option<String>,
+    pub(crate) affected: u64,
+    pub(crate) reason: Option<String>,
+}
+
+/// The size of a selection, and the timestamps that keep it from growing.
+#[derive(Debug)]
+pub(crate) struct Preview {
+    pub(crate) count: Count,
+    pub(crate) since: Option<String>,
+    pub(crate) before: String,
+}
+
 /// A dead letter with its headers and payload as stored, even if they cannot be decoded.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct WholeDeadLetter {
@@ -97,13 +138,16 @@ pub(crate) struct Status {
     pub(crate) retrying: Count,
     pub(crate) blocked: Count,
     pub(crate) dead_letters: Count,
+    /// Pending events that no route matches, among the oldest 10,000.
+    pub(crate) unrouted: Count,
+    pub(crate) paused_routes: Vec<String>,
     /// Fingerprint of the active route configuration.
     #[schema(required)]
     pub(crate) config_in_force: Option<String>,
     pub(crate) owners: Vec<Owner>,
 }
 
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, Clone, Copy, Serialize, ToSchema)]
 pub(crate) struct Count {
     pub(crate) rows: u64,
     /// `false` if the count is an estimate or a lower bound.
@@ -211,8 +255,32 @@ impl From<(dead_letters::DeadLetter, dead_letters::Body)> for WholeDeadLetter {
     }
 }
 
+impl From<(Vec<dead_letters::Reason>, status::Count)> for Reasons {
+    fn from((rows, total): (Vec<dead_letters::Reason>, status::Count)) -> Self {
+        let reason = |dead_letters::Reason { kind, error, events, last_at, .. }| Reason {
+            kind,
+            error,
+            events,
+            last_at: rfc3339_micros(last_at),
+        };
+        Self { items: rows.into_iter().map(reason).collect(), total: Count { rows: total.rows, exact: total.exact } }
+    }
+}
+
+impl From<audit::Entry> for AuditEntry {
+    fn from(row: audit::Entry) -> Self {
+        let audit::Entry { id, done_at, login, actor, action, filter, affected, reason, .. } = row;
+        Self { id, done_at: rfc3339_micros(done_at), login, actor, action, filter, affected, reason }
+    }
+}
+
 impl Status {
-    pub(super) fn new(schema: &SchemaName, status: status::Status) -> Self {
+    pub(super) fn new(
+        schema: &SchemaName,
+        status: status::Status,
+        unrouted: Count,
+        paused_routes: Vec<String>,
+    ) -> Self {
         let count = |count: status::Count| Count { rows: count.rows, exact: count.exact };
         let owner = |owner: status::RouteOwner| Owner {
             route: owner.route,
@@ -235,6 +303,8 @@ impl Status {
             retrying: count(status.retries),
             blocked: count(status.blocked),
             dead_letters: count(status.dead_letters),
+            unrouted,
+            paused_routes,
             owners: status.owners.into_iter().map(owner).collect(),
             config_in_force: status.in_force,
         }

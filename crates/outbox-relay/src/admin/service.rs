@@ -3,19 +3,28 @@
 use std::time::SystemTime;
 
 use outbox_core::{EventId, NewEvent};
+use outbox_pg::events::Search;
 use outbox_pg::migrate::{self, MigrationStatus};
-use outbox_pg::operator::{self, Selector};
-use outbox_pg::{EnqueueError, Outbox, PgConfig, blocked, dead_letters, retries, scheduled, status};
+use outbox_pg::operator::{self, Operator, Selector};
+use outbox_pg::wal::{self, CaptureStatus};
+use outbox_pg::{EnqueueError, Outbox, PgConfig, audit, blocked, dead_letters, retries, routes, scheduled, status};
 use sqlx::Connection as _;
 
 use super::check::{self, Finding};
 use super::database::{Database, Limits, query, read};
 use super::error::{AdminError, ErrorCode, Result};
+use super::events::{self, EventDetail, EventList};
 use super::job::Job;
-use super::request::{Action, Change, Due, Filter, Page};
-use super::response::{BlockedEvent, DeadLetter, Items, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter};
+use super::request::{Action, Change, Due, EventQuery, Filter, Page, RouteChange, parse_cursor, parse_state};
+use super::response::{
+    AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
+    WholeDeadLetter,
+};
+use super::routes::{RouteChanged, RouteList, ensure_known, outdated_relays};
 use crate::failure::with_causes;
 use crate::settings::Settings;
+
+const MAX_REASONS: u32 = 100;
 
 /// Runs one operation on its own connection, which is opened only if the request is valid.
 #[derive(Debug)]
@@ -29,8 +38,67 @@ impl AdminService {
     }
 
     pub(crate) async fn status(&mut self) -> Result<Status> {
+        Ok(self.overview().await?.0)
+    }
+
+    pub(crate) async fn overview(&mut self) -> Result<(Status, RouteList)> {
         let status = read!(self.database, status::status);
-        Ok(Status::new(self.database.open().await?.1, status))
+        let routes = self.routes().await?;
+        let paused =
+            routes.items.iter().filter(|route| route.pause.is_some()).map(|route| route.name.clone()).collect();
+        Ok((Status::new(self.database.open().await?.1, status, routes.unrouted, paused), routes))
+    }
+
+    pub(crate) async fn capture(&mut self) -> Result<CaptureStatus> {
+        let (conn, schema) = self.database.open().await?;
+        query(schema, wal::status(conn, schema)).await
+    }
+
+    pub(crate) async fn routes(&mut self) -> Result<RouteList> {
+        let routing = read!(self.database, routes::list);
+        Ok(RouteList::new(&routing, &read!(self.database, routes::backlog)))
+    }
+
+    pub(crate) async fn change_route(&mut self, settings: &Settings, change: RouteChange) -> Result<RouteChanged> {
+        change.validate()?;
+        let (routing, route) = (read!(self.database, routes::list), &change.route);
+        ensure_known(&routing, settings, route)?;
+        let mut operator = Operator::default();
+        (operator.os_user, operator.reason) = (change.actor, change.reason);
+        let (conn, schema) = self.database.open().await?;
+        let (changed, warnings) = match change.paused {
+            true => {
+                (query(schema, routes::pause(conn, schema, route, &operator)).await?, outdated_relays(&routing, route))
+            }
+            false => (query(schema, routes::resume(conn, schema, route, &operator)).await?, Vec::new()),
+        };
+        Ok(RouteChanged { changed, warnings })
+    }
+
+    pub(crate) async fn events(&mut self, settings: &Settings, request: EventQuery) -> Result<EventList> {
+        let state = request.state.as_deref().map(parse_state).transpose()?;
+        let cursor = parse_cursor("cursor", request.cursor.as_deref())?;
+        let mut search =
+            Search::new(self.selector(request.filter).await?, request.limit, self.database.limits.search_budget);
+        (search.state, search.cursor) = (state, cursor);
+        Box::pin(events::list(&mut self.database, settings, &search)).await
+    }
+
+    /// `at` is where a search found the event. It saves a scan unless the event has moved.
+    pub(crate) async fn event(&mut self, settings: &Settings, id: EventId, at: Option<&str>) -> Result<EventDetail> {
+        let at = parse_cursor("at", at)?;
+        Box::pin(events::show(&mut self.database, settings, id, at)).await
+    }
+
+    /// Groups dead letters by error.
+    pub(crate) async fn reasons(&mut self, filter: Filter) -> Result<Reasons> {
+        let selector = self.selector(filter).await?;
+        Ok(read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).into())
+    }
+
+    /// Newest first; `after` is the last id of the previous page.
+    pub(crate) async fn audit(&mut self, after: Option<i64>, limit: u32) -> Result<Items<AuditEntry>> {
+        Ok(read!(self.database, audit::list, after, limit).into())
     }
 
     pub(crate) async fn retries(&mut self, filter: Filter, page: Page) -> Result<Items<WaitingEvent>> {
@@ -67,6 +135,12 @@ impl AdminService {
             return Err(AdminError::new(ErrorCode::NotFound, format!("no dead letter has the event id {id}")));
         }
         Ok(rows.into())
+    }
+
+    /// Counts the events that an action would change. An empty filter selects all.
+    pub(crate) async fn preview(self, action: Action, filter: Filter) -> Result<Preview> {
+        let filter = Filter { all: !filter.has_conditions(), ..filter };
+        Box::pin(self.start(action, Change { filter, dry_run: true, ..Change::default() }).await?.preview()).await
     }
 
     /// Validates a change and fixes its selection. Nothing changes until [`Job::step`] is called.

@@ -4,14 +4,17 @@ use std::path::PathBuf;
 
 use clap::{Parser, Subcommand};
 
+use super::audit::AuditCommand;
 use super::blocked::BlockedCommand;
 use super::change::RepublishArgs;
 use super::dead_letters::DeadLettersCommand;
 use super::enqueue::EnqueueArgs;
+use super::events::EventsCommand;
 use super::generate::{Generate, version};
 use super::history::PurgeArgs;
 use super::output::Output;
 use super::retries::RetriesCommand;
+use super::routes::RoutesCommand;
 use super::scheduled::ScheduledCommand;
 use super::wal::WalCommand;
 
@@ -75,7 +78,7 @@ pub(crate) enum Command {
     /// it stops reading events, waits up to relay.shutdown_grace for acknowledgements, records the results, releases
     /// its leases and exits 0. A second signal exits immediately.
     ///
-    /// Serves /livez, /readyz, /metrics and /api/v1 on admin.listen.
+    /// Serves /livez, /readyz, /metrics, /api/v1 and the console at /ui/ on admin.listen.
     #[command(after_help = "Example:\n  outbox-relay run --config /etc/outbox.toml --set log.format=json")]
     Run,
 
@@ -101,6 +104,18 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  outbox-relay status --output json")]
     Status,
 
+    /// Find events in any state and show why they are waiting
+    #[command(subcommand, after_help = super::events::EXAMPLES)]
+    Events(EventsCommand),
+
+    /// List, pause or resume routes
+    #[command(subcommand, after_help = super::routes::EXAMPLES)]
+    Routes(RoutesCommand),
+
+    /// List the changes that operators have made
+    #[command(subcommand)]
+    Audit(AuditCommand),
+
     /// List, show, redrive or discard dead letters
     ///
     /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
@@ -113,7 +128,7 @@ pub(crate) enum Command {
     #[command(subcommand, after_help = super::blocked::EXAMPLES)]
     Blocked(BlockedCommand),
 
-    /// List failed events awaiting a retry
+    /// List failed events awaiting a retry, or retry them now
     #[command(subcommand, after_help = super::retries::EXAMPLES)]
     Retries(RetriesCommand),
 

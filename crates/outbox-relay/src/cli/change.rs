@@ -105,6 +105,7 @@ async fn complete(job: &mut Job, rate: Option<u32>) -> Result<(), Failure> {
 fn summary(job: &Job, action: Action, dry_run: bool) -> String {
     let (planned, done) = match action {
         Action::RetryBlocked | Action::Redrive | Action::Replay => ("would be sent again", "will be sent again"),
+        Action::RetryNow => ("would be retried now", "will be retried now"),
         Action::SkipBlocked => ("would become dead letters", "became dead letters"),
         Action::Discard => ("would be deleted", "deleted"),
         Action::CancelScheduled => ("would be cancelled", "cancelled"),

@@ -1,14 +1,14 @@
-//! `dead-letters list|show|redrive|discard`.
+//! `dead-letters list|reasons|show|redrive|discard`.
 
 use clap::Subcommand;
 use outbox_core::EventId;
 use uuid::Uuid;
 
 use super::change::{ChangeArgs, RepublishArgs, apply};
-use super::filter::ListArgs;
+use super::filter::{FailedFilterArgs, ListArgs};
 use super::list::print_page;
 use super::output::{Output, print};
-use crate::admin::response::{DeadLetter, EventSummary, WholeDeadLetter};
+use crate::admin::response::{DeadLetter, EventSummary, Reason, WholeDeadLetter};
 use crate::admin::{Action, AdminService};
 use crate::escape::{multiline, one_line};
 use crate::failure::Failure;
@@ -43,6 +43,9 @@ pub(crate) enum DeadLettersCommand {
     /// List dead letters in their original order, without payloads
     #[command(after_help = LIST_EXAMPLES)]
     List(ListArgs),
+    /// Count dead letters by error, most frequent first
+    #[command(after_help = "Example:\n  outbox-relay dead-letters reasons --since 2h")]
+    Reasons(FailedFilterArgs),
     /// Show a dead letter's failure reason, headers and payload
     #[command(after_help = SHOW_EXAMPLE)]
     Show {
@@ -65,6 +68,14 @@ pub(super) async fn run(mut admin: AdminService, command: DeadLettersCommand, ou
         DeadLettersCommand::List(args) => {
             let (filter, page) = args.split();
             print_page(output, page, &admin.dead_letters(filter, page).await?, describe)
+        }
+        DeadLettersCommand::Reasons(filter) => {
+            let found = admin.reasons(filter.into()).await?;
+            let line =
+                |Reason { kind, error, events, .. }: &Reason| one_line(&format!("{events:>7}  {kind}: {error}")) + "\n";
+            let lines: String = found.items.iter().map(line).collect();
+            let total = if found.total.exact { "in total" } else { "counted; there may be more" };
+            print(output, &format!("{lines}{:>7}  {total}", found.total.rows), &found)
         }
         DeadLettersCommand::Show { event_id } => {
             let found = admin.dead_letter(EventId::from_uuid(event_id)).await?;

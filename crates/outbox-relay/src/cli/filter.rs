@@ -51,19 +51,22 @@ pub(crate) struct FailedFilterArgs {
     /// Filter by the kind of the last error
     #[arg(long, value_name = "KIND", value_parser = ERROR_KINDS, conflicts_with = "all")]
     kind: Option<String>,
+    /// Filter by the exact text of the last error
+    #[arg(long, value_name = "TEXT", conflicts_with = "all")]
+    error: Option<String>,
 }
 
 impl From<FilterArgs> for Filter {
     fn from(args: FilterArgs) -> Self {
         let FilterArgs { event_ids, aggregate_type, aggregate_id, event_type, since, before, all } = args;
         let event_ids = event_ids.into_iter().map(EventId::from_uuid).collect();
-        Self { event_ids, aggregate_type, aggregate_id, event_type, kind: None, since, before, all }
+        Self { event_ids, aggregate_type, aggregate_id, event_type, kind: None, error: None, since, before, all }
     }
 }
 
 impl From<FailedFilterArgs> for Filter {
     fn from(args: FailedFilterArgs) -> Self {
-        Self { kind: args.kind, ..args.filter.into() }
+        Self { kind: args.kind, error: args.error, ..args.filter.into() }
     }
 }
 

@@ -3,11 +3,13 @@
 //! See `outbox-relay --help` and `docs/configuration.md`.
 
 mod args;
+mod audit;
 mod blocked;
 mod change;
 mod check;
 mod dead_letters;
 mod enqueue;
+mod events;
 mod filter;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
@@ -20,6 +22,7 @@ mod logging;
 mod migrate;
 mod output;
 mod retries;
+mod routes;
 mod scheduled;
 mod status;
 mod wal;
@@ -106,6 +109,9 @@ fn dispatch(args: Args) -> Result<(), Failure> {
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
             Command::Status => status::run(admin, output).await,
+            Command::Events(command) => events::run(admin, &settings, command, output).await,
+            Command::Routes(command) => routes::run(admin, &settings, command, output).await,
+            Command::Audit(command) => audit::run(admin, command, output).await,
             Command::DeadLetters(command) => dead_letters::run(admin, command, output).await,
             Command::Blocked(command) => blocked::run(admin, command, output).await,
             Command::Retries(command) => retries::run(admin, command, output).await,

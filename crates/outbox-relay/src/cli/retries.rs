@@ -1,12 +1,13 @@
-//! `retries list`.
+//! `retries list|now`.
 
 use clap::Subcommand;
 
+use super::change::{ChangeArgs, apply};
 use super::filter::ListArgs;
 use super::list::print_page;
 use super::output::Output;
-use crate::admin::AdminService;
 use crate::admin::response::{EventSummary, WaitingEvent};
+use crate::admin::{Action, AdminService};
 use crate::failure::Failure;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -19,6 +20,9 @@ pub(crate) enum RetriesCommand {
     /// List events awaiting a retry, ordered by id
     #[command(after_help = EXAMPLES)]
     List(ListArgs),
+    /// End the backoff of failed events, keeping their attempt counts
+    #[command(after_help = "Example:\n  outbox-relay retries now --aggregate-type order --reason 'consumer fixed'")]
+    Now(ChangeArgs),
 }
 
 pub(super) async fn run(mut admin: AdminService, command: RetriesCommand, output: Output) -> Result<(), Failure> {
@@ -27,6 +31,7 @@ pub(super) async fn run(mut admin: AdminService, command: RetriesCommand, output
             let (filter, page) = args.split();
             print_page(output, page, &admin.retries(filter, page).await?, describe)
         }
+        RetriesCommand::Now(args) => apply(admin, Action::RetryNow, args.into(), output).await,
     }
 }
 

@@ -23,6 +23,12 @@ fn text(status: &Status) -> String {
     line("retrying", count(&status.retrying));
     line("blocked", count(&status.blocked));
     line("dead letters", count(&status.dead_letters));
+    if status.unrouted.rows > 0 {
+        line("unrouted", format!("{}; see `outbox-relay routes list`", count(&status.unrouted)));
+    }
+    if !status.paused_routes.is_empty() {
+        line("paused routes", status.paused_routes.join(", "));
+    }
     if let Some(config) = &status.config_in_force {
         line("config", format!("{} is active", short(config)));
     }

@@ -1,6 +1,7 @@
-//! The HTTP server. `/livez`, `/readyz` and `/metrics` respond from memory; only the API queries the database.
+//! The HTTP server. `/livez`, `/readyz` and `/metrics` respond from memory; the API and the console query the database.
 
 pub(crate) mod api;
+mod console;
 mod listener;
 
 use std::net::SocketAddr;
@@ -99,10 +100,16 @@ pub(crate) async fn serve(
     settings: Arc<Settings>,
 ) -> std::io::Result<()> {
     let is_loopback = listener.local_addr()?.ip().is_loopback();
+    let (api, samples) = (Arc::new(api::Api::new(settings, is_loopback)), Arc::<console::Samples>::default());
+    let probes = Arc::new(probes);
     let app = axum::Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
-    let app = app.route("/metrics", get(scrape)).with_state(Arc::new(probes));
-    let app = app.merge(api::router(settings, is_loopback));
-    axum::serve(Bounded::new(listener), app.into_make_service_with_connect_info::<Deadline>()).await
+    let app = app.route("/metrics", get(scrape)).with_state(Arc::clone(&probes));
+    let app = app.merge(api::router(Arc::clone(&api))).merge(console::router(api, Arc::clone(&samples)));
+    let server = axum::serve(Bounded::new(listener), app.into_make_service_with_connect_info::<Deadline>());
+    tokio::select! {
+        result = server => result,
+        never = samples.record(&probes.relay, &probes.figures) => match never {},
+    }
 }
 
 async fn livez(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<Live>) {

@@ -256,14 +256,21 @@ pub(crate) const KEYS: &[Key] = &[
         "listen",
         Kind::Address,
         Default::Is("127.0.0.1:9464"),
-        "IP address and port for `/livez`, `/readyz`, `/metrics` and `/api/v1`. Port 0 selects a free port and logs it. On a non-loopback address, such as `0.0.0.0:9464`, the API requires `token`. Probes and metrics are never authenticated.",
+        "IP address and port for `/livez`, `/readyz`, `/metrics`, `/api/v1` and `/ui/`. Port 0 selects a free port and logs it. On a non-loopback address, such as `0.0.0.0:9464`, the API requires `token`. Probes and metrics are never authenticated.",
     ),
     key(
         Place::Table("admin"),
         "token",
         Kind::Secret,
         Default::Absent("none; the API works only on loopback"),
-        "Bearer token required on every API request, 16 to 512 visible ASCII characters.",
+        "Token for the API and the console, 16 to 512 visible ASCII characters.",
+    ),
+    key(
+        Place::Table("admin"),
+        "read_token",
+        Kind::Secret,
+        Default::Absent("none"),
+        "Like `token`, but cannot change anything. It can read payloads. Setting either token makes authentication mandatory.",
     ),
     key(
         Place::Table("admin"),

@@ -108,6 +108,8 @@ pub(crate) struct Admin {
     pub(crate) listen: Option<SocketAddr>,
     /// The bearer token of the API.
     pub(crate) token: Option<Token>,
+    /// A second token, which cannot change anything.
+    pub(crate) read_token: Option<Token>,
     /// How the API connects.
     pub(crate) pg: Option<PgConfig>,
 }

@@ -88,14 +88,16 @@ impl Reader<'_> {
 
     fn admin(&self, database: Option<&Database>, problems: &mut Vec<Problem>) -> Option<Admin> {
         let path = |name: &str| Path::new(None, format!("admin.{name}"));
-        let token = match self.text(&path("token")).map(Token::new) {
-            Some(Err(problem)) => {
-                let problem = self.problem(&path("token"), problem);
-                problems.push(problem.remedy("generate one with `openssl rand -hex 32`"));
+        let [token, read_token] = ["token", "read_token"].map(path).map(|path| match Token::new(self.text(&path)?) {
+            Ok(token) => Some(token.with_source(self.source(&path))),
+            Err(problem) => {
+                problems.push(self.problem(&path, problem).remedy("generate one with `openssl rand -hex 32`"));
                 None
             }
-            token => token.and_then(Result::ok).map(|token| token.with_source(self.source(&path("token")))),
-        };
+        });
+        if token.is_some() && self.text(&path("token")) == self.text(&path("read_token")) {
+            problems.push(self.problem(&path("read_token"), "must differ from admin.token"));
+        }
         let mut pg = database.and_then(|database| database.pg.clone());
         if let Some(url) = self.text(&path("database_url")) {
             let mut own = pg.unwrap_or_else(|| PgConfig::new("postgres://localhost"));
@@ -106,7 +108,7 @@ impl Reader<'_> {
             pg = Some(own);
         }
         let Value::Address(listen) = self.value(&path("listen"))? else { return None };
-        Some(Admin { listen, token, pg })
+        Some(Admin { listen, token, read_token, pg })
     }
 
     fn history(&self, problems: &mut Vec<Problem>) -> Option<History> {

@@ -3,6 +3,7 @@
 use std::fmt;
 
 use outbox_core::SecretSource;
+use ring::hmac;
 use subtle::ConstantTimeEq as _;
 
 /// Rejects guessable tokens.
@@ -39,6 +40,14 @@ impl Token {
         match &self.source {
             Some(source) => Self::new(source.current()).is_ok_and(|token| token.is(offered)),
             None => self.text.as_bytes().ct_eq(offered).into(),
+        }
+    }
+
+    /// The key that signs console sessions; `None` while the source supplies an invalid token.
+    pub(crate) fn signing_key(&self) -> Option<hmac::Key> {
+        match &self.source {
+            Some(source) => Self::new(source.current()).ok()?.signing_key(),
+            None => Some(hmac::Key::new(hmac::HMAC_SHA256, self.text.as_bytes())),
         }
     }
 }

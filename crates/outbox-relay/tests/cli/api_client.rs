@@ -88,10 +88,8 @@ impl Client {
     pub(crate) fn validate(&self, method: &str, path: &str, answer: &Answer) {
         let path = path.split('?').next().unwrap();
         let paths = &self.description["paths"];
-        let path = match path.strip_prefix("/dead-letters/") {
-            Some(_) if paths[path].is_null() => "/dead-letters/{event_id}",
-            _ => path,
-        };
+        let template = format!("{}/{{event_id}}", path.rsplit_once('/').unwrap_or_default().0);
+        let path = if paths[path].is_null() { &template } else { path };
         let described =
             &paths[path][method.to_lowercase()]["responses"]["200"]["content"]["application/json"]["schema"];
         let schema = match answer.status {

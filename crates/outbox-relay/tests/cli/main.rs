@@ -11,7 +11,10 @@ mod binary;
 mod changes;
 mod commands;
 mod config_mistakes;
+#[cfg(feature = "webhook")]
+mod console;
 mod deploy;
+mod events;
 mod help;
 mod history;
 mod init;

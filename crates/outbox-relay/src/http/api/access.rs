@@ -15,18 +15,37 @@ use crate::settings::Token;
 /// See <https://www.w3.org/TR/fetch-metadata/#sec-fetch-site-header>.
 const SEC_FETCH_SITE: &str = "sec-fetch-site";
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Reader,
+    Operator,
+}
+
+impl Role {
+    pub(crate) fn require_write(self) -> Result<(), ApiError> {
+        if self == Self::Operator { Ok(()) } else { Err(ApiError::new(StatusCode::FORBIDDEN, READ_ONLY)) }
+    }
+}
+
 #[derive(Debug)]
-pub(super) struct Access<'a> {
-    pub(super) token: Option<&'a Token>,
+pub(crate) struct Access<'a> {
+    pub(crate) token: Option<&'a Token>,
+    pub(crate) read_token: Option<&'a Token>,
     /// Only this machine reaches the listener.
-    pub(super) is_loopback: bool,
+    pub(crate) is_loopback: bool,
 }
 
 impl Access<'_> {
-    pub(super) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<(), ApiError> {
-        if let Some(token) = self.token {
-            let refused = || ApiError::new(StatusCode::UNAUTHORIZED, NO_TOKEN);
-            return bearer(headers).filter(|offered| token.is(offered)).map(|_| ()).ok_or_else(refused);
+    /// The weaker role comes first, in case a rotation makes both tokens equal.
+    pub(crate) fn tokens(&self) -> impl Iterator<Item = (Role, &Token)> {
+        let tokens = [(Role::Reader, self.read_token), (Role::Operator, self.token)];
+        tokens.into_iter().filter_map(|(role, token)| Some((role, token?)))
+    }
+
+    pub(crate) fn check(&self, uri: &Uri, headers: &HeaderMap) -> Result<Role, ApiError> {
+        if self.tokens().next().is_some() {
+            let matched = bearer(headers).and_then(|offered| self.tokens().find(|(_, token)| token.is(offered)));
+            return matched.map(|(role, _)| role).ok_or_else(|| ApiError::new(StatusCode::UNAUTHORIZED, NO_TOKEN));
         }
         let refused = |text: &str| Err(ApiError::new(StatusCode::FORBIDDEN, text));
         if !self.is_loopback {
@@ -45,12 +64,13 @@ impl Access<'_> {
             _ => None,
         };
         let is_ours = named.as_ref().is_some_and(is_address) && uri.authority().is_none_or(is_address);
-        if is_ours { Ok(()) } else { refused(FOREIGN_HOST) }
+        if is_ours { Ok(Role::Operator) } else { refused(FOREIGN_HOST) }
     }
 }
 
 const NO_TOKEN: &str = "Authorization: missing or invalid; send `Authorization: Bearer <token>` with the token from \
                         admin.token_file";
+const READ_ONLY: &str = "Authorization: this token is read-only; changes require admin.token";
 const NEEDS_TOKEN: &str = "admin.token: required when admin.listen is not a loopback address; set \
                            admin.token_file and send `Authorization: Bearer <token>`";
 const FROM_A_PAGE: &str = "Origin: browser requests require a token; set admin.token_file or omit the header";
@@ -77,6 +97,7 @@ mod tests {
         let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         access
             .check(&Uri::from_static("/status"), &headers)
+            .map(drop)
             .map_err(|error| format!("{} {}", error.status.as_u16(), error.error.split(':').next().unwrap_or_default()))
     }
 
@@ -84,7 +105,7 @@ mod tests {
     fn a_token_is_needed_where_it_is_set_and_where_others_reach_us() {
         let token = Token::new("0123456789abcdef".to_owned()).unwrap();
         for is_loopback in [true, false] {
-            let access = Access { token: Some(&token), is_loopback };
+            let access = Access { read_token: None, token: Some(&token), is_loopback };
             let page = ("origin", "https://x.example");
             assert_eq!(check(&access, &[("authorization", "Bearer 0123456789abcdef"), page]), Ok(()));
             assert_eq!(check(&access, &[("authorization", "bearer 0123456789abcdef")]), Ok(()));
@@ -93,14 +114,14 @@ mod tests {
                 assert_eq!(refused, Err("401 Authorization".to_owned()), "{wrong}");
             }
         }
-        let open = Access { token: None, is_loopback: false };
+        let open = Access { read_token: None, token: None, is_loopback: false };
         let tried = [("host", "localhost"), ("authorization", "Bearer ")];
         assert_eq!(check(&open, &tried), Err("403 admin.token".to_owned()));
     }
 
     #[test]
     fn without_a_token_a_web_page_gets_nothing() {
-        let access = Access { token: None, is_loopback: true };
+        let access = Access { read_token: None, token: None, is_loopback: true };
         for host in ["localhost", "LOCALHOST:9464", "127.0.0.1:9464", "[::1]:9464", "10.1.2.3"] {
             assert_eq!(check(&access, &[("host", host)]), Ok(()), "{host}");
             let from_a_page = check(&access, &[("host", host), ("origin", "null")]);

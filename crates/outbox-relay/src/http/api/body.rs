@@ -25,7 +25,7 @@ pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
 }
 
 /// The whole body. The connection's own deadline bounds the time.
-pub(super) async fn read(body: Body) -> Result<Vec<u8>, ApiError> {
+pub(crate) async fn read(body: Body) -> Result<Vec<u8>, ApiError> {
     let (mut bytes, mut seen, mut chunks) = (Vec::new(), 0_usize, body.into_data_stream());
     while let Some(chunk) = chunks.next().await {
         let cut_off = |_| ApiError::new(StatusCode::BAD_REQUEST, "body: incomplete; resend the request");

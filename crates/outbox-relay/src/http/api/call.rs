@@ -13,6 +13,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use utoipa::ToSchema;
 
+use super::access::Access;
 use super::error::ApiError;
 use super::limiter::Limiter;
 use crate::admin::{Action, AdminError, AdminService, Change, Limits};
@@ -26,32 +27,43 @@ const TIMED_OUT: &str = "database request timed out; check whether the change wa
 /// Extra time for sending the response.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) type Reply<T> = Result<Json<T>, ApiError>;
+pub(crate) type Reply<T> = Result<Json<T>, ApiError>;
 
 /// State shared by all requests.
 #[derive(Debug)]
-pub(super) struct Api {
-    pub(super) settings: Arc<Settings>,
-    pub(super) is_loopback: bool,
-    pub(super) limiter: Limiter,
+pub(crate) struct Api {
+    settings: Arc<Settings>,
+    is_loopback: bool,
+    limiter: Limiter,
+}
+
+impl Api {
+    pub(crate) fn new(settings: Arc<Settings>, is_loopback: bool) -> Self {
+        Self { settings, is_loopback, limiter: Limiter::new() }
+    }
+
+    pub(crate) fn access(&self) -> Access<'_> {
+        let admin = &self.settings.admin;
+        Access { token: admin.token.as_ref(), read_token: admin.read_token.as_ref(), is_loopback: self.is_loopback }
+    }
 }
 
 #[derive(Debug, Serialize, ToSchema)]
-pub(super) struct Changed {
-    affected: u64,
+pub(crate) struct Changed {
+    pub(crate) affected: u64,
     /// Present if more events may remain. Repeat the request with this value as `after`.
     #[serde(skip_serializing_if = "Option::is_none")]
-    next: Option<i64>,
+    pub(crate) next: Option<i64>,
     /// Send this value with `after` to exclude events added since the first request.
     #[serde(skip_serializing_if = "Option::is_none")]
     until: Option<String>,
     /// Invalid dead letters or history rows that were skipped, each with a suggested fix.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    unfit: Vec<String>,
+    pub(crate) unfit: Vec<String>,
 }
 
 /// One request's access to the admin service.
-pub(super) struct Call {
+pub(crate) struct Call {
     api: Arc<Api>,
     deadline: Deadline,
 }
@@ -66,12 +78,16 @@ impl FromRequestParts<Arc<Api>> for Call {
 }
 
 impl Call {
+    pub(crate) fn settings(&self) -> &Settings {
+        &self.api.settings
+    }
+
     /// Pass the service's futures to [`Self::run`].
-    pub(super) fn admin(&self) -> AdminService {
+    pub(crate) fn admin(&self) -> AdminService {
         AdminService::new(self.api.settings.admin.pg.clone(), Limits::HTTP)
     }
 
-    pub(super) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
+    pub(crate) async fn run<T>(&self, operation: impl Future<Output = Result<T, AdminError>>) -> Reply<T> {
         self.deadline.extend(Instant::now() + TIMEOUT + SEND_TIMEOUT);
         let limited = Box::pin(async {
             let _permit = self.api.limiter.acquire().await?;
@@ -82,7 +98,7 @@ impl Call {
     }
 
     /// Applies one batch. Invalid requests do not count against the rate limit.
-    pub(super) async fn change(&self, action: Action, change: Change) -> Reply<Changed> {
+    pub(crate) async fn change(&self, action: Action, change: Change) -> Reply<Changed> {
         change.validate(action)?;
         let batch = Box::pin(async {
             let mut job = self.admin().start(action, change).await?;

@@ -12,17 +12,17 @@ use crate::failure::problem::Problem;
 
 #[derive(Debug, Serialize, ToSchema)]
 #[schema(as = Error)]
-pub(super) struct ApiError {
+pub(crate) struct ApiError {
     #[serde(skip)]
-    pub(super) status: StatusCode,
+    pub(crate) status: StatusCode,
     /// The field, the problem and a suggested fix.
     #[schema(min_length = 1)]
-    pub(super) error: String,
-    code: ErrorCode,
+    pub(crate) error: String,
+    pub(crate) code: ErrorCode,
 }
 
 impl ApiError {
-    pub(super) fn new(status: StatusCode, error: impl Into<String>) -> Self {
+    pub(crate) fn new(status: StatusCode, error: impl Into<String>) -> Self {
         let code = match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ErrorCode::Denied,
             StatusCode::NOT_FOUND => ErrorCode::NotFound,

@@ -11,7 +11,7 @@ pub(super) fn list(query: &str) -> Result<(Filter, Page), ApiError> {
 
 pub(super) fn change(action: Action, body: &[u8]) -> Result<admin::Change, ApiError> {
     let change: admin::Change = match action {
-        Action::RetryBlocked | Action::SkipBlocked => from_json::<Change>(body)?.into(),
+        Action::RetryNow | Action::RetryBlocked | Action::SkipBlocked => from_json::<Change>(body)?.into(),
         Action::Redrive => from_json::<Redrive>(body)?.into(),
         Action::Discard => from_json::<Discard>(body)?.into(),
         Action::CancelScheduled => from_json::<Cancel>(body)?.into(),

@@ -5,15 +5,23 @@ use std::sync::Arc;
 use axum::http::Uri;
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use outbox_core::EventId;
 use utoipa::OpenApi;
 
 use super::call::{Api, Call, Changed, Reply};
 use super::error::ApiError;
 use super::extract::{Body, Query};
 use super::openapi;
-use super::request::{Cancel, Change, Discard, ListFailed, ListScheduled, NoFields, Purge, Redrive, Replay};
+use super::request::{
+    Cancel, Change, ChangeRoute, Discard, GroupFailed, ListAudit, ListEvents, ListFailed, ListScheduled, NoFields,
+    Purge, Redrive, Replay, ShowEvent,
+};
 use crate::admin::Action;
-use crate::admin::response::{BlockedEvent, DeadLetter, Items, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter};
+use crate::admin::events::{EventDetail, EventList};
+use crate::admin::response::{
+    AuditEntry, BlockedEvent, DeadLetter, Items, Reasons, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter,
+};
+use crate::admin::routes::{RouteChanged, RouteList};
 use crate::escape::excerpt;
 use crate::failure::problem::Problem;
 
@@ -33,11 +41,19 @@ macro_rules! routes {
 routes! {
     get "/openapi.json" => describe,
     get "/status" => status,
+    get "/events" => list_events,
+    get "/events/{event_id}" => show_event,
+    get "/routes" => list_routes,
+    post "/routes/pause" => pause_route,
+    post "/routes/resume" => resume_route,
+    get "/audit" => list_audit,
     get "/retries" => list_retries,
+    post "/retries/now" => retry_now,
     get "/blocked" => list_blocked,
     post "/blocked/retry" => retry_blocked,
     post "/blocked/skip" => skip_blocked,
     get "/dead-letters" => list_dead_letters,
+    get "/dead-letters/reasons" => group_dead_letters,
     get "/dead-letters/{event_id}" => show_dead_letter,
     post "/dead-letters/redrive" => redrive_dead_letters,
     post "/dead-letters/discard" => discard_dead_letters,
@@ -57,6 +73,57 @@ async fn describe(_: Query<NoFields>) -> Reply<serde_json::Value> {
 #[utoipa::path(get, path = "/status", responses((status = OK, body = Status)))]
 async fn status(call: Call, _: Query<NoFields>) -> Reply<Status> {
     call.run(call.admin().status()).await
+}
+
+/// Search events in any state
+///
+/// Returns failing, dead, scheduled, pending and then published events, each newest first. A search that reaches its time
+/// limit sets `cut_short` and returns a cursor, possibly with no items.
+#[utoipa::path(get, path = "/events", params(ListEvents), responses((status = OK, body = EventList)))]
+async fn list_events(call: Call, Query(query): Query<ListEvents>) -> Reply<EventList> {
+    call.run(call.admin().events(call.settings(), query.into())).await
+}
+
+/// Show an event, why it is waiting, and the timeline of its aggregate
+///
+/// Returns 404 only after a complete search. If it was cut short, the code is `busy`; page through `/events` instead.
+#[utoipa::path(get, path = "/events/{event_id}", params(("event_id" = Uuid, Path), ShowEvent),
+    responses((status = OK, body = EventDetail)))]
+async fn show_event(call: Call, uri: Uri, Query(query): Query<ShowEvent>) -> Reply<EventDetail> {
+    let id = event_id(&uri)?;
+    call.run(call.admin().event(call.settings(), id, query.at.as_deref())).await
+}
+
+/// List routes, and the events that no route matches
+#[utoipa::path(get, path = "/routes", responses((status = OK, body = RouteList)))]
+async fn list_routes(call: Call, _: Query<NoFields>) -> Reply<RouteList> {
+    call.run(call.admin().routes()).await
+}
+
+/// Pause a route on all relays, from their next lease renewal
+#[utoipa::path(post, path = "/routes/pause", request_body = ChangeRoute, responses((status = OK, body = RouteChanged)))]
+async fn pause_route(call: Call, Body(body): Body<ChangeRoute>) -> Reply<RouteChanged> {
+    let change = body.validate(true)?;
+    call.run(call.admin().change_route(call.settings(), change)).await
+}
+
+/// Resume a paused route
+#[utoipa::path(post, path = "/routes/resume", request_body = ChangeRoute, responses((status = OK, body = RouteChanged)))]
+async fn resume_route(call: Call, Body(body): Body<ChangeRoute>) -> Reply<RouteChanged> {
+    let change = body.validate(false)?;
+    call.run(call.admin().change_route(call.settings(), change)).await
+}
+
+/// List operator changes, newest first
+#[utoipa::path(get, path = "/audit", params(ListAudit), responses((status = OK, body = Items<AuditEntry>)))]
+async fn list_audit(call: Call, Query(query): Query<ListAudit>) -> Reply<Items<AuditEntry>> {
+    call.run(call.admin().audit(query.after, query.limit.unwrap_or(100))).await
+}
+
+/// End the backoff of failed events, keeping their attempt counts
+#[utoipa::path(post, path = "/retries/now", request_body = Change, responses((status = OK, body = Changed)))]
+async fn retry_now(call: Call, Body(body): Body<Change>) -> Reply<Changed> {
+    call.change(Action::RetryNow, body.into()).await
 }
 
 /// List failed events awaiting a retry
@@ -92,15 +159,19 @@ async fn list_dead_letters(call: Call, Query(query): Query<ListFailed>) -> Reply
     call.run(call.admin().dead_letters(filter, page)).await
 }
 
+/// Count dead letters by error, most frequent first
+#[utoipa::path(get, path = "/dead-letters/reasons", params(GroupFailed), responses((status = OK, body = Reasons)))]
+async fn group_dead_letters(call: Call, Query(query): Query<GroupFailed>) -> Reply<Reasons> {
+    call.run(call.admin().reasons(query.into())).await
+}
+
 /// Show a dead letter's failure reason, headers and payload
 ///
 /// Returns several items if the event was dead-lettered more than once.
 #[utoipa::path(get, path = "/dead-letters/{event_id}", params(("event_id" = Uuid, Path)),
     responses((status = OK, body = Items<WholeDeadLetter>)))]
 async fn show_dead_letter(call: Call, uri: Uri, _: Query<NoFields>) -> Reply<Items<WholeDeadLetter>> {
-    let id = uri.path().rsplit('/').next().unwrap_or_default();
-    let invalid = |_| Problem::new("event_id", format!("`{}` is not a valid event id; send a UUID", excerpt(id)));
-    let id = id.parse().map_err(invalid)?;
+    let id = event_id(&uri)?;
     call.run(call.admin().dead_letter(id)).await
 }
 
@@ -148,4 +219,10 @@ async fn replay_history(call: Call, Body(body): Body<Replay>) -> Reply<Changed> 
 #[utoipa::path(post, path = "/history/purge", request_body = Purge, responses((status = OK, body = Changed)))]
 async fn purge_history(call: Call, Body(body): Body<Purge>) -> Reply<Changed> {
     call.change(Action::PurgeHistory, body.into()).await
+}
+
+/// The last path segment.
+fn event_id(uri: &Uri) -> Result<EventId, Problem> {
+    let id = uri.path().rsplit('/').next().unwrap_or_default();
+    id.parse().map_err(|_| Problem::new("event_id", format!("`{}` is not a valid event id; send a UUID", excerpt(id))))
 }

@@ -23,11 +23,10 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 
-use self::access::Access;
-use self::call::Api;
-use self::error::ApiError;
-use self::limiter::Limiter;
-use crate::settings::Settings;
+pub(super) use self::access::{Access, Role};
+pub(super) use self::body::read as read_body;
+pub(super) use self::call::{Api, Call};
+pub(super) use self::error::ApiError;
 
 const PREFIX: &str = "/api/v1";
 
@@ -37,8 +36,7 @@ const MAX_HEADER_BYTES: usize = 16 * 1024;
 const UNKNOWN_PATH: &str = "path: not found; see /api/v1/openapi.json";
 const WRONG_METHOD: &str = "method: not allowed for this path; see the `Allow` header and /api/v1/openapi.json";
 
-pub(super) fn router(settings: Arc<Settings>, is_loopback: bool) -> Router {
-    let api = Arc::new(Api { settings, is_loopback, limiter: Limiter::new() });
+pub(super) fn router(api: Arc<Api>) -> Router {
     let routes = handlers::router()
         .method_not_allowed_fallback(async || ApiError::new(StatusCode::METHOD_NOT_ALLOWED, WRONG_METHOD))
         .fallback(async || ApiError::new(StatusCode::NOT_FOUND, UNKNOWN_PATH))
@@ -49,8 +47,8 @@ pub(super) fn router(settings: Arc<Settings>, is_loopback: bool) -> Router {
 
 /// Authorizes every request and sets the common response headers.
 async fn guard(State(api): State<Arc<Api>>, request: Request, next: Next) -> Response {
-    let access = Access { token: api.settings.admin.token.as_ref(), is_loopback: api.is_loopback };
-    let allowed = check_size(request.headers()).and_then(|()| access.check(request.uri(), request.headers()));
+    let role = check_size(request.headers()).and_then(|()| api.access().check(request.uri(), request.headers()));
+    let allowed = role.and_then(|role| if request.method().is_safe() { Ok(()) } else { role.require_write() });
     let response = match allowed {
         Ok(()) => next.run(request).await,
         Err(error) => error.into_response(),

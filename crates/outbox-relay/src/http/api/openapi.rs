@@ -6,7 +6,7 @@ use utoipa::openapi::OpenApi;
 const DESCRIPTION: &str = "Responses match the CLI's `--output json`. A write request requires a filter or `all` and \
     processes at most one batch. While the response contains `next`, repeat the request with `after` set to that value, \
     and with the response's `until` if present.";
-const TOKEN: &str = "The value of `admin.token`. Not required on a loopback listener with no token configured.";
+const TOKEN: &str = "The value of `admin.token`, or of `admin.read_token` for GET requests. Not required on a loopback listener with no token configured.";
 const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
 
 pub(super) fn complete(generated: &OpenApi) -> Value {

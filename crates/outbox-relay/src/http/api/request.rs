@@ -7,10 +7,10 @@ use serde::Deserialize;
 use utoipa::openapi::{ObjectBuilder, Type};
 use utoipa::{IntoParams, ToSchema};
 
-use crate::admin::{self, AdminError, ERROR_KINDS, Filter, Page};
+use crate::admin::{self, AdminError, ERROR_KINDS, EventQuery, Filter, Page};
 
 macro_rules! filtered {
-    ($name:ident [$($kind:ident)?] $($fields:tt)*) => {
+    ($name:ident [$($kind:ident $error:ident)?] $($fields:tt)*) => {
         #[derive(Debug, Deserialize, ToSchema, IntoParams)]
         #[serde(deny_unknown_fields)]
         #[into_params(parameter_in = Query)]
@@ -26,6 +26,7 @@ macro_rules! filtered {
             #[schema(nullable = false)]
             event_type: Option<String>,
             $(#[schema(schema_with = error_kind)] #[param(schema_with = error_kind)] $kind: Option<String>,)?
+            $(#[doc = "Exact text of the last error."] #[schema(nullable = false)] $error: Option<String>,)?
             /// A timestamp, or an age such as `2h` by the database clock. Applies to the last failure, the insertion
             /// of a scheduled event, or the publication of an event in the history.
             #[schema(nullable = false)]
@@ -36,19 +37,14 @@ macro_rules! filtered {
             /// Select all events. Cannot be combined with filters.
             #[serde(default)]
             all: bool,
-            /// The last id of the previous page, or the `next` value from the previous response.
-            #[serde(default)]
-            #[schema(minimum = 0)]
-            #[param(minimum = 0)]
-            after: i64,
             $($fields)*
         }
 
         impl From<$name> for Filter {
             fn from(request: $name) -> Self {
                 let $name { event_ids, aggregate_type, aggregate_id, event_type, since, before, all, .. } = request;
-                let kind = None$(.or(request.$kind))?;
-                Self { event_ids, aggregate_type, aggregate_id, event_type, kind, since, before, all }
+                let (kind, error) = (None$(.or(request.$kind))?, None$(.or(request.$error))?);
+                Self { event_ids, aggregate_type, aggregate_id, event_type, kind, error, since, before, all }
             }
         }
     };
@@ -57,6 +53,11 @@ macro_rules! filtered {
 macro_rules! list {
     ($name:ident $kind:tt) => {
         filtered! { $name $kind
+            /// The last id of the previous page.
+            #[serde(default)]
+            #[schema(minimum = 0)]
+            #[param(minimum = 0)]
+            after: i64,
             /// Page size. A page may be longer if several items share the last id.
             #[schema(minimum = 1, maximum = 1000)]
             #[param(minimum = 1, maximum = 1000, default = 100)]
@@ -76,6 +77,11 @@ macro_rules! list {
 macro_rules! change {
     ($name:ident $kind:tt $($new_id:ident)?) => {
         filtered! { $name $kind
+            /// The `next` value from the previous response.
+            #[serde(default)]
+            #[schema(minimum = 0)]
+            #[param(minimum = 0)]
+            after: i64,
             /// The `until` value from the previous response. Required with `after`.
             #[schema(nullable = false, format = DateTime)]
             until: Option<String>,
@@ -85,6 +91,9 @@ macro_rules! change {
             /// Reason to record in the `audit` table.
             #[schema(nullable = false)]
             reason: Option<String>,
+            /// Name to record in the `audit` table.
+            #[schema(nullable = false)]
+            actor: Option<String>,
             $(
                 /// Assign new event ids to bypass deduplication by brokers and consumers.
                 #[serde(default)]
@@ -95,20 +104,73 @@ macro_rules! change {
         impl From<$name> for admin::Change {
             fn from(mut request: $name) -> Self {
                 let $name { after, dry_run, $($new_id,)? .. } = request;
-                let (until, reason) = (request.until.take(), request.reason.take());
-                Self { filter: request.into(), after, until, dry_run, reason, $($new_id,)? ..Self::default() }
+                let (until, reason, actor) = (request.until.take(), request.reason.take(), request.actor.take());
+                Self { filter: request.into(), after, until, dry_run, reason, actor, $($new_id,)? ..Self::default() }
             }
         }
     };
 }
 
-list! { ListFailed [kind] }
+list! { ListFailed [kind error] }
 list! { ListScheduled [] }
-change! { Change [kind] }
-change! { Discard [kind] }
-change! { Redrive [kind] new_id }
+change! { Change [kind error] }
+change! { Discard [kind error] }
+change! { Redrive [kind error] new_id }
 change! { Cancel [] }
 change! { Replay [] new_id }
+filtered! { GroupFailed [kind error] }
+filtered! { ListEvents [kind error]
+    /// `pending`, `retrying`, `blocked`, `scheduled`, `dead` or `published` (the history).
+    state: Option<String>,
+    /// The `next` value from the previous response.
+    cursor: Option<String>,
+    #[schema(minimum = 1, maximum = 1000)]
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    limit: Option<u32>,
+}
+
+impl From<ListEvents> for EventQuery {
+    fn from(mut request: ListEvents) -> Self {
+        let (state, cursor, limit) = (request.state.take(), request.cursor.take(), request.limit.unwrap_or(100));
+        Self { filter: request.into(), state, cursor, limit }
+    }
+}
+
+#[derive(Debug, Deserialize, ToSchema, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ShowEvent {
+    /// The event's `at` value from a list. Avoids a scan unless the event has moved.
+    pub(super) at: Option<String>,
+}
+
+#[derive(Debug, Deserialize, ToSchema, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub(super) struct ListAudit {
+    /// The last id of the previous page.
+    pub(super) after: Option<i64>,
+    #[schema(minimum = 1, maximum = 1000)]
+    #[param(minimum = 1, maximum = 1000, default = 100)]
+    pub(super) limit: Option<u32>,
+}
+
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct ChangeRoute {
+    route: String,
+    /// Reason to record in the `audit` table. Required to pause.
+    #[schema(nullable = false)]
+    reason: Option<String>,
+    /// Name to record in the `audit` table.
+    #[schema(nullable = false)]
+    actor: Option<String>,
+}
+
+impl ChangeRoute {
+    pub(super) fn validate(self, paused: bool) -> Result<admin::RouteChange, AdminError> {
+        let change = admin::RouteChange { route: self.route, paused, reason: self.reason, actor: self.actor };
+        change.validate().map(|()| change)
+    }
+}
 
 #[derive(Debug, Deserialize, ToSchema)]
 pub(super) struct NoFields {}
@@ -129,11 +191,14 @@ pub(super) struct Purge {
     /// Reason to record in the `audit` table.
     #[schema(nullable = false)]
     reason: Option<String>,
+    /// Name to record in the `audit` table.
+    #[schema(nullable = false)]
+    actor: Option<String>,
 }
 
 impl From<Purge> for admin::Change {
-    fn from(Purge { before, after, dry_run, reason }: Purge) -> Self {
-        Self { filter: Filter { before, ..Filter::default() }, after, dry_run, reason, ..Self::default() }
+    fn from(Purge { before, after, dry_run, reason, actor }: Purge) -> Self {
+        Self { filter: Filter { before, ..Filter::default() }, after, dry_run, reason, actor, ..Self::default() }
     }
 }
 

@@ -46,7 +46,7 @@ fn body_errors_name_the_field() {
     check(r#"{"event_ids":[]}"#, "event_ids: must be a list of 1 to 1000 uuids, got []; ");
     check(r#"{"event_ids":["x"]}"#, "event_ids: must be a list of 1 to 1000 uuids");
     check(r#"{"kinds":"x"}"#, "kinds: unknown field; did you mean `kind`?");
-    check(r#"{"entirely":"x"}"#, "entirely: unknown field; valid fields: after, aggregate_id, ");
+    check(r#"{"entirely":"x"}"#, "entirely: unknown field; valid fields: actor, after, aggregate_id, ");
 }
 
 #[test]

@@ -1,0 +1,209 @@
+//! Searches events in any state and attaches a diagnosis to each.
+
+use std::time::Instant;
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD;
+use outbox_core::{EventId, rfc3339_micros};
+use outbox_pg::events::{self, Cursor, Record, Search, State};
+use outbox_pg::operator::{self, Selector};
+use outbox_pg::{Role, SchemaName, routes};
+use serde::{Serialize, Serializer};
+use sqlx::PgConnection;
+use utoipa::ToSchema;
+
+use super::database::{Database, query};
+use super::diagnosis::{Diagnosis, Evidence};
+use super::error::{AdminError, ErrorCode, Result};
+use super::response::EventSummary;
+use crate::Ordering;
+use crate::settings::Settings;
+
+const TIMELINE_EVENTS: u32 = 50;
+
+#[derive(Debug, Clone, Serialize, ToSchema)]
+pub(crate) struct Event {
+    #[serde(flatten)]
+    pub(crate) summary: EventSummary,
+    /// `pending`, `retrying`, `blocked`, `scheduled`, `dead` or `published`.
+    #[serde(serialize_with = "state_name")]
+    #[schema(value_type = String)]
+    pub(crate) state: State,
+    /// The matching route in the current configuration.
+    pub(crate) route: Option<String>,
+    pub(crate) attempts: u32,
+    /// Kind of the last error.
+    pub(crate) kind: Option<String>,
+    pub(crate) error: Option<String>,
+    #[schema(format = DateTime)]
+    pub(crate) created_at: String,
+    /// Time of publication, last failure or creation.
+    #[schema(format = DateTime)]
+    pub(crate) changed_at: String,
+    /// Time of the next attempt or scheduled delivery.
+    #[schema(format = DateTime)]
+    pub(crate) due_at: Option<String>,
+    /// Why the event has not been delivered; null once it is published.
+    pub(crate) waiting: Option<Diagnosis>,
+    /// Pass this as `at` when requesting the event, to avoid a scan.
+    pub(crate) at: String,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct EventList {
+    pub(crate) items: Vec<Event>,
+    /// If not null, more events may match. Repeat the search with this value as `cursor`.
+    pub(crate) next: Option<String>,
+    /// Whether the search stopped at its time limit.
+    pub(crate) cut_short: bool,
+    /// Names the tables that were skipped for lack of a privilege.
+    pub(crate) warning: Option<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub(crate) struct EventDetail {
+    pub(crate) event: Event,
+    pub(crate) content_type: Option<String>,
+    pub(crate) headers: Option<String>,
+    pub(crate) payload: Option<String>,
+    pub(crate) payload_base64: Option<String>,
+    /// Size of the whole payload in bytes.
+    pub(crate) payload_size: u32,
+    /// Whether the headers or payload are truncated. The CLI shows them in full.
+    pub(crate) truncated: bool,
+    /// Events of the same aggregate, in delivery order.
+    pub(crate) timeline: EventList,
+}
+
+pub(super) async fn list(database: &mut Database, settings: &Settings, search: &Search) -> Result<EventList> {
+    let timeout = database.limits.read_timeout;
+    let (conn, schema) = database.open().await?;
+    let mut tx = query(schema, events::snapshot(conn, timeout)).await?;
+    let page = query(schema, events::search(&mut tx, schema, search)).await?;
+    let evidence = query(schema, evidence(&mut tx, schema, settings, &page.records)).await?;
+    query(schema, tx.commit()).await?;
+    Ok(EventList::new(page, &evidence, schema))
+}
+
+pub(super) async fn show(
+    database: &mut Database,
+    settings: &Settings,
+    id: EventId,
+    at: Option<Cursor>,
+) -> Result<EventDetail> {
+    let limits = database.limits;
+    let (conn, schema) = database.open().await?;
+    let mut tx = query(schema, events::snapshot(conn, limits.read_timeout)).await?;
+    let started = Instant::now();
+    let record = if let Some(at) = at
+        && let Some(record) = query(schema, events::at(&mut tx, schema, id, at)).await?
+    {
+        record
+    } else {
+        let search = Search::new(Selector::default().with_event_ids([id]), 1, limits.search_budget);
+        let mut page = query(schema, events::search(&mut tx, schema, &search)).await?;
+        page.records.pop().ok_or_else(|| absent(id, &page, schema, settings))?
+    };
+    let content = query(schema, events::content(&mut tx, schema, &record, limits.content_length)).await?;
+
+    let aggregate =
+        Selector::default().with_aggregate_type(&record.aggregate_type).with_aggregate_id(&record.aggregate_id);
+    let search = Search::new(aggregate, TIMELINE_EVENTS, (limits.search_budget / 2).saturating_sub(started.elapsed()));
+    let mut timeline = query(schema, events::search(&mut tx, schema, &search)).await?;
+    if !timeline.records.contains(&record) {
+        timeline.records.push(record.clone());
+    }
+    timeline.records.sort_by_key(|record| (record.due_at.filter(|_| record.state == State::Scheduled), record.id));
+    let evidence = query(schema, evidence(&mut tx, schema, settings, std::slice::from_ref(&record))).await?;
+    query(schema, tx.commit()).await?;
+    Ok(EventDetail {
+        event: Event::new(record, &evidence),
+        content_type: content.content_type,
+        headers: content.headers,
+        payload: content.payload,
+        payload_base64: content.payload_bytes.map(|bytes| BASE64_STANDARD.encode(bytes)),
+        payload_size: content.size,
+        truncated: content.truncated,
+        timeline: EventList::new(timeline, &evidence, schema),
+    })
+}
+
+async fn evidence<'a>(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    settings: &'a Settings,
+    records: &[Record],
+) -> sqlx::Result<Evidence<'a>> {
+    let ids: Vec<&str> = records.iter().map(|record| record.aggregate_id.as_str()).collect();
+    let unordered = settings
+        .routes
+        .iter()
+        .filter(|route| route.config.ordering == Ordering::None)
+        .map(|route| route.config.name.as_str())
+        .collect();
+    Ok(Evidence {
+        routing: routes::list(conn, schema).await?,
+        failing: events::failing(conn, schema, &ids).await?,
+        now: operator::now(conn).await?,
+        unordered,
+    })
+}
+
+/// Reports `NotFound` only after a complete search.
+fn absent(id: EventId, page: &events::Page, schema: &SchemaName, settings: &Settings) -> AdminError {
+    if let Some(next) = page.next {
+        let resume = format!("outbox-relay events list --event-id {id} --cursor {next}");
+        return AdminError::new(ErrorCode::Busy, format!("the search was cut short; continue it with `{resume}`"));
+    }
+    if let Some(warning) = unreadable(page, schema) {
+        return AdminError::new(
+            ErrorCode::Denied,
+            format!("event {id} is not waiting and may have been delivered; {warning}"),
+        );
+    }
+    let explanation = match settings.history {
+        None => "history is off (history.keep), so it may have been delivered",
+        Some(_) => "it may be uncommitted, discarded, or delivered before the history begins",
+    };
+    AdminError::new(ErrorCode::NotFound, format!("event {id} was not found; {explanation}"))
+}
+
+fn unreadable(page: &events::Page, schema: &SchemaName) -> Option<String> {
+    let (tables, role) = (page.unreadable.join(" and "), Role::Reader.of(schema));
+    (!tables.is_empty()).then(|| format!("this database login cannot search {tables}; GRANT {role} to it"))
+}
+
+fn state_name<S: Serializer>(state: &State, serializer: S) -> std::result::Result<S::Ok, S::Error> {
+    serializer.serialize_str(state.as_str())
+}
+
+impl Event {
+    fn new(record: Record, evidence: &Evidence<'_>) -> Self {
+        let (route, waiting) = (evidence.route(&record).map(str::to_owned), evidence.diagnose(&record));
+        let Record { id, event_id, aggregate_type, aggregate_id, event_type, .. } = record;
+        Self {
+            summary: EventSummary { id, event_id, aggregate_type, aggregate_id, event_type },
+            state: record.state,
+            route,
+            attempts: record.attempts,
+            kind: record.kind,
+            error: record.error,
+            created_at: rfc3339_micros(record.created_at),
+            changed_at: rfc3339_micros(record.changed_at),
+            due_at: record.due_at.map(rfc3339_micros),
+            waiting,
+            at: record.cursor.to_string(),
+        }
+    }
+}
+
+impl EventList {
+    fn new(page: events::Page, evidence: &Evidence<'_>, schema: &SchemaName) -> Self {
+        Self {
+            warning: unreadable(&page, schema),
+            items: page.records.into_iter().map(|record| Event::new(record, evidence)).collect(),
+            next: page.next.map(|next| next.to_string()),
+            cut_short: page.cut_short,
+        }
+    }
+}

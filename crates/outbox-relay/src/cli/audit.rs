@@ -1,0 +1,36 @@
+//! `audit list`.
+
+use clap::Subcommand;
+
+use super::output::{Output, print};
+use crate::admin::AdminService;
+use crate::admin::response::AuditEntry;
+use crate::escape::one_line;
+use crate::failure::Failure;
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum AuditCommand {
+    /// List changes, newest first
+    #[command(after_help = "Example:\n  outbox-relay audit list --limit 20")]
+    List {
+        /// Page size, 1 to 10,000
+        #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
+        limit: u32,
+        /// Continue after this id, the last one of the previous page
+        #[arg(long, value_name = "ID")]
+        after: Option<i64>,
+    },
+}
+
+pub(super) async fn run(mut admin: AdminService, command: AuditCommand, output: Output) -> Result<(), Failure> {
+    let AuditCommand::List { limit, after } = command;
+    let found = admin.audit(after, limit).await?;
+    let mut text = String::new();
+    for AuditEntry { id, done_at, login, actor, action, filter, affected, reason } in &found.items {
+        let [actor, filter, reason] = [actor, filter, reason].map(|text| text.as_deref().unwrap_or("-"));
+        text += &one_line(&format!("{id}  {done_at}  {actor} ({login})  {action}  {affected}  {filter}  {reason}"));
+        text.push('\n');
+    }
+    text.extend(found.items.get(limit as usize - 1).map(|last| format!("there may be more: --after {}\n", last.id)));
+    print(output, &text, &found)
+}

@@ -1,0 +1,117 @@
+//! `events list|show`.
+
+use clap::{Args, Subcommand};
+use outbox_core::EventId;
+use uuid::Uuid;
+
+use super::filter::FailedFilterArgs;
+use super::output::{Output, print};
+use crate::admin::events::{EventDetail, EventList};
+use crate::admin::response::EventSummary;
+use crate::admin::{AdminService, EventQuery};
+use crate::escape::{multiline, one_line};
+use crate::failure::Failure;
+use crate::settings::Settings;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay events show 0191d1a2-0000-7000-8000-000000000001
+  outbox-relay events list --aggregate-type order --aggregate-id 17
+  outbox-relay events list --state published --since 10m";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum EventsCommand {
+    /// List failing, dead, scheduled, pending and published events, each newest first
+    ///
+    /// The backlog and the history have no index, so a search stops after 20 seconds and prints a cursor.
+    #[command(after_help = EXAMPLES)]
+    List(Box<SearchArgs>),
+    /// Show an event, why it is waiting, and the timeline of its aggregate
+    #[command(after_help = EXAMPLES)]
+    Show {
+        /// Event id
+        event_id: Uuid,
+    },
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct SearchArgs {
+    #[command(flatten)]
+    filter: FailedFilterArgs,
+    /// Filter by state: pending, retrying, blocked, scheduled, dead or published (the history)
+    #[arg(long)]
+    state: Option<String>,
+    /// Page size, 1 to 10,000
+    #[arg(long, default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=10_000), value_name = "N")]
+    limit: u32,
+    /// Continue from the cursor that the previous page printed
+    #[arg(long)]
+    cursor: Option<String>,
+}
+
+pub(super) async fn run(
+    mut admin: AdminService,
+    settings: &Settings,
+    command: EventsCommand,
+    output: Output,
+) -> Result<(), Failure> {
+    match command {
+        EventsCommand::List(args) => {
+            let SearchArgs { filter, state, limit, cursor } = *args;
+            let found = admin.events(settings, EventQuery { filter: filter.into(), state, cursor, limit }).await?;
+            let why = if found.cut_short { "the search was cut short" } else { "there may be more" };
+            let more = found.next.as_ref().map(|next| format!("{why}: --cursor {next}\n")).unwrap_or_default();
+            print(output, &(lines(&found) + &more), &found)
+        }
+        EventsCommand::Show { event_id } => {
+            let found = admin.event(settings, EventId::from_uuid(event_id), None).await?;
+            print(output, &details(&found), &found)
+        }
+    }
+}
+
+fn lines(list: &EventList) -> String {
+    let events = list.items.iter().map(|event| {
+        let EventSummary { event_id, aggregate_type, aggregate_id, event_type, .. } = &event.summary;
+        let (state, route, attempts) = (event.state.as_str(), event.route.as_deref().unwrap_or("none"), event.attempts);
+        let mut line = format!("{event_id}  {state:<9}  {aggregate_type} {aggregate_id}  {event_type}");
+        line += &format!("  route {route}, {attempts} attempts  ");
+        let Some(waiting) = &event.waiting else { return line + &event.changed_at };
+        line += waiting.summary;
+        line.extend(waiting.behind.map(|id| format!(" ({id})")));
+        line.extend(waiting.detail.as_ref().map(|detail| format!(": {detail}")));
+        line
+    });
+    let warning = list.warning.as_ref().map(|warning| format!("warning: {warning}"));
+    events.chain(warning).map(|line| one_line(&line) + "\n").collect()
+}
+
+fn details(found: &EventDetail) -> String {
+    let EventDetail { event, timeline, .. } = found;
+    let EventSummary { event_id, aggregate_type, aggregate_id, event_type, .. } = &event.summary;
+    let waiting = event.waiting.as_ref();
+    let fields = [
+        ("event id", Some(event_id.to_string())),
+        ("event type", Some(event_type.clone())),
+        ("aggregate", Some(format!("{aggregate_type} {aggregate_id}"))),
+        ("state", Some(format!("{} since {}", event.state.as_str(), event.changed_at))),
+        ("why", waiting.map(|waiting| waiting.summary.to_owned())),
+        ("behind", waiting.and_then(|waiting| waiting.behind).map(|id| id.to_string())),
+        ("detail", waiting.filter(|waiting| waiting.detail != event.error).and_then(|waiting| waiting.detail.clone())),
+        ("last error", event.error.clone()),
+        ("what to do", waiting.map(|waiting| waiting.remedy.to_owned())),
+        ("route", event.route.clone()),
+        ("attempts", Some(event.attempts.to_string())),
+        ("due", event.due_at.clone()),
+        ("created", Some(event.created_at.clone())),
+        ("content type", found.content_type.clone()),
+        ("headers", found.headers.clone()),
+    ];
+    let mut text: String =
+        fields.into_iter().filter_map(|(name, value)| Some(format!("{name:<14}{}\n", one_line(&value?)))).collect();
+    let scope = if timeline.next.is_some() { " (incomplete; use `events list --aggregate-id`)" } else { "" };
+    text += &format!("\ntimeline{scope}\n{}", lines(timeline));
+    text.extend(found.payload.as_ref().map(|payload| format!("\npayload\n{}", multiline(payload))));
+    text.extend(found.payload_base64.as_ref().map(|payload| format!("\npayload (base64)\n{payload}")));
+    text
+}

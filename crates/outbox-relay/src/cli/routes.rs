@@ -1,0 +1,96 @@
+//! `routes list|pause|resume`.
+
+use clap::Subcommand;
+
+use super::change::os_user;
+use super::output::{Output, print};
+use crate::admin::routes::{Pause, RouteList, UnroutedType};
+use crate::admin::{AdminService, RouteChange};
+use crate::escape::one_line;
+use crate::failure::Failure;
+use crate::settings::Settings;
+
+pub(crate) const EXAMPLES: &str = "\
+Examples:
+  outbox-relay routes list
+  outbox-relay routes pause orders --reason 'broker maintenance'
+  outbox-relay routes resume orders";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RoutesCommand {
+    /// Show each route's state, backlog and relays, and events that no route matches
+    List,
+    /// Stop publishing on a route, on all relays and across restarts
+    ///
+    /// Each relay stops at its next lease renewal. Waiting events use no attempts.
+    #[command(after_help = EXAMPLES)]
+    Pause {
+        /// Route name
+        name: String,
+        /// Reason to show to other operators and record in the `audit` table
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
+    /// Resume a paused route
+    #[command(after_help = EXAMPLES)]
+    Resume {
+        /// Route name
+        name: String,
+        /// Reason to record in the `audit` table
+        #[arg(long, value_name = "TEXT")]
+        reason: Option<String>,
+    },
+}
+
+pub(super) async fn run(
+    mut admin: AdminService,
+    settings: &Settings,
+    command: RoutesCommand,
+    output: Output,
+) -> Result<(), Failure> {
+    let (route, paused, reason) = match command {
+        RoutesCommand::List => {
+            let routes = admin.routes().await?;
+            return print(output, &text(&routes), &routes);
+        }
+        RoutesCommand::Pause { name, reason } => (name, true, Some(reason)),
+        RoutesCommand::Resume { name, reason } => (name, false, reason),
+    };
+    let result = admin.change_route(settings, RouteChange { route, paused, reason, actor: os_user() }).await?;
+    for warning in result.warnings.iter().filter(|_| output == Output::Text) {
+        eprintln!("warning: {}", one_line(warning));
+    }
+    let summary = match (paused, result.changed) {
+        (true, true) => "paused; each relay stops publishing at its next lease renewal",
+        (true, false) => "already paused",
+        (false, true) => "resumed",
+        (false, false) => "not paused",
+    };
+    print(output, summary, &result)
+}
+
+fn text(routes: &RouteList) -> String {
+    let mut text = String::new();
+    let mut line = |name: &str, value: &str| text += &format!("{name:<12}{}\n", one_line(value));
+    let bound = if routes.unrouted.exact { "" } else { "at least " };
+    if routes.items.is_empty() {
+        line("routes", "none has run yet");
+    }
+    for route in &routes.items {
+        line("route", &format!("{}: {bound}{} pending, {} relays", route.name, route.pending.rows, route.relays));
+        line("  matches", route.filter.as_deref().unwrap_or("nothing; it is not in the active configuration"));
+        if let Some(Pause { reason, actor, since }) = &route.pause {
+            line("  paused", &format!("by {actor} at {since}: {reason}"));
+        }
+        if let Some(problem) = &route.problem {
+            line("  problem", &format!("{}: {}", problem.summary, problem.detail.as_deref().unwrap_or(problem.remedy)));
+        }
+        for warning in &route.warnings {
+            line("  warning", warning);
+        }
+    }
+    for UnroutedType { aggregate_type, event_type, events } in &routes.unrouted_types {
+        line("unrouted", &format!("{bound}{events} with aggregate type {aggregate_type} and event type {event_type}"));
+    }
+    text
+}

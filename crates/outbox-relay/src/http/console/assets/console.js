@@ -1,0 +1,114 @@
+// @ts-check
+// Adds live refresh, keyboard shortcuts, a theme switch and automatic batches. Every page also works without it.
+"use strict";
+
+/** Spaces the batches of a bulk change below the rate limit of 10 requests per second. */
+const BATCH_DELAY_MS = 200;
+const REQUEST_TIMEOUT_MS = 30_000;
+
+// Runs before the first paint, to avoid a flash of the other theme.
+document.documentElement.dataset.theme = localStorage.getItem("outbox-theme") ?? "";
+
+/** @returns {void} */
+function switchTheme() {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme ? dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  dataset.theme = isDark ? "light" : "dark";
+  localStorage.setItem("outbox-theme", dataset.theme);
+}
+
+/**
+ * Updates a node in place, which preserves focus and scroll positions. Forms keep what the user has typed.
+ * @param {ChildNode} current
+ * @param {ChildNode} fresh
+ * @returns {void}
+ */
+function patch(current, fresh) {
+  if (current.isEqualNode(fresh)) return;
+  if (!current.cloneNode().isEqualNode(fresh.cloneNode())) current.replaceWith(fresh);
+  else patchChildren(current, fresh);
+}
+
+/**
+ * @param {Node} current
+ * @param {Node} fresh
+ * @returns {void}
+ */
+function patchChildren(current, fresh) {
+  const before = [...current.childNodes];
+  const after = [...fresh.childNodes];
+  after.forEach((node, index) => (index < before.length ? patch(before[index], node) : current.appendChild(node)));
+  before.slice(after.length).forEach((node) => node.remove());
+}
+
+/**
+ * Reloads the content at the interval that the server sets, which grows with the cost of the page.
+ * @param {HTMLElement} main
+ * @param {HTMLElement} button
+ * @returns {void}
+ */
+function refreshLive(main, button) {
+  let enabled = true;
+  let failed = false;
+  const render = () => {
+    [button.textContent, button.className] = !enabled ? ["Frozen", ""] : failed ? ["Stale", "bad"] : ["Live", "good"];
+    button.setAttribute("aria-pressed", String(enabled));
+  };
+  const isInUse = () => getSelection()?.type === "Range" || main.querySelector("tbody :focus-visible") !== null;
+  const refresh = async () => {
+    const response = await fetch(location.href, { signal: AbortSignal.timeout(REQUEST_TIMEOUT_MS) });
+    if (response.status === 401) location.reload();
+    const fresh = new DOMParser().parseFromString(await response.text(), "text/html").querySelector("main");
+    failed = !fresh || (!response.ok && response.status !== 404);
+    if (!fresh || response.status === 429 || !enabled) return;
+    main.dataset.refresh = fresh.dataset.refresh ?? main.dataset.refresh;
+    patchChildren(main, fresh);
+  };
+  const tick = async () => {
+    if (enabled && !document.hidden && !isInUse()) await refresh().catch(() => (failed = true));
+    render();
+    setTimeout(tick, Number(main.dataset.refresh));
+  };
+  button.addEventListener("click", () => {
+    enabled = !enabled;
+    render();
+  });
+  button.hidden = false;
+  render();
+  setTimeout(tick, Number(main.dataset.refresh));
+}
+
+/**
+ * @param {KeyboardEvent} event
+ * @returns {void}
+ */
+function handleShortcut(event) {
+  const { key, target } = event;
+  if (event.ctrlKey || event.metaKey || event.altKey || !(target instanceof HTMLElement)) return;
+  if (key === "Escape") target.blur();
+  if (target.matches("input, select")) return;
+  if (key === "/") {
+    event.preventDefault();
+    document.getElementById("search")?.focus();
+  } else if (key === "j" || key === "k") {
+    const rows = [...document.querySelectorAll("tbody tr:has(a), .timeline li")];
+    const index = rows.findIndex((row) => row.contains(target));
+    rows[index + (key === "j" ? 1 : -1)]?.querySelector("a")?.focus();
+  } else if (/^[1-9]$/.test(key)) {
+    document.querySelector(".sidebar nav")?.querySelectorAll("a")[Number(key) - 1]?.click();
+  }
+}
+
+document.addEventListener("keydown", handleShortcut);
+document.addEventListener("DOMContentLoaded", () => {
+  document.getElementById("theme")?.addEventListener("click", switchTheme);
+  const main = document.querySelector("main");
+  const live = document.getElementById("live");
+  if (main?.dataset.refresh && live) refreshLive(main, live);
+
+  const batch = document.forms.namedItem("batch");
+  if (batch) {
+    const timer = setTimeout(() => batch.requestSubmit(), BATCH_DELAY_MS);
+    batch.querySelector("a")?.addEventListener("click", () => clearTimeout(timer));
+  }
+});

@@ -1,0 +1,234 @@
+//! Changes to events: preview the count, confirm with a reason, then apply one batch per request.
+//!
+//! The preview fixes the time range. Events that fail afterwards are not affected, and resubmitting a form is harmless.
+
+use axum::{Extension, Json};
+use maud::{Markup, html};
+use outbox_pg::events::State;
+
+use super::format;
+use super::layout::{Page, Reply};
+use super::params::{FILTERS, Params};
+use super::session::User;
+use super::widgets::{Icon, Tone, empty, notice, reason_field, text};
+use crate::admin::response::Count;
+use crate::admin::{Action, Change};
+use crate::failure::problem::Problem;
+use crate::http::api::Call;
+
+struct Operation {
+    /// The `action` parameter.
+    name: &'static str,
+    action: Action,
+    state: State,
+    verb: &'static str,
+    done: &'static str,
+    effect: &'static str,
+}
+
+static OPERATIONS: [Operation; 7] = [
+    Operation {
+        name: "redrive",
+        action: Action::Redrive,
+        state: State::Dead,
+        verb: "Redrive",
+        done: "redriven",
+        effect: "Redriven events return to the outbox, after any newer events of their aggregates.",
+    },
+    Operation {
+        name: "discard",
+        action: Action::Discard,
+        state: State::Dead,
+        verb: "Discard",
+        done: "discarded",
+        effect: "Discarded events are deleted permanently. This cannot be undone.",
+    },
+    Operation {
+        name: "retry",
+        action: Action::RetryBlocked,
+        state: State::Blocked,
+        verb: "Retry",
+        done: "queued for retry",
+        effect: "Retried events keep their position and start again with no attempts counted.",
+    },
+    Operation {
+        name: "skip",
+        action: Action::SkipBlocked,
+        state: State::Blocked,
+        verb: "Skip",
+        done: "skipped",
+        effect: "Skipped events become dead letters, and their aggregates continue without them.",
+    },
+    Operation {
+        name: "retry-now",
+        action: Action::RetryNow,
+        state: State::Retrying,
+        verb: "Retry",
+        done: "queued for retry",
+        effect: "The backoff ends now. Another failure counts as an attempt.",
+    },
+    Operation {
+        name: "cancel",
+        action: Action::CancelScheduled,
+        state: State::Scheduled,
+        verb: "Cancel",
+        done: "cancelled",
+        effect: "Cancelled events are deleted permanently. This cannot be undone.",
+    },
+    Operation {
+        name: "replay",
+        action: Action::Replay,
+        state: State::Published,
+        verb: "Replay",
+        done: "queued for replay",
+        effect: "Replayed events are published again, after any newer events of their aggregates.",
+    },
+];
+
+impl Operation {
+    fn requested(params: &Params) -> Result<&'static Self, Page> {
+        let found = OPERATIONS.iter().find(|operation| params.get("action") == Some(operation.name));
+        found.ok_or_else(|| Problem::new("action", "is missing or unknown").into())
+    }
+
+    /// The page to return to.
+    fn origin(&self, params: &Params) -> String {
+        match (params.get("event_id"), self.state) {
+            (Some(id), _) => Params::of("event_id", id).url("event"),
+            (None, State::Dead) => params.filters().url("dead-letters"),
+            (None, state) => params.filters().with("state", state.as_str()).url("events"),
+        }
+    }
+
+    const fn deletes(&self) -> bool {
+        matches!(self.action, Action::Discard | Action::CancelScheduled)
+    }
+}
+
+/// Links to the operations that the user may apply to the selected events.
+pub(super) fn buttons(state: State, selection: &Params, user: &User) -> Markup {
+    let scope = match (selection.get("event_id"), selection.is_filtered()) {
+        (Some(_), _) => "",
+        (None, true) => " matching",
+        (None, false) => " all",
+    };
+    html! {
+        @for operation in OPERATIONS.iter().filter(|operation| operation.state == state && user.can_write()) {
+            @let recovers = matches!(operation.action, Action::Redrive | Action::RetryBlocked | Action::RetryNow);
+            a.button.primary[recovers] href=(selection.with("action", operation.name).url("change")) {
+                (operation.verb) (scope) @if operation.action == Action::RetryNow { " now" }
+            }
+        }
+    }
+}
+
+pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
+    user.role.require_write()?;
+    let (operation, filter) = (Operation::requested(&params)?, params.filter()?);
+    let Json(preview) = call.run(call.admin().preview(operation.action, filter)).await?;
+    let back = html! { a.button href=(operation.origin(&params)) { "Back" } };
+    if preview.count.rows == 0 {
+        let body = html! { p { "No " (operation.state.as_str()) " event matches any more." } (back) };
+        return Ok(Page::new(
+            operation.verb,
+            html! { .card { (empty(Tone::Neutral, Icon::Search, "Nothing to change", body)) } },
+        ));
+    }
+    let mut fixed = params.filters().with("action", operation.name).with("before", preview.before);
+    if let Some(since) = preview.since {
+        fixed = fixed.with("since", since);
+    }
+    if preview.count.exact {
+        fixed = fixed.with("total", preview.count.rows);
+    }
+    let label = format!("{} {}", operation.verb, format::counted(&preview.count, "event"));
+    let body = html! {
+        form.card.dialog.stack method="post" action=(fixed.url("change")) {
+            h1 { (label) "?" }
+            p { (operation.effect) }
+            dl.facts {
+                dt { "State" } dd { (operation.state.as_str()) }
+                @for (key, label) in FILTERS {
+                    @if let Some(value) = fixed.get(key) { dt { (label) } dd { (text(value)) } }
+                }
+            }
+            (reason_field(true))
+            @if matches!(operation.action, Action::Redrive | Action::Replay) {
+                label {
+                    input type="checkbox" name="new_id" value="true"; "Assign new event ids"
+                    small { "Bypasses deduplication by brokers and consumers." }
+                }
+            }
+            .actions { button class=(if operation.deletes() { "danger" } else { "primary" }) { (label) } (back) }
+        }
+    };
+    Ok(Page::new(operation.verb, body))
+}
+
+pub(super) async fn apply(call: Call, Extension(user): Extension<User>, mut params: Params) -> Reply {
+    let operation = Operation::requested(&params)?;
+    let (total, done, skipped) =
+        (params.parse::<u64>("total")?, params.parse::<u64>("done")?, params.parse::<u64>("skipped")?);
+    let new_id = params.parse("new_id")?.unwrap_or(false);
+    let change = Change {
+        filter: params.filter()?,
+        after: params.parse("after")?.unwrap_or(0),
+        until: Some(params.require("before")?),
+        new_id,
+        reason: Some(params.require("reason")?),
+        actor: Some(user.actor()),
+        ..Change::default()
+    };
+    let batch = match call.change(operation.action, change).await {
+        Ok(Json(batch)) => batch,
+        Err(error) if done.is_none() => return Err(error.into()),
+        Err(error) => {
+            return Err(
+                progress(operation, &params, done.unwrap_or(0), total, Some(&error.error)).with_status(error.status)
+            );
+        }
+    };
+    let done = done.unwrap_or(0).saturating_add(batch.affected);
+    let skipped = skipped.unwrap_or(0).saturating_add(batch.unfit.len() as u64);
+    if let Some(rejection) = batch.unfit.last() {
+        params = params.with("skipped", skipped).with("rejection", rejection);
+    }
+    if let Some(next) = batch.next {
+        return Ok(progress(operation, &params.with("after", next).with("done", done), done, total, None));
+    }
+    let remaining = params.get("event_id").filter(|_| !operation.deletes() && !new_id);
+    let links = html! {
+        .actions {
+            @if remaining.is_some() { a.button.primary href=(operation.origin(&params)) { "View event" } }
+            a.button href=(operation.origin(&Params::default())) { "Back to the list" }
+        }
+    };
+    let body = html! {
+        @if let Some(rejection) = params.get("rejection") {
+            (notice(Tone::Bad, html! { strong { (events(skipped)) " skipped as invalid" } p { (text(rejection)) } }))
+        }
+        .card { (empty(Tone::Good, Icon::Check, &format!("{} {}", events(done), operation.done), links)) }
+    };
+    Ok(Page::new(operation.verb, body))
+}
+
+/// The form for the next batch. The script submits it, unless the last batch failed.
+fn progress(operation: &Operation, params: &Params, done: u64, total: Option<u64>, error: Option<&str>) -> Page {
+    let body = html! {
+        form.card.dialog.stack name=[error.is_none().then_some("batch")] method="post" action=(params.url("change")) {
+            h1 { (operation.verb) @if error.is_some() { " interrupted" } @else { " in progress" } }
+            @if let Some(error) = error { (notice(Tone::Bad, text(error))) }
+            progress aria-label="Progress" max=[total] value=[total.map(|_| done)] {}
+            p {
+                (format::number(done)) @if let Some(total) = total { " of " (format::number(total)) } " " (operation.done)
+                small { "Keep this page open. Stopping does not undo completed batches." }
+            }
+            .actions { button { "Continue" } a.button href=(operation.origin(params)) { "Stop" } }
+        }
+    };
+    Page::new(operation.verb, body)
+}
+
+fn events(rows: u64) -> String {
+    format::counted(&Count { rows, exact: true }, "event")
+}

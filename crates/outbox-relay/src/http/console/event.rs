@@ -1,0 +1,147 @@
+//! One event: its diagnosis, content and aggregate timeline.
+
+use axum::http::StatusCode;
+use axum::{Extension, Json};
+use maud::{Markup, html};
+use outbox_core::EventId;
+use outbox_pg::events::State;
+
+use super::events::{link, state_badge, tone};
+use super::layout::{Page, Reply};
+use super::params::Params;
+use super::session::User;
+use super::widgets::{Icon, Tone, card, empty, heading, notice, text, time};
+use super::{change, format};
+use crate::admin::events::{Event, EventDetail};
+use crate::admin::{Cause, ErrorCode};
+use crate::escape::multiline;
+use crate::http::api::{ApiError, Call};
+
+pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
+    let id: EventId = params.require("event_id")?;
+    let result = call.run(call.admin().event(call.settings(), id, params.get("at"))).await;
+    let Json(found) = result.map_err(|error| absent(id, error))?;
+    let event = &found.event;
+    let mut selection = Params::of("event_id", id);
+    if event.state == State::Published {
+        // Lets a replay skip older history partitions.
+        selection = selection.with("since", &event.changed_at);
+    }
+    let title = html! { (text(&event.summary.event_type)) " " (state_badge(event.state)) };
+    let body = html! {
+        (heading(title, html! { code { (id) } }, change::buttons(event.state, &selection, &user)))
+        (diagnosis(event))
+        .columns {
+            .stack { (card("Details", "", facts(event))) (content(&found)) }
+            (timeline(&found, call.settings().history.is_some()))
+        }
+    };
+    Ok(Page::new("Event", body).live())
+}
+
+fn absent(id: EventId, error: ApiError) -> Page {
+    let title = match (error.code, error.status) {
+        (ErrorCode::NotFound, _) => "Event not found",
+        (ErrorCode::Busy | ErrorCode::Denied, StatusCode::SERVICE_UNAVAILABLE) => "Search incomplete",
+        _ => return error.into(),
+    };
+    let options = html! {
+        p { (error.error) }
+        .actions {
+            @if error.code == ErrorCode::Busy {
+                a.button href=(Params::of("event_id", id).url("events")) { "Search in steps" }
+            }
+            a.button href=(Params::of("aggregate_id", id).url("events")) { "Search as an aggregate id" }
+        }
+    };
+    Page::new(title, html! { .card { (empty(Tone::Neutral, Icon::Search, title, options)) } }).with_status(error.status)
+}
+
+fn diagnosis(event: &Event) -> Markup {
+    let Some(waiting) = &event.waiting else {
+        return notice(
+            Tone::Good,
+            html! { strong { "Delivered" } p { "The broker acknowledged it " (time(&event.changed_at)) "." } },
+        );
+    };
+    let tone = match waiting.cause {
+        Cause::Queued | Cause::Scheduled => Tone::Info,
+        _ => tone(event.state).max(Tone::Warn),
+    };
+    let body = html! {
+        strong { (waiting.summary) }
+        @if let Some(detail) = &waiting.detail { code { (text(detail)) } }
+        p {
+            (waiting.remedy) " "
+            @if let Some(id) = waiting.behind { a href=(Params::of("event_id", id).url("event")) { "Open the failing event" } }
+            @if matches!(waiting.cause, Cause::RoutePaused | Cause::NoRoute) { a href="/ui/routes" { "Open routes" } }
+        }
+    };
+    notice(tone, body)
+}
+
+fn facts(event: &Event) -> Markup {
+    html! {
+        dl.facts {
+            dt { "Aggregate" }
+            dd { a href=(aggregate_url(event)) { (text(&event.summary.aggregate_type)) " " (text(&event.summary.aggregate_id)) } }
+            dt { "Route" } dd { (text(event.route.as_deref().unwrap_or("None"))) }
+            dt { "Created" } dd { (time(&event.created_at)) small { (event.created_at) } }
+            @if let Some(due_at) = &event.due_at { dt { "Due" } dd { (time(due_at)) small { (due_at) } } }
+            dt { "Attempts" } dd { (event.attempts) }
+            @if let Some(error) = &event.error {
+                dt { "Last error" }
+                dd { (text(error)) small { (text(event.kind.as_deref().unwrap_or_default())) ", " (time(&event.changed_at)) } }
+            }
+        }
+    }
+}
+
+fn content(found: &EventDetail) -> Markup {
+    let json = |source: &str| html! { pre tabindex="0" { (multiline(&format::json(source))) } };
+    let (encoding, payload) = match &found.payload_base64 {
+        Some(encoded) => ("shown as base64", html! { pre tabindex="0" { (encoded) } }),
+        None => ("JSON", json(found.payload.as_deref().unwrap_or_default())),
+    };
+    let note = html! {
+        @if let Some(content_type) = &found.content_type { (text(content_type)) " · " }
+        (encoding) " · " (format::bytes(found.payload_size.into()))
+    };
+    html! {
+        @if found.truncated {
+            (notice(Tone::Info, html! {
+                p { "Truncated. For the full content, run " code { "outbox-relay events show " (found.event.summary.event_id) } }
+            }))
+        }
+        (card("Payload", note, payload))
+        @if let Some(headers) = &found.headers { (card("Headers", "", json(headers))) }
+    }
+}
+
+fn timeline(found: &EventDetail, has_history: bool) -> Markup {
+    let body = html! {
+        ol.timeline {
+            @for event in &found.timeline.items {
+                li class=(tone(event.state)) aria-current=[(event.at == found.event.at).then_some("true")] {
+                    div {
+                        (link(event))
+                        small { (event.waiting.as_ref().map_or("Delivered", |waiting| waiting.summary)) " · " (time(&event.changed_at)) }
+                    }
+                    (state_badge(event.state))
+                }
+            }
+        }
+        @if found.timeline.next.is_some() {
+            footer { small { "There may be more events." } a href=(aggregate_url(&found.event)) { "Search all" } }
+        }
+        @if let Some(warning) = &found.timeline.warning { footer { small { "Incomplete: " (warning) } } }
+        @if !has_history { footer { small { "History is off, so delivered events are not shown." } } }
+    };
+    card("Aggregate timeline", "in delivery order", body)
+}
+
+fn aggregate_url(event: &Event) -> String {
+    Params::of("aggregate_type", &event.summary.aggregate_type)
+        .with("aggregate_id", &event.summary.aggregate_id)
+        .url("events")
+}

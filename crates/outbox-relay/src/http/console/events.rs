@@ -1,0 +1,142 @@
+//! Event search.
+
+use axum::response::Redirect;
+use axum::{Extension, Json};
+use maud::{Markup, html};
+use outbox_core::EventId;
+use outbox_pg::events::State;
+
+use super::change;
+use super::layout::{Page, Reply};
+use super::params::{FILTERS, Params};
+use super::session::User;
+use super::widgets::{Icon, Tone, badge, empty, heading, notice, pager, table, text, time};
+use crate::admin::events::{Event, EventList};
+use crate::http::api::Call;
+
+const TABS: [(State, &str); 6] = [
+    (State::Pending, "Pending"),
+    (State::Retrying, "Retrying"),
+    (State::Blocked, "Blocked"),
+    (State::Scheduled, "Scheduled"),
+    (State::Dead, "Dead"),
+    (State::Published, "History"),
+];
+
+/// The search box. A UUID is looked up as an event id first.
+pub(super) async fn search(params: Params) -> Redirect {
+    let wanted = params.get("q").unwrap_or_default().trim();
+    let (key, page) =
+        if wanted.parse::<EventId>().is_ok() { ("event_id", "event") } else { ("aggregate_id", "events") };
+    Redirect::to(&Params::of(key, wanted).url(page))
+}
+
+pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
+    let query = params.query()?;
+    let Json(found) = call.run(call.admin().events(call.settings(), query)).await?;
+    let (state, filters) = (params.get("state").and_then(State::named), params.filters());
+    let actions = state.filter(|_| !found.items.is_empty()).map(|state| change::buttons(state, &filters, &user));
+    let body = html! {
+        (heading("Events", "Grouped by state, newest first.", actions.unwrap_or_default()))
+        nav.tabs aria-label="State" {
+            a href=(filters.url("events")) aria-current=[state.is_none().then_some("page")] { "All" }
+            @for (tab, label) in TABS {
+                a href=(filters.with("state", tab.as_str()).url("events"))
+                    aria-current=[(state == Some(tab)).then_some("page")] { (label) }
+            }
+        }
+        (filter_form(&params, "events"))
+        @if call.settings().history.is_none() && matches!(state, None | Some(State::Published)) {
+            (notice(Tone::Neutral, html! {
+                p { "History is off, so an event that is not listed may have been delivered. Set "
+                    code { "history.keep" } " to keep published events." }
+            }))
+        }
+        (results(&found, &params, "events"))
+    };
+    Ok(Page::new("Events", body).live())
+}
+
+pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
+    let cleared = params.get("state").map(|state| Params::of("state", state)).unwrap_or_default();
+    html! {
+        form.filters action={ "/ui/" (page) } {
+            @if let Some(state) = params.get("state") { input type="hidden" name="state" value=(state); }
+            @for (key, label) in FILTERS {
+                @let example = matches!(key, "since" | "before").then_some("2h or a timestamp");
+                @if params.get(key).is_some() || !matches!(key, "event_id" | "kind" | "error") {
+                    label { (label) input name=(key) value=[params.get(key)] placeholder=[example] readonly[key == "error"]; }
+                }
+            }
+            .actions {
+                button { "Filter" }
+                @if params.is_filtered() { a.button href=(cleared.url(page)) { "Clear" } }
+            }
+        }
+    }
+}
+
+pub(super) fn results(found: &EventList, params: &Params, page: &str) -> Markup {
+    let next = found.next.as_ref().map(|cursor| params.with("cursor", cursor).url(page));
+    let first = params.get("cursor").map(|_| params.without("cursor").url(page));
+    let (title, hint) = match (found.cut_short, first.is_some(), params.is_filtered()) {
+        (true, ..) => ("No match so far", "Older events have not been searched yet."),
+        (_, true, _) => ("No more events", "The search is complete."),
+        (.., true) => ("No matching events", "Filters match exactly and are case-sensitive."),
+        _ => ("No events", "This list updates automatically."),
+    };
+    html! {
+        @if let Some(warning) = &found.warning { (notice(Tone::Warn, html! { "Incomplete results: " (warning) })) }
+        @if found.cut_short {
+            (notice(Tone::Info, html! {
+                p { "The search was cut short to limit database load. " a href=[&next] { "Continue searching" } }
+            }))
+        }
+        .card {
+            @if found.items.is_empty() {
+                (empty(Tone::Neutral, Icon::Search, title, html! { p { (hint) } }))
+            } @else {
+                (table(["Event", "Aggregate", "State", "Status", "Route", "Updated"], found.items.iter().map(row)))
+            }
+            (pager(first, next))
+        }
+    }
+}
+
+fn row(event: &Event) -> [Markup; 6] {
+    let id = event.summary.event_id.to_string();
+    [
+        // Time-ordered ids differ at the end.
+        html! { (link(event)) small { code title=(id) { "…" (id.rsplit('-').next().unwrap_or_default()) } } },
+        html! { (text(&event.summary.aggregate_id)) small { (text(&event.summary.aggregate_type)) } },
+        state_badge(event.state),
+        html! {
+            @if let Some(waiting) = &event.waiting {
+                (waiting.summary)
+                @if event.attempts > 0 { " · attempt " (event.attempts) }
+                @if let Some(detail) = &waiting.detail { small.clamp { (text(detail)) } }
+            } @else { "Delivered" }
+        },
+        text(event.route.as_deref().unwrap_or("–")),
+        time(&event.changed_at),
+    ]
+}
+
+pub(super) fn link(event: &Event) -> Markup {
+    let url = Params::of("event_id", event.summary.event_id).with("at", &event.at).url("event");
+    html! { a href=(url) { (text(&event.summary.event_type)) } }
+}
+
+pub(super) fn state_badge(state: State) -> Markup {
+    badge(tone(state), state.as_str())
+}
+
+pub(super) const fn tone(state: State) -> Tone {
+    match state {
+        State::Published => Tone::Good,
+        State::Pending => Tone::Info,
+        State::Retrying => Tone::Warn,
+        State::Blocked | State::Dead => Tone::Bad,
+        _ => Tone::Neutral,
+    }
+}

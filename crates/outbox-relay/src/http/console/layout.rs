@@ -1,0 +1,146 @@
+//! The document and navigation around each page, and error pages.
+
+use std::time::Duration;
+
+use axum::Extension;
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+
+use super::session::User;
+use super::widgets::{Icon, Tone, badge, empty};
+use crate::admin::ErrorCode;
+use crate::failure::problem::Problem;
+use crate::http::api::ApiError;
+
+/// A page refreshes after this multiple of its own response time, so that it keeps the database busy for about 1% of the time.
+const REFRESH_FACTOR: u32 = 100;
+const MIN_REFRESH: Duration = Duration::from_secs(3);
+const MAX_REFRESH: Duration = Duration::from_secs(30);
+
+/// Label, icon and paths of each section. The first path is its link.
+const SECTIONS: [(&str, Icon, &[&str]); 5] = [
+    ("Overview", Icon::Pulse, &["/ui/"]),
+    ("Events", Icon::List, &["/ui/events", "/ui/event"]),
+    ("Dead letters", Icon::Archive, &["/ui/dead-letters"]),
+    ("Routes", Icon::Fork, &["/ui/routes", "/ui/routes/change"]),
+    ("Audit log", Icon::Clock, &["/ui/audit"]),
+];
+
+/// A page, or the page that explains an error.
+pub(super) type Reply = Result<Page, Page>;
+
+/// The content of a page. As a response, it is an extension that the authentication middleware renders.
+#[derive(Debug, Clone)]
+pub(super) struct Page {
+    title: &'static str,
+    body: Markup,
+    status: StatusCode,
+    is_live: bool,
+}
+
+impl Page {
+    pub(super) const fn new(title: &'static str, body: Markup) -> Self {
+        Self { title, body, status: StatusCode::OK, is_live: false }
+    }
+
+    /// Makes the browser refresh the content. Only for responses to GET.
+    pub(super) fn live(self) -> Self {
+        Self { is_live: true, ..self }
+    }
+
+    pub(super) fn with_status(self, status: StatusCode) -> Self {
+        Self { status, ..self }
+    }
+
+    /// Renders the page for a visitor who is not authorized.
+    pub(super) fn unframed(self) -> Response {
+        self.document(&html! { main.centered { (brand()) (self.body) } })
+    }
+
+    pub(super) fn framed(self, user: &User, path: &str, elapsed: Duration) -> Response {
+        let refresh = self.is_live.then(|| (elapsed * REFRESH_FACTOR).clamp(MIN_REFRESH, MAX_REFRESH).as_millis());
+        self.document(&html! {
+            a.skip href="#content" { "Skip to content" }
+            .frame {
+                .sidebar {
+                    (brand())
+                    nav aria-label="Sections" {
+                        @for (label, icon, paths) in SECTIONS {
+                            a href=(paths[0]) aria-current=[paths.contains(&path).then_some("page")] { (icon) (label) }
+                        }
+                    }
+                }
+                header.toolbar {
+                    form role="search" action="/ui/search" {
+                        input #search type="search" name="q" required aria-keyshortcuts="/"
+                            aria-label="Find by event or aggregate id" placeholder="Find by event or aggregate id";
+                    }
+                    button #live hidden title="Turn live refresh on or off" {}
+                    button #theme aria-label="Switch theme" title="Switch theme" { (Icon::Moon) }
+                    @if !user.can_write() { (badge(Tone::Neutral, "Read-only")) }
+                    @if let Some(name) = &user.name {
+                        form method="post" action="/ui/logout" { button title={ "Signed in as " (name) } { "Sign out" } }
+                    }
+                }
+                main #content data-refresh=[refresh] { (self.body) }
+            }
+        })
+    }
+
+    fn document(&self, body: &Markup) -> Response {
+        let document = html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (self.title) " · outbox" }
+                    link rel="icon" href="/ui/icon.svg";
+                    link rel="stylesheet" href="/ui/console.css";
+                    script src="/ui/console.js" {}
+                }
+                body { (body) }
+            }
+        };
+        (self.status, Html(document.into_string())).into_response()
+    }
+}
+
+fn brand() -> Markup {
+    html! { a.brand href="/ui/" { img src="/ui/icon.svg" width="28" height="28" alt=""; "outbox" } }
+}
+
+impl IntoResponse for Page {
+    fn into_response(self) -> Response {
+        (self.status, Extension(self)).into_response()
+    }
+}
+
+impl From<ApiError> for Page {
+    fn from(error: ApiError) -> Self {
+        let lacks_privilege = error.code == ErrorCode::Denied && error.status.is_server_error();
+        let (tone, icon, title) = match error.code {
+            ErrorCode::NotFound => (Tone::Neutral, Icon::Search, "Not found"),
+            ErrorCode::Invalid | ErrorCode::TooLarge => (Tone::Warn, Icon::Alert, "Invalid request"),
+            ErrorCode::Denied if lacks_privilege => (Tone::Warn, Icon::Lock, "Missing database privilege"),
+            ErrorCode::Denied => (Tone::Warn, Icon::Lock, "Access denied"),
+            ErrorCode::Busy => (Tone::Warn, Icon::Clock, "Busy"),
+            ErrorCode::Unavailable => (Tone::Bad, Icon::Alert, "Database unavailable"),
+        };
+        let explanation = html! {
+            p { (error.error) }
+            @if lacks_privilege {
+                p { "To keep the relay's own login restricted, give the console another in " code { "admin.database_url" } "." }
+            }
+        };
+        Self::new(title, html! { .card role="alert" { (empty(tone, icon, title, explanation)) } })
+            .with_status(error.status)
+    }
+}
+
+impl From<Problem> for Page {
+    fn from(problem: Problem) -> Self {
+        ApiError::from(problem).into()
+    }
+}

@@ -1,0 +1,68 @@
+//! Sign-in and sign-out.
+
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use axum::extract::State;
+use axum::http::header::{ORIGIN, SET_COOKIE};
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Redirect, Response};
+use maud::html;
+
+use super::layout::Page;
+use super::params::Params;
+use super::session;
+use super::widgets::{Tone, notice};
+use crate::http::api::Api;
+
+const MAX_NAME_CHARS: usize = 64;
+
+/// `next` is the page to return to.
+pub(super) fn form(next: &str, error: Option<&str>) -> Response {
+    let body = html! {
+        form.card.dialog.stack method="post" action=(Params::of("next", next).url("login")) {
+            h1 { "Sign in" }
+            @if let Some(error) = error { (notice(Tone::Bad, error)) }
+            label {
+                "Your name"
+                input name="name" required autofocus maxlength=(MAX_NAME_CHARS) autocomplete="username";
+                small { "Recorded with your changes in the audit log." }
+            }
+            label {
+                "Token"
+                input name="token" type="password" required autocomplete="current-password";
+                small { "The relay's " code { "admin.token" } " or " code { "admin.read_token" } "." }
+            }
+            button.primary { "Sign in" }
+        }
+    };
+    Page::new("Sign in", body).with_status(StatusCode::UNAUTHORIZED).unframed()
+}
+
+pub(super) async fn sign_in(State(api): State<Arc<Api>>, headers: HeaderMap, params: Result<Params, Page>) -> Response {
+    let params = match session::require_same_origin(&headers).map_err(Page::from).and(params) {
+        Ok(params) => params,
+        Err(error) => return error.unframed(),
+    };
+    let is_ours = |next: &&str| next.starts_with("/ui/") && next.bytes().all(|byte| byte.is_ascii_graphic());
+    let next = params.get("next").filter(is_ours).unwrap_or("/ui/");
+    let [name, token] = ["name", "token"].map(|key| params.get(key).unwrap_or_default().trim());
+    if !(1..=MAX_NAME_CHARS).contains(&name.chars().count()) {
+        return form(next, Some(&format!("Enter a name of 1 to {MAX_NAME_CHARS} characters.")));
+    }
+    let Some(mut cookie) = session::open(&api.access(), token, name, SystemTime::now()) else {
+        return form(next, Some("The token is not valid."));
+    };
+    // The listener has no TLS, but a proxy in front of it may.
+    if headers.get(ORIGIN).is_some_and(|origin| origin.as_bytes().starts_with(b"https:")) {
+        cookie += "; Secure";
+    }
+    ([(SET_COOKIE, cookie)], Redirect::to(next)).into_response()
+}
+
+pub(super) async fn sign_out(headers: HeaderMap) -> Response {
+    match session::require_same_origin(&headers) {
+        Ok(()) => ([(SET_COOKIE, session::close())], Redirect::to("/ui/")).into_response(),
+        Err(error) => Page::from(error).unframed(),
+    }
+}

@@ -1,0 +1,95 @@
+//! The web console under `/ui/`: server-rendered pages that share the API's admin service, access rules and limits.
+//!
+//! Templates escape every value, and nothing here uses `PreEscaped`. The content security policy is a second defence.
+
+mod audit;
+mod change;
+mod chart;
+mod dead_letters;
+mod event;
+mod events;
+mod format;
+mod layout;
+mod login;
+mod overview;
+mod params;
+mod routes;
+mod samples;
+mod session;
+mod widgets;
+
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use axum::extract::{Request, State};
+use axum::http::StatusCode;
+use axum::http::header::{
+    CACHE_CONTROL, CONTENT_SECURITY_POLICY, CONTENT_TYPE, REFERRER_POLICY, X_CONTENT_TYPE_OPTIONS,
+};
+use axum::middleware::{Next, from_fn_with_state, map_response};
+use axum::response::{IntoResponse, Redirect, Response};
+use axum::routing::{get, post};
+use axum::{Extension, Router};
+
+use self::layout::Page;
+pub(super) use self::samples::Samples;
+use super::api::{Api, ApiError};
+
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+                      form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+
+pub(super) fn router(api: Arc<Api>, samples: Arc<Samples>) -> Router {
+    let asset = |kind: &'static str, text: &'static str| get(move || async move { ([(CONTENT_TYPE, kind)], text) });
+    let unknown = async || Page::from(ApiError::new(StatusCode::NOT_FOUND, "This page does not exist."));
+    Router::new()
+        .route("/ui/", get(overview::page).layer(Extension(samples)))
+        .route("/ui/search", get(events::search))
+        .route("/ui/events", get(events::page))
+        .route("/ui/event", get(event::page))
+        .route("/ui/dead-letters", get(dead_letters::page))
+        .route("/ui/change", get(change::confirm).post(change::apply))
+        .route("/ui/routes", get(routes::page))
+        .route("/ui/routes/change", get(routes::confirm).post(routes::apply))
+        .route("/ui/audit", get(audit::page))
+        .route("/ui/{*unknown}", get(unknown))
+        .route_layer(from_fn_with_state(Arc::clone(&api), authenticated))
+        // The routes below need no session.
+        .route("/ui", get(async || Redirect::to("/ui/")))
+        .route("/ui/login", post(login::sign_in).get(async || Redirect::to("/ui/")))
+        .route("/ui/logout", post(login::sign_out))
+        .route("/ui/console.css", asset("text/css; charset=utf-8", include_str!("assets/console.css")))
+        .route("/ui/console.js", asset("text/javascript; charset=utf-8", include_str!("assets/console.js")))
+        .route("/ui/icon.svg", asset("image/svg+xml", include_str!("assets/icon.svg")))
+        .route_layer(map_response(async |response: Response| {
+            let headers = [
+                (CONTENT_SECURITY_POLICY, POLICY),
+                (CACHE_CONTROL, "no-store"),
+                (X_CONTENT_TYPE_OPTIONS, "nosniff"),
+                // `no-referrer` would also blank the `Origin` header that the CSRF check reads.
+                (REFERRER_POLICY, "strict-origin"),
+            ];
+            (headers, response).into_response()
+        }))
+        .with_state(api)
+}
+
+/// Authorizes a request and puts the navigation around the resulting [`Page`].
+async fn authenticated(State(api): State<Arc<Api>>, mut request: Request, next: Next) -> Response {
+    let (started, uri) = (Instant::now(), request.uri().clone());
+    let user = match session::authenticate(&api.access(), &uri, request.headers(), SystemTime::now()) {
+        Ok(user) => user,
+        Err(error) if error.status == StatusCode::UNAUTHORIZED => return login::form(&uri.to_string(), None),
+        Err(error) => return Page::from(error).unframed(),
+    };
+    if !request.method().is_safe()
+        && let Err(error) = session::require_same_origin(request.headers()).and_then(|()| user.role.require_write())
+    {
+        return Page::from(error).framed(&user, uri.path(), started.elapsed());
+    }
+    request.extensions_mut().insert(user.clone());
+    let mut response = next.run(request).await;
+    match response.extensions_mut().remove::<Page>() {
+        Some(page) => page.framed(&user, uri.path(), started.elapsed()),
+        None => response,
+    }
+}

@@ -1,0 +1,117 @@
+//! The routes page, and pausing and resuming a route.
+
+use axum::response::Redirect;
+use axum::{Extension, Json};
+use maud::{Markup, html};
+
+use super::format;
+use super::layout::{Page, Reply};
+use super::params::Params;
+use super::session::User;
+use super::widgets::{Icon, Tone, badge, card, empty, heading, notice, reason_field, table, text, time};
+use crate::admin::RouteChange;
+use crate::admin::response::Count;
+use crate::admin::routes::{Route, RouteList};
+use crate::failure::problem::Problem;
+use crate::http::api::Call;
+
+pub(super) async fn page(call: Call, Extension(user): Extension<User>) -> Reply {
+    let Json(routes) = call.run(call.admin().routes()).await?;
+    let unrouted = routes.unrouted_types.iter().map(|group| {
+        let link = Params::of("aggregate_type", &group.aggregate_type).with("event_type", &group.event_type);
+        [
+            html! { a href=(link.with("state", "pending").url("events")) { (text(&group.event_type)) } },
+            text(&group.aggregate_type),
+            html! { (format::count(&Count { rows: group.events, ..routes.unrouted })) },
+        ]
+    });
+    let body = html! {
+        (heading("Routes", "Each event goes to the first route that matches.", ""))
+        @for route in &routes.items {
+            @for warning in &route.warnings { (notice(Tone::Bad, text(&format!("{}: {warning}", route.name)))) }
+        }
+        .card { (list(&routes, &user)) }
+        @if routes.unrouted.rows > 0 {
+            (card("Unrouted events", "They wait until you add a matching route.", table(["Event type", "Aggregate type", "Events"], unrouted)))
+        }
+    };
+    Ok(Page::new("Routes", body).live())
+}
+
+pub(super) fn list(routes: &RouteList, user: &User) -> Markup {
+    if routes.items.is_empty() {
+        return empty(
+            Tone::Neutral,
+            Icon::Fork,
+            "No routes yet",
+            html! { p { "Routes appear when the first relay joins." } },
+        );
+    }
+    table(["Route", "State", "Backlog", "Relays", ""], routes.items.iter().map(|route| row(route, user)))
+}
+
+fn row(route: &Route, user: &User) -> [Markup; 5] {
+    let (action, label) = if route.pause.is_some() { ("resume", "Resume") } else { ("pause", "Pause") };
+    let link = Params::of("route", &route.name).with("action", action).url("routes/change");
+    [
+        html! {
+            strong { (text(&route.name)) }
+            small.clamp { (text(route.filter.as_deref().unwrap_or("not in the active configuration"))) }
+        },
+        html! {
+            @if let Some(pause) = &route.pause {
+                (badge(Tone::Warn, if route.warnings.is_empty() { "Paused" } else { "Partly paused" }))
+                small { (text(&pause.reason)) " · " (text(&pause.actor)) ", " (time(&pause.since)) }
+            }
+            @if let Some(problem) = &route.problem {
+                (badge(Tone::Bad, problem.summary))
+                small { (text(problem.detail.as_deref().unwrap_or(problem.remedy))) }
+            } @else if route.pause.is_none() {
+                (badge(Tone::Good, "Delivering"))
+            }
+        },
+        html! { (format::count(&route.pending)) },
+        html! { (route.relays) },
+        html! { @if user.can_write() { .actions { a.button href=(link) { (label) } } } },
+    ]
+}
+
+pub(super) async fn confirm(Extension(user): Extension<User>, params: Params) -> Reply {
+    user.role.require_write()?;
+    let RouteChange { route, paused, .. } = change(&params, &user)?;
+    let (title, effect) = if paused {
+        ("Pause route", "Each relay stops publishing at its next heartbeat. Events wait in order and use no attempts.")
+    } else {
+        ("Resume route", "Each relay continues at its next heartbeat, starting with the backlog.")
+    };
+    let body = html! {
+        form.card.dialog.stack method="post" action=(params.without("reason").url("routes/change")) {
+            h1 { (title) " " (text(&route)) "?" }
+            p { (effect) }
+            (reason_field(paused))
+            .actions { button.primary { (title) } a.button href="/ui/routes" { "Back" } }
+        }
+    };
+    Ok(Page::new(title, body))
+}
+
+pub(super) async fn apply(call: Call, Extension(user): Extension<User>, params: Params) -> Result<Redirect, Page> {
+    let change = change(&params, &user)?;
+    // The routes page shows the result, including warnings about old relays.
+    let Json(_) = call.run(call.admin().change_route(call.settings(), change)).await?;
+    Ok(Redirect::to("/ui/routes"))
+}
+
+fn change(params: &Params, user: &User) -> Result<RouteChange, Page> {
+    let paused = match params.get("action") {
+        Some("pause") => true,
+        Some("resume") => false,
+        _ => return Err(Problem::new("action", "must be pause or resume").into()),
+    };
+    Ok(RouteChange {
+        route: params.require("route")?,
+        paused,
+        reason: params.owned("reason"),
+        actor: Some(user.actor()),
+    })
+}

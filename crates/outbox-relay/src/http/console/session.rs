@@ -1,0 +1,152 @@
+//! Console sessions and CSRF protection. Pure.
+//!
+//! A session is a cookie signed with the token that opened it. It does not reveal the token, works on every relay that has
+//! the token, and ends when the token is rotated.
+
+use std::time::{Duration, SystemTime};
+
+use axum::http::header::{COOKIE, HOST, ORIGIN};
+use axum::http::{HeaderMap, StatusCode, Uri};
+use base64::Engine as _;
+use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
+use ring::hmac;
+
+use crate::http::api::{Access, ApiError, Role};
+use crate::settings::Token;
+
+const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
+const COOKIE_PREFIX: &str = "outbox_session=";
+const ATTRIBUTES: &str = "Path=/ui; HttpOnly; SameSite=Lax";
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct User {
+    pub(super) role: Role,
+    /// The name given at sign-in; `None` without a session.
+    pub(super) name: Option<String>,
+}
+
+impl User {
+    pub(super) fn can_write(&self) -> bool {
+        self.role == Role::Operator
+    }
+
+    /// The name for the audit log.
+    pub(super) fn actor(&self) -> String {
+        self.name.clone().unwrap_or_else(|| "console".to_owned())
+    }
+}
+
+/// Accepts a session, and otherwise applies the API's rules.
+pub(super) fn authenticate(
+    access: &Access<'_>,
+    uri: &Uri,
+    headers: &HeaderMap,
+    now: SystemTime,
+) -> Result<User, ApiError> {
+    let cookies = headers.get_all(COOKIE).iter().flat_map(|header| header.as_bytes().split(|byte| *byte == b';'));
+    let mut sessions = cookies.filter_map(|cookie| str::from_utf8(cookie).ok()?.trim().strip_prefix(COOKIE_PREFIX));
+    if let Some(user) = sessions.find_map(|session| verify(access, session, now)) {
+        return Ok(user);
+    }
+    // Without a token, the API rejects every `Origin`; the console's own forms send one.
+    let mut headers = headers.clone();
+    if require_same_origin(&headers).is_ok() {
+        headers.remove(ORIGIN);
+    }
+    Ok(User { role: access.check(uri, &headers)?, name: None })
+}
+
+fn verify(access: &Access<'_>, session: &str, now: SystemTime) -> Option<User> {
+    let (claims, tag) = session.rsplit_once('.')?;
+    let tag = BASE64.decode(tag).ok()?;
+    let signed =
+        |token: &Token| token.signing_key().is_some_and(|key| hmac::verify(&key, claims.as_bytes(), &tag).is_ok());
+    let (role, _) = access.tokens().find(|(_, token)| signed(token))?;
+    let (expiry, name) = claims.split_once('.')?;
+    let name = String::from_utf8(BASE64.decode(name).ok()?).ok()?;
+    (seconds(now) < expiry.parse().ok()?).then_some(User { role, name: Some(name) })
+}
+
+/// The `Set-Cookie` value of a new session; `None` if the token is wrong.
+pub(super) fn open(access: &Access<'_>, offered: &str, name: &str, now: SystemTime) -> Option<String> {
+    let (_, token) = access.tokens().find(|(_, token)| token.is(offered.as_bytes()))?;
+    let claims = format!("{}.{}", seconds(now + LIFETIME), BASE64.encode(name));
+    let tag = BASE64.encode(hmac::sign(&token.signing_key()?, claims.as_bytes()));
+    Some(format!("{COOKIE_PREFIX}{claims}.{tag}; {ATTRIBUTES}"))
+}
+
+/// The `Set-Cookie` value that removes the session from the browser.
+pub(super) fn close() -> String {
+    format!("{COOKIE_PREFIX}; {ATTRIBUTES}; Max-Age=0")
+}
+
+/// Rejects a form that another origin submitted. Browsers send `Sec-Fetch-Site` only over HTTPS and to localhost, and
+/// `Origin` with every POST.
+pub(super) fn require_same_origin(headers: &HeaderMap) -> Result<(), ApiError> {
+    let origin = headers.get(ORIGIN).and_then(|origin| origin.to_str().ok()?.split_once("://"));
+    let is_same = match headers.get("sec-fetch-site") {
+        Some(site) => site == "same-origin",
+        None => origin.zip(headers.get(HOST)).is_some_and(|((_, origin), host)| host == origin),
+    };
+    let error = "Origin: the form did not come from this console; a reverse proxy must preserve the Host header";
+    if is_same { Ok(()) } else { Err(ApiError::new(StatusCode::FORBIDDEN, error)) }
+}
+
+fn seconds(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&str, &str)]) -> HeaderMap {
+        pairs.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect()
+    }
+
+    #[test]
+    fn session_keeps_its_role_until_it_expires_or_the_token_changes() {
+        let secrets = ["operator-0123456789", "reader-0123456789", "rotated-0123456789"];
+        let [operator, reader, rotated] = secrets.map(|text| Token::new(text.to_owned()).unwrap());
+        let access = Access { token: Some(&operator), read_token: Some(&reader), is_loopback: true };
+        let now = SystemTime::now();
+        let user = |access: &Access<'_>, cookie: &str, now| {
+            authenticate(access, &Uri::from_static("/ui/"), &headers(&[("cookie", cookie)]), now).ok()
+        };
+        assert_eq!(open(&access, secrets[2], "Zoë", now), None);
+        for (secret, role) in secrets.into_iter().zip([Role::Operator, Role::Reader]) {
+            let cookie = open(&access, secret, "Zoë", now).unwrap();
+            assert!(!cookie.contains(secret));
+            assert_eq!(user(&access, &cookie, now), Some(User { role, name: Some("Zoë".to_owned()) }));
+            assert_eq!(user(&access, &cookie, now + LIFETIME), None);
+            assert_eq!(user(&access, &cookie.replacen('=', "=9", 1), now), None);
+            assert_eq!(user(&Access { token: Some(&rotated), read_token: None, ..access }, &cookie, now), None);
+        }
+    }
+
+    #[test]
+    fn only_forms_of_the_same_origin_are_accepted() {
+        for (name, value, accepted) in [
+            ("origin", "http://localhost:9464", true),
+            ("origin", "http://localhost:3000", false),
+            ("origin", "null", false),
+            ("sec-fetch-site", "same-origin", true),
+            ("sec-fetch-site", "same-site", false),
+            ("accept", "*/*", false),
+        ] {
+            let result = require_same_origin(&headers(&[("host", "localhost:9464"), (name, value)]));
+            assert_eq!(result.is_ok(), accepted, "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn without_a_token_the_listener_and_host_must_be_local() {
+        for (is_loopback, host, accepted) in
+            [(true, "localhost", true), (true, "other.example", false), (false, "localhost", false)]
+        {
+            let access = Access { token: None, read_token: None, is_loopback };
+            let headers = headers(&[("host", host), ("origin", &format!("http://{host}"))]);
+            assert_eq!(authenticate(&access, &Uri::from_static("/ui/"), &headers, SystemTime::now()).is_ok(), accepted);
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! Markup shared by several pages.
+
+use std::time::SystemTime;
+
+use maud::{Markup, Render, html};
+use outbox_core::parse_rfc3339;
+
+use super::format;
+use crate::escape::one_line;
+
+/// A status color, in order of severity. Renders as its CSS class.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Tone {
+    Neutral,
+    Good,
+    Info,
+    Warn,
+    Bad,
+}
+
+impl Render for Tone {
+    fn render_to(&self, buffer: &mut String) {
+        buffer.push_str(match self {
+            Self::Neutral => "neutral",
+            Self::Good => "good",
+            Self::Info => "info",
+            Self::Warn => "warn",
+            Self::Bad => "bad",
+        });
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Icon {
+    Alert,
+    Archive,
+    Check,
+    Clock,
+    Fork,
+    Info,
+    List,
+    Lock,
+    Moon,
+    Pulse,
+    Search,
+}
+
+impl Render for Icon {
+    fn render(&self) -> Markup {
+        let path = match self {
+            Self::Alert => "M12 3 2 20h20zM12 10v4M12 17h.01",
+            Self::Archive => "M3 4h18v5H3zM5 9v11h14V9M10 13h4",
+            Self::Check => "M12 2a10 10 0 1 0 .01 0M8 12l3 3 5-6",
+            Self::Clock => "M12 2a10 10 0 1 0 .01 0M12 7v5l3 2",
+            Self::Fork => "M3 12h6l5-6h7M9 12l5 6h7M18 3l3 3-3 3M18 15l3 3-3 3",
+            Self::Info => "M12 2a10 10 0 1 0 .01 0M12 11v5M12 8h.01",
+            Self::List => "M9 6h12M9 12h12M9 18h12M3 6h1M3 12h1M3 18h1",
+            Self::Lock => "M5 11h14v10H5zM8 11V7a4 4 0 0 1 8 0v4",
+            Self::Moon => "M20 14A8.5 8.5 0 1 1 10 4a7 7 0 0 0 10 10z",
+            Self::Pulse => "M2 12h4l3-8 6 16 3-8h4",
+            Self::Search => "M11 4a7 7 0 1 0 .01 0M16 16l5 5",
+        };
+        html! { svg.icon viewBox="0 0 24 24" aria-hidden="true" { path d=(path) {} } }
+    }
+}
+
+/// Untrusted text, with control and bidirectional formatting characters made visible.
+pub(super) fn text(value: &str) -> Markup {
+    html! { (one_line(value)) }
+}
+
+pub(super) fn heading(title: impl Render, subtitle: impl Render, actions: impl Render) -> Markup {
+    html! { .heading { div { h1 { (title) } small { (subtitle) } } .actions { (actions) } } }
+}
+
+pub(super) fn card(title: &str, note: impl Render, body: impl Render) -> Markup {
+    html! { section.card aria-label=(title) { header { h2 { (title) } small { (note) } } (body) } }
+}
+
+pub(super) fn badge(tone: Tone, label: &str) -> Markup {
+    html! { span class={ "badge " (tone) } { (label) } }
+}
+
+pub(super) fn notice(tone: Tone, body: impl Render) -> Markup {
+    let icon = match tone {
+        Tone::Good => Icon::Check,
+        Tone::Neutral | Tone::Info => Icon::Info,
+        Tone::Warn | Tone::Bad => Icon::Alert,
+    };
+    html! { div class={ "notice " (tone) } role="status" { (icon) div { (body) } } }
+}
+
+pub(super) fn empty(tone: Tone, icon: Icon, title: &str, body: impl Render) -> Markup {
+    html! { div class={ "empty " (tone) } { (icon) h2 { (title) } (body) } }
+}
+
+/// On narrow screens each row becomes a list, labelled through `data-label`.
+pub(super) fn table<const N: usize>(columns: [&str; N], rows: impl IntoIterator<Item = [Markup; N]>) -> Markup {
+    html! {
+        table {
+            thead { tr { @for column in columns { th scope="col" { (column) } } } }
+            tbody {
+                @for row in rows {
+                    tr { @for (column, cell) in columns.into_iter().zip(row) { td data-label=(column) { div { (cell) } } } }
+                }
+            }
+        }
+    }
+}
+
+/// Links to the first and the next page, where they exist.
+pub(super) fn pager(first: Option<String>, next: Option<String>) -> Markup {
+    html! {
+        @if first.is_some() || next.is_some() {
+            footer {
+                div { @if let Some(first) = first { a.button href=(first) { "First page" } } }
+                @if let Some(next) = next { a.button href=(next) rel="next" { "Next page" } }
+            }
+        }
+    }
+}
+
+pub(super) fn reason_field(required: bool) -> Markup {
+    html! {
+        label {
+            "Reason" @if !required { " (optional)" }
+            input name="reason" required[required] autofocus maxlength="500" autocomplete="off";
+            small { "Recorded in the audit log." }
+        }
+    }
+}
+
+/// An RFC 3339 timestamp, shown relative to now.
+pub(super) fn time(timestamp: &str) -> Markup {
+    let relative = parse_rfc3339(timestamp).map(|time| match SystemTime::now().duration_since(time) {
+        Ok(age) => format!("{} ago", format::duration(age.as_secs_f64())),
+        Err(ahead) => format!("in {}", format::duration(ahead.duration().as_secs_f64())),
+    });
+    html! { time datetime=(timestamp) title=(timestamp) { (relative.as_deref().unwrap_or(timestamp)) } }
+}
