@@ -41,8 +41,10 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
 /// What is built into relay and demo.
 fn features(arguments: &[String]) -> String {
     let is_custom = arguments.iter().any(|argument| argument == "--custom-relay");
+    let is_ui = arguments.iter().any(|argument| argument == "--ui");
     // That relay is one file with all brokers in it.
-    let chosen = BROKERS.iter().filter(|(name, _)| is_custom || is_named(arguments, name));
+    let chosen =
+        BROKERS.iter().filter(|(name, _)| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");
     let mut features = vec!["outbox-relay/cli".to_owned()];
     features.extend(chosen.map(|(name, _)| format!("outbox-examples/{name}")));
     features.extend(is_custom.then(|| "outbox-examples/custom-relay".to_owned()));
@@ -83,6 +85,7 @@ mod tests {
     fn a_demo_is_built_for_its_broker_only() {
         assert_eq!(features(&words("--events 5")), "outbox-relay/cli");
         assert_eq!(features(&words("--broker=webhook")), "outbox-relay/cli,outbox-examples/webhook");
+        assert_eq!(features(&words("--ui")), "outbox-relay/cli,outbox-examples/webhook");
         let custom = features(&words("--custom-relay --broker nats"));
         assert!(custom.contains("outbox-examples/sqs") && custom.ends_with("outbox-examples/custom-relay"), "{custom}");
     }

@@ -30,4 +30,8 @@ pub(crate) struct Args {
     /// Runs the relay of the example `custom-relay` instead of `outbox-relay`
     #[arg(long)]
     pub(crate) custom_relay: bool,
+
+    /// Keeps running with steady traffic and a few failures, and prints the address of the web console
+    #[arg(long, conflicts_with_all = ["broker", "events", "kill", "custom_relay"])]
+    pub(crate) ui: bool,
 }

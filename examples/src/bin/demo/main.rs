@@ -2,6 +2,8 @@
 
 mod args;
 mod broker;
+#[cfg(feature = "webhook")]
+mod console;
 mod relay;
 mod report;
 
@@ -57,15 +59,23 @@ fn run(args: &Args) -> Result<bool, Failure> {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
-        tokio::select! {
-            outcome = with_broker(args, &database.url, started) => outcome,
-            interrupted = tokio::signal::ctrl_c() => { interrupted?; Err("interrupted".into()) }
-            _ = terminate.recv() => Err("asked to stop".into()),
-        }
+        let stopped = tokio::select! {
+            outcome = with_broker(args, &database.url, started) => return outcome,
+            interrupted = tokio::signal::ctrl_c() => { interrupted?; "interrupted" }
+            _ = terminate.recv() => "asked to stop",
+        };
+        // A signal is the only way to end `--ui`.
+        if args.ui { Ok(true) } else { Err(stopped.into()) }
     })
 }
 
 async fn with_broker(args: &Args, database: &str, started: Instant) -> Result<bool, Failure> {
+    if args.ui {
+        #[cfg(feature = "webhook")]
+        match console::run(database, args.seed).await? {}
+        #[cfg(not(feature = "webhook"))]
+        return Err("--ui needs the `webhook` feature; run `cargo xtask demo --ui`".into());
+    }
     let micros = std::time::UNIX_EPOCH.elapsed()?.as_micros();
     let Some(destination) = args.broker.create(&format!("outbox-demo-{}-{micros}", std::process::id())).await? else {
         say(started, "broker: none, the relay writes JSON lines to its standard output");

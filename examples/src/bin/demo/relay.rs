@@ -58,27 +58,33 @@ impl Relay {
         custom: bool,
         arrivals: Arrivals,
     ) -> Result<Self, Failure> {
+        let mut relay = Self::with_config(&configuration(database, target)?, arrivals).await?;
+        let launch = &mut relay.launch;
+        launch.reads_stdout = target.broker == BrokerKind::Stdout;
+        if custom {
+            launch.program = beside_us("custom-relay")?;
+            launch.arguments = vec![database.to_owned(), target.broker.name().to_owned()];
+            launch.arguments.extend(target.settings.iter().map(|(_, value)| value.clone()));
+        }
+        Ok(relay)
+    }
+
+    /// Like [`Self::prepare`], with a complete configuration file.
+    pub(crate) async fn with_config(toml: &str, arrivals: Arrivals) -> Result<Self, Failure> {
         let dir = private_dir("outbox-demo")?;
         let guard = Guard::new(&dir)?;
         let config = dir.join("outbox.toml");
         // The file may contain passwords.
         let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&config)?;
-        file.write_all(configuration(database, target)?.as_bytes())?;
+        file.write_all(toml.as_bytes())?;
         let config = config.display().to_string();
         let program = outbox_relay()?;
         let migrated = Command::new(&program).args(["migrate", "up", "--config", &config]).output().await?;
         if !migrated.status.success() {
             return Err(format!("the migration failed: {}", String::from_utf8_lossy(&migrated.stderr)).into());
         }
-        let reads_stdout = target.broker == BrokerKind::Stdout;
-        let launch = if custom {
-            let mut arguments = vec![database.to_owned(), target.broker.name().to_owned()];
-            arguments.extend(target.settings.iter().map(|(_, value)| value.clone()));
-            Launch { program: beside_us("custom-relay")?, arguments, reads_stdout }
-        } else {
-            let arguments = ["run", "--config", &config].map(str::to_owned).to_vec();
-            Launch { program, arguments, reads_stdout }
-        };
+        let arguments = ["run", "--config", &config].map(str::to_owned).to_vec();
+        let launch = Launch { program, arguments, reads_stdout: false };
         Ok(Self { running: None, launch, arrivals, dir, guard })
     }
 

@@ -1,0 +1,121 @@
+//! `demo --ui`: a shop with steady traffic and a few failures to investigate in the web console.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::State;
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::routing::post;
+use axum::{Json, Router};
+use outbox_examples::consumer::{Arrivals, Failure};
+use outbox_testkit::services::process::{free_port, is_listening};
+use serde_json::{Value, json};
+use sqlx::{Connection as _, PgConnection};
+use tokio::net::TcpListener;
+use tokio::sync::Mutex;
+
+use crate::relay::Relay;
+
+/// The endpoint refuses a faulty event this often, which exhausts its attempts. A retry or redrive then succeeds.
+const ATTEMPTS: u32 = 3;
+
+/// The events of one purchase, and the error with which the endpoint sometimes refuses each.
+const PURCHASE: [(&str, &str, Option<&str>); 5] = [
+    ("order", "order.placed", None),
+    ("payment", "payment.authorized", Some("currency is not enabled for this merchant")),
+    ("payment", "payment.captured", Some("ledger period is closed")),
+    ("order", "order.paid", Some("shipping address has no postal code")),
+    ("order", "order.shipped", None),
+];
+
+/// An event that no route matches, and one for tomorrow.
+const WAITING: &str = r#"
+    SELECT outbox.enqueue('invoice', '7001', 'invoice.issued', '{"order": 1000}');
+    INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+    VALUES ('order', '1000', 'order.review_requested', '{"order": 1000}', now() + interval '1 day')"#;
+
+/// How often each faulty event has been received, by event id.
+type Attempts = Arc<Mutex<HashMap<HeaderValue, u32>>>;
+
+/// Runs until the future is dropped.
+pub(crate) async fn run(database: &str, seed: u64) -> Result<Infallible, Failure> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let webhook = format!("webhook = {{ url = 'http://{}/', signing = 'none' }}", listener.local_addr()?);
+    let endpoint = Router::new().route("/", post(receive)).with_state(Attempts::default());
+    tokio::spawn(axum::serve(listener, endpoint).into_future());
+
+    let (port, url) = (free_port()?, serde_json::to_string(database)?);
+    let config = format!(
+        "database.url = {url}
+         admin.listen = '127.0.0.1:{port}'
+         history.keep = '1d'
+         relay = {{ name = 'demo', lease = '3s', max_attempts = {ATTEMPTS} }}
+         [[route]]
+         name = 'orders'
+         match.aggregate_type = ['order']
+         on_dead = 'block'
+         {webhook}
+         [[route]]
+         name = 'payments'
+         match.aggregate_type = ['payment']
+         {webhook}"
+    );
+    let mut relay = Relay::with_config(&config, Arrivals::default()).await?;
+    let mut connection = PgConnection::connect(database).await?;
+    sqlx::raw_sql(WAITING).execute(&mut connection).await?;
+    relay.start()?;
+
+    let (started, mut random, mut announced) = (Instant::now(), fastrand::Rng::with_seed(seed), false);
+    let mut order = 1_000;
+    loop {
+        relay.must_run().map_err(|failure| format!("{failure}\n{}", relay.log_tail()))?;
+        if !announced && is_listening(port) {
+            println!("\nConsole: http://127.0.0.1:{port}/ui/\nPress Ctrl-C to stop.");
+            announced = true;
+        }
+        purchase(&mut connection, order, &mut random).await?;
+        order += 1;
+        let per_second = 8.0 + 4.0 * (started.elapsed().as_secs_f64() / 20.0).sin();
+        tokio::time::sleep(Duration::from_secs_f64(2.0 * random.f64() / per_second)).await;
+    }
+}
+
+async fn purchase(connection: &mut PgConnection, order: u64, random: &mut fastrand::Rng) -> Result<(), sqlx::Error> {
+    let items = json!([{ "sku": format!("SKU-{}", random.u16(100..999)), "quantity": random.u8(1..4) }]);
+    let total_cents = random.u32(500..20_000);
+    let mut tx = connection.begin().await?;
+    for (aggregate_type, event_type, error) in PURCHASE {
+        let mut payload = json!({ "order": order, "total_cents": total_cents, "currency": "EUR", "items": items });
+        // The first order fails, so that there is something to see at once.
+        if error.is_some() && (order == 1_000 || random.u32(..800) == 0) {
+            payload["faulty"] = true.into();
+        }
+        let enqueue = sqlx::query(r#"SELECT outbox.enqueue($1, $2, $3, $4::json, '{"tenant": "acme"}')"#);
+        enqueue
+            .bind(aggregate_type)
+            .bind(order.to_string())
+            .bind(event_type)
+            .bind(payload.to_string())
+            .execute(&mut *tx)
+            .await?;
+    }
+    tx.commit().await
+}
+
+async fn receive(
+    State(attempts): State<Attempts>,
+    headers: HeaderMap,
+    Json(payload): Json<Value>,
+) -> (StatusCode, &'static str) {
+    let step = PURCHASE.iter().find(|(_, name, _)| headers.get("event-type").is_some_and(|sent| sent == name));
+    if payload["faulty"] == true
+        && let (Some(event_id), Some((.., Some(error)))) = (headers.get("event-id"), step)
+        && *attempts.lock().await.entry(event_id.clone()).and_modify(|count| *count += 1).or_insert(1) <= ATTEMPTS
+    {
+        return (StatusCode::UNPROCESSABLE_ENTITY, error);
+    }
+    (StatusCode::NO_CONTENT, "")
+}
