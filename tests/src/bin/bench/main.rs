@@ -8,6 +8,7 @@ mod backlog;
 mod baselines;
 mod brokers;
 mod chart;
+mod console;
 mod defaults;
 mod held_snapshot;
 mod hot_aggregate;
@@ -127,6 +128,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "start",
         about: "startup time and memory with a backlog of 1,000,000 events",
         run: |settings, servers| Box::pin(start::run(settings, servers)),
+    },
+    Scenario {
+        name: "console",
+        about: "console page times and their cost to delivery, with 2,000,000 pending events",
+        run: |settings, servers| Box::pin(console::run(settings, servers)),
     },
     Scenario {
         name: "memory",

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use outbox_services::process::{Guard, Identity, private_dir, wait_until};
+use outbox_services::process::{Guard, Identity, free_port, private_dir, wait_until};
 use tokio::task::block_in_place;
 
 use crate::Outcome;
@@ -22,6 +22,8 @@ const LISTENS: &str = "listening for commit notifications";
 pub(crate) struct RelayProcess {
     child: Child,
     identity: Identity,
+    /// The loopback port of its admin listener.
+    pub(crate) port: u16,
     // Ends the process when we end in any way, and removes its directory.
     _guard: Guard,
 }
@@ -33,11 +35,11 @@ impl RelayProcess {
         let binary = std::env::current_exe()?.with_file_name("outbox-relay");
         let dir = private_dir("outbox-bench")?;
         let mut guard = Guard::new(&dir)?;
-        let log = dir.join("log");
+        let (log, port) = (dir.join("log"), free_port()?);
         let mut command = Command::new(&binary);
         command.arg("run").current_dir(&dir).env_clear();
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(File::create(&log)?);
-        command.env("OUTBOX__DATABASE__URL", database).env("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0");
+        command.env("OUTBOX__DATABASE__URL", database).env("OUTBOX__ADMIN__LISTEN", format!("127.0.0.1:{port}"));
         command.envs(route.iter().map(|(key, value)| (format!("OUTBOX__ROUTE__0__{key}"), value)));
         let child = command.spawn().map_err(|error| format!("{}: {error}", binary.display()))?;
         let identity = Identity::of(child.id()).ok_or("the relay ended at once")?;
@@ -48,7 +50,7 @@ impl RelayProcess {
         if !listens() {
             return Err(format!("the relay does not listen for commits:\n{}", told()).into());
         }
-        Ok(Self { child, identity, _guard: guard })
+        Ok(Self { child, identity, port, _guard: guard })
     }
 
     pub(crate) fn identity(&self) -> Identity {
