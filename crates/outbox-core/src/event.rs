@@ -204,32 +204,37 @@ pub trait Event {
     }
 }
 
-macro_rules! forward_event {
+/// An [`Event`] that is owned, borrowed, or inside a `Box` or `Arc`. The compiler infers `Via`.
+// Implementing `Event` itself for `&E` and `Box<E>` would conflict with applications' own implementations.
+pub trait AsEvent<Via> {
+    /// The event type.
+    type Event: Event + ?Sized;
+
+    /// Borrows the event.
+    fn as_event(&self) -> &Self::Event;
+}
+
+impl<E: Event + ?Sized> AsEvent<()> for E {
+    type Event = E;
+
+    fn as_event(&self) -> &E {
+        self
+    }
+}
+
+macro_rules! as_event_through {
     ($($pointer:ty),*) => {$(
-        impl<E: Event + ?Sized> Event for $pointer {
-            fn aggregate_type(&self) -> Cow<'_, str> {
-                E::aggregate_type(self)
-            }
-            fn aggregate_id(&self) -> Cow<'_, str> {
-                E::aggregate_id(self)
-            }
-            fn event_type(&self) -> Cow<'_, str> {
-                E::event_type(self)
-            }
-            fn payload(&self) -> Result<Payload, PayloadError> {
-                E::payload(self)
-            }
-            fn headers(&self) -> Headers {
-                E::headers(self)
-            }
-            fn event_id(&self) -> Option<EventId> {
-                E::event_id(self)
+        impl<Via, E: AsEvent<Via> + ?Sized> AsEvent<(Via,)> for $pointer {
+            type Event = E::Event;
+
+            fn as_event(&self) -> &E::Event {
+                E::as_event(self)
             }
         }
     )*};
 }
 
-forward_event!(&E, Box<E>, Arc<E>);
+as_event_through!(&E, Box<E>, Arc<E>);
 
 /// A general-purpose [`Event`], for code without a dedicated event type.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -43,7 +43,8 @@ pub use config_error::{ConfigError, Errors};
 pub use envelope::Envelope;
 pub use error::{ErrorKind, PublishError};
 pub use event::{
-    Event, EventId, Headers, InvalidEvent, MAX_CONTENT_TYPE_BYTES, MAX_NAME_BYTES, NewEvent, Payload, PayloadError,
+    AsEvent, Event, EventId, Headers, InvalidEvent, MAX_CONTENT_TYPE_BYTES, MAX_NAME_BYTES, NewEvent, Payload,
+    PayloadError,
 };
 pub use headers::{InvalidHeaders, parse_headers};
 pub use lane::{Claimed, Lane, ReadBatch, ReadRequest, ReadScope, Retrying, SweepPage, Unwanted};

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{ConfigError, Event, EventId};
+use outbox_core::{AsEvent, ConfigError, Event, EventId};
 
 use crate::driver::{Driver, Parameter, Statement};
 use crate::error::EnqueueError;
@@ -86,10 +86,10 @@ impl<D: Driver> Producer<D> {
     ///
     /// # Errors
     /// See [`Producer::enqueue`].
-    pub async fn enqueue_many(
+    pub async fn enqueue_many<Via>(
         &self,
         mut tx: D::Transaction<'_>,
-        events: impl IntoIterator<Item: Event>,
+        events: impl IntoIterator<Item: AsEvent<Via>>,
     ) -> Result<Vec<EventId>, EnqueueError<D::Error>> {
         let rows = Self::encode_all(events)?;
         let mut remaining = rows.as_slice();
@@ -154,12 +154,12 @@ impl<D: Driver> Producer<D> {
         Ok(row.id())
     }
 
-    fn encode(index: usize, event: impl Event) -> Result<Row, EnqueueError<D::Error>> {
-        Row::encode(&event).map_err(|source| EnqueueError::Invalid { index, source })
+    fn encode(index: usize, event: &(impl Event + ?Sized)) -> Result<Row, EnqueueError<D::Error>> {
+        Row::encode(event).map_err(|source| EnqueueError::Invalid { index, source })
     }
 
-    fn encode_all(events: impl IntoIterator<Item: Event>) -> Result<Vec<Row>, EnqueueError<D::Error>> {
-        events.into_iter().enumerate().map(|(index, event)| Self::encode(index, event)).collect()
+    fn encode_all<Via>(events: impl IntoIterator<Item: AsEvent<Via>>) -> Result<Vec<Row>, EnqueueError<D::Error>> {
+        events.into_iter().enumerate().map(|(index, event)| Self::encode(index, event.as_event())).collect()
     }
 
     async fn execute(

@@ -25,7 +25,7 @@ pub(crate) struct Row {
 }
 
 impl Row {
-    pub(crate) fn encode(event: &dyn Event) -> Result<Self, InvalidEvent> {
+    pub(crate) fn encode(event: &(impl Event + ?Sized)) -> Result<Self, InvalidEvent> {
         let (payload, headers) = (event.payload()?, event.headers());
         #[cfg(feature = "opentelemetry")]
         let headers = crate::trace::with_current_context(headers);

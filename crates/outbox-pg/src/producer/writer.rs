@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Event, EventId};
+use outbox_core::{AsEvent, Event, EventId};
 use outbox_producer::Producer;
 use sqlx::PgConnection;
 
@@ -48,7 +48,10 @@ impl Writer<'_> {
     ///
     /// # Errors
     /// See [`Writer::enqueue`].
-    pub async fn enqueue_many(&mut self, events: impl IntoIterator<Item: Event>) -> Result<Vec<EventId>, EnqueueError> {
+    pub async fn enqueue_many<Via>(
+        &mut self,
+        events: impl IntoIterator<Item: AsEvent<Via>>,
+    ) -> Result<Vec<EventId>, EnqueueError> {
         let result = self.producer.enqueue_many((&mut *self.conn, self.named), events).await;
         result.map_err(|error| EnqueueError::classify(error, self.schema))
     }
