@@ -58,7 +58,8 @@ async fn builder_wires_doorbell_scheduling_history_and_health() {
     let health = relay.health();
     assert!(!health.is_ready());
     let running = tokio::spawn(relay.run(async move { delivered.recv().await }));
-    assert!(wait_until(TIMEOUT, || health.is_ready() && health.metrics().contains("\noutbox_listener_up 1")));
+    let is_listening = |line: &str| line.starts_with("outbox_listener_up{") && line.ends_with("} 1");
+    assert!(wait_until(TIMEOUT, || health.is_ready() && health.metrics().lines().any(is_listening)));
     assert!(health.is_live() && health.metrics().contains("\noutbox_retention_age_seconds"));
 
     let event = NewEvent::new("order", "17", "order.expired", Payload::raw_json("{}"));
