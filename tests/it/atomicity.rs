@@ -1,4 +1,4 @@
-//! Field report B04, end to end: an event arrives exactly when its business row was committed.
+//! An event arrives exactly when its business row was committed.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};

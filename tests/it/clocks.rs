@@ -1,4 +1,4 @@
-//! Field report B67: relays whose clocks are wrong.
+//! Relays whose clocks are wrong.
 
 use std::fs;
 use std::path::Path;

@@ -184,7 +184,7 @@ async fn commits_ring_only_while_a_relay_sleeps() {
     .await;
 }
 
-/// Field report B58: a session that listens in a transaction would fill the server's queue of notifications, and then no
+/// A session that listens in a transaction would fill the server's queue of notifications, and then no
 /// producer could commit.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_session_that_listens_is_never_in_a_transaction() {

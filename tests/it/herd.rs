@@ -1,4 +1,4 @@
-//! Field report B80: many idle relays that something woke together do not go on in step.
+//! Many idle relays that something woke together do not go on in step.
 
 use std::collections::BTreeMap;
 use std::fs;

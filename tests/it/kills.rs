@@ -14,7 +14,6 @@ use crate::relay::{RelayConfig, relays};
 
 const WINDOW: usize = 500;
 
-/// Field report B13.
 #[tokio::test(flavor = "multi_thread")]
 async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twice() {
     let (events, written, kills) = if is_full() { (60_000, 6_000, 20) } else { (14_000, 1_500, 3) };

@@ -1,5 +1,5 @@
 //! Outages that last: nothing is charged, little is said, the server that comes back is not run down, and delivery goes
-//! on soon. Field reports B18 and B23.
+//! on soon.
 
 use std::time::Duration;
 

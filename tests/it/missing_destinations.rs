@@ -1,4 +1,4 @@
-//! A destination that is not there yet costs nothing: it pauses, and goes on soon after it was made (field report B46).
+//! A destination that is not there yet costs nothing: it pauses, and goes on soon after it was made.
 
 use std::time::Duration;
 

@@ -1,11 +1,11 @@
-//! Field reports B79 (large ids), B89 (names of schemas), and what the binary says to a bad configuration.
+//! Large IDs, schema names, and what the binary says to a bad configuration.
 
 use crate::database::{Database, run};
 use crate::deadline::{seconds, until, within};
 use crate::queue::{Queue, broker};
 use crate::relay::RelayConfig;
 
-/// Field report B79. Each round also fills `dead_letters`, so that write-backs see the large ids too.
+/// Each round also fills `dead_letters`, so that write-backs see the large ids too.
 #[tokio::test(flavor = "multi_thread")]
 async fn ids_up_to_the_last_ones_work() {
     const EVENTS: &str = "
@@ -53,7 +53,7 @@ async fn ids_up_to_the_last_ones_work() {
     .await;
 }
 
-/// Field report B89, through the binary alone.
+/// Through the binary alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn schemas_of_any_name_work() {
     let Some(db) = Database::shared("schema_names").await else { return };

@@ -102,7 +102,7 @@ async fn a_hot_aggregate_starves_no_other() {
     .await;
 }
 
-/// Field report B02: `created_at` is the start of the transaction and no order.
+/// `created_at` is the start of the transaction and no order.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_order_is_that_of_the_locks_and_not_of_the_clocks() {
     let Some(db) = Database::shared("order_b02").await else { return };

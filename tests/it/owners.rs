@@ -41,7 +41,6 @@ async fn finished(db: &Database, consumer: &Consumer, copies: usize) {
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "nothing is charged");
 }
 
-/// Field reports B12 and B81.
 #[tokio::test(flavor = "multi_thread")]
 async fn relays_that_join_leave_and_die_share_a_route() {
     let Some(url) = broker() else { return };
@@ -110,7 +109,6 @@ async fn a_relay_that_dies_again_and_again_takes_nothing_from_the_others() {
     .await;
 }
 
-/// Field reports B12 and B15.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
     let rounds = if is_full() { 20 } else { 1 };

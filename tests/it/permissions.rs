@@ -1,5 +1,5 @@
 //! A broker that lets the relay write to a part of its subjects: the others wait and are told of, and granting the right
-//! is enough. Field report B51.
+//! is enough.
 
 use std::time::Duration;
 

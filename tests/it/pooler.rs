@@ -1,5 +1,5 @@
 //! A pooler in transaction mode between everybody and the database: each transaction meets another session of the server.
-//! Field report B59.
+//!
 
 use futures_util::future::join_all;
 use outbox_core::EventId;

@@ -1,5 +1,5 @@
 //! Producers without `outbox-pg`: the programs of `examples/producers` write what `Outbox::enqueue` would, one or many, all
-//! or nothing, and a relay delivers it (field reports B04 and B05).
+//! or nothing, and a relay delivers it.
 
 use std::fs;
 use std::path::{Path, PathBuf};

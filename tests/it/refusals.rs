@@ -47,7 +47,7 @@ async fn an_event_over_the_limit_becomes_a_dead_letter_and_its_neighbours_go_on(
     .await;
 }
 
-/// Field reports B24 and B27, inserted by SQL alone.
+/// Inserted by SQL alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn odd_events_arrive_as_written_or_die_alone() {
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
@@ -151,7 +151,7 @@ async fn events_inserted_by_psql_arrive_byte_for_byte() {
     .await;
 }
 
-/// Field report B42: a full queue nacks.
+/// A full queue nacks.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_queue_is_waited_for() {
     let Some(url) = broker() else { return };

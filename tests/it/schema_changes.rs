@@ -1,4 +1,4 @@
-//! Field report B63: tables are changed while services write, consumers accept and relays publish, by an administrator and as
+//! Tables are changed while services write, consumers accept and relays publish, by an administrator and as
 //! the migrations of a later version will. Relays of before and after work side by side.
 
 use std::collections::BTreeSet;

@@ -1,4 +1,4 @@
-//! SIGTERM while things are in the way: exit code and time, and what the next relay finds. Field report B81.
+//! SIGTERM while things are in the way: exit code and time, and what the next relay finds.
 
 use std::time::Duration;
 

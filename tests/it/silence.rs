@@ -78,7 +78,7 @@ async fn each_hung_call_ends_by_a_deadline() {
     .await;
 }
 
-/// Field report B56: the session that listens is half dead. What it does not hear the fallback finds, and it is replaced.
+/// The session that listens is half dead. What it does not hear the fallback finds, and it is replaced.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_listening_session_that_hears_nothing_is_replaced() {
     let length = if is_full() { 600 } else { 0 };

@@ -1,4 +1,4 @@
-//! A relay that starts in front of millions of events, with a time-out on its statements. Field report B72.
+//! A relay that starts in front of millions of events, with a time-out on its statements.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Field report B23: what a relay needs of its database is taken away while it runs, by a person and not by a fault. It
+//! What a relay needs of its database is taken away while it runs, by a person and not by a fault. It
 //! says what is missing, does little meanwhile, and goes on when it is back.
 
 use outbox_pg::{SchemaName, migrate};

@@ -51,7 +51,6 @@ mod tests {
         assert_eq!(Beat::new(Duration::ZERO, 0.5).pause(SECOND), Duration::ZERO);
     }
 
-    /// Field report B80.
     #[test]
     fn fifty_that_are_woken_together_are_apart_in_the_next_interval() {
         let woken = Duration::from_millis(12_345);

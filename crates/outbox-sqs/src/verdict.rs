@@ -53,7 +53,6 @@ mod tests {
         BatchResultErrorEntry::builder().id(id).code(code).sender_fault(sender_fault).message("why").build().unwrap()
     }
 
-    /// Field report B53.
     #[test]
     fn only_an_id_among_the_successful_is_a_success() {
         let mut answer = SendMessageBatchOutput::builder();

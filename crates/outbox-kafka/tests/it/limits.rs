@@ -6,7 +6,7 @@ use outbox_kafka::{Compression, KafkaConfig};
 use crate::broker::{Topic, address, arrived_ids, connect, error, events, ids, publish};
 use crate::contract::{Proxied, proxied};
 
-/// Field report B28, and rows 2 and 3 of what makes an event poison: one of a hundred, ninety-nine delivered.
+/// And rows 2 and 3 of what makes an event poison: one of a hundred, ninety-nine delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
     let Some(Proxied { topic, proxy, config, _gateway, .. }) = proxied(Compression::None).await else { return };
@@ -51,7 +51,7 @@ async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
     assert_eq!(arrived_ids(&arrived), ids(&delivered), "each once, and none of the bad ones");
 }
 
-/// Kafka carries any bytes in keys and headers: nothing is encoded, nothing starts another header (field report B32).
+/// Kafka carries any bytes in keys and headers: nothing is encoded, nothing starts another header.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn any_text_in_keys_and_headers_arrives_as_it_is() {
     let Some(address) = address() else { return };

@@ -179,7 +179,7 @@ async fn a_client_certificate_opens_what_is_closed_without() {
     secured.lets_in(with(&clients.issue("relay", Validity::Valid))).await;
 }
 
-/// Field report B85: the choice of a crypto provider is the application's, before our first connection and after it.
+/// The choice of a crypto provider is the application's, before our first connection and after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it() {
     let authority = Authority::new();

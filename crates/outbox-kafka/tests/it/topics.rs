@@ -11,7 +11,7 @@ use crate::broker::{PARTITIONS, Topic, address, arrived_ids, connect, error, eve
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// Field report B46. The missing topic is named, holds nobody else up, and is used once it exists.
+/// The missing topic is named, holds nobody else up, and is used once it exists.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
     let Some(address) = address() else { return };

@@ -1,4 +1,4 @@
-//! Credentials that expire or are replaced (field report B52): they are read again at each connect, without a limit.
+//! Credentials that expire or are replaced: they are read again at each connect, without a limit.
 
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};

@@ -26,7 +26,7 @@ async fn header_bytes(publisher: &dyn Publisher, event: &Envelope) -> usize {
     rest.split_once(" bytes)").unwrap().0.parse().unwrap()
 }
 
-/// Field report B28: the limit counts header bytes, and one event over it disturbs nobody.
+/// The limit counts header bytes, and one event over it disturbs nobody.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_servers_max_payload_counts_headers_to_the_last_byte() {
     for line in LINES {
@@ -81,7 +81,7 @@ async fn a_max_payload_that_is_lowered_is_learned() {
     assert_all_ok(&publish(&publisher, &batch[1..]).await);
 }
 
-/// Field report B28: the stream's own limit is smaller than the server's.
+/// The stream's own limit is smaller than the server's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_event_over_the_streams_own_limit_is_rejected_alone() {
     for line in LINES {
@@ -99,7 +99,7 @@ async fn an_event_over_the_streams_own_limit_is_rejected_alone() {
     }
 }
 
-/// Field report B32, and one bad event of each kind in a batch of a hundred.
+/// And one bad event of each kind in a batch of a hundred.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_bad_event_of_a_hundred_is_the_only_one_not_published() {
     for line in LINES {
@@ -163,7 +163,7 @@ async fn the_longest_subject_and_the_largest_headers_pass() {
     }
 }
 
-/// Field reports B32 and B38: nothing in an event becomes a header that it is not.
+/// Nothing in an event becomes a header that it is not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn odd_headers_reach_the_consumer_as_data_only() {
     for line in LINES {

@@ -1,4 +1,4 @@
-//! Permissions that are missing: the server says so out of line (field report B51).
+//! Permissions that are missing: the server says so out of line.
 
 use std::time::Duration;
 

@@ -9,7 +9,6 @@ use crate::server::{
     LINES, Place, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, until, url,
 };
 
-/// Field report B46.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_stream_stops_the_topic_until_it_is_created() {
     for line in LINES {
@@ -70,7 +69,7 @@ async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
     }
 }
 
-/// Field report B49: what the stream has dropped is never reported as a plain success.
+/// What the stream has dropped is never reported as a plain success.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_copy_within_the_window_is_a_duplicate_even_when_the_first_is_gone() {
     for line in LINES {

@@ -93,7 +93,7 @@ async fn a_client_certificate_is_shown_where_the_server_requires_one() {
     }
 }
 
-/// Field report B85: the choice of a crypto provider for the process is the application's. Ours is our own.
+/// The choice of a crypto provider for the process is the application's. Ours is our own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_applications_crypto_provider_is_left_alone_and_none_is_installed_for_it() {
     let authority = Authority::new();

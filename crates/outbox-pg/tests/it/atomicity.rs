@@ -1,4 +1,4 @@
-//! An event exists exactly when its business transaction committed (field report B04).
+//! An event exists exactly when its business transaction committed.
 
 use outbox_pg::Outbox;
 use sqlx::{Connection, PgPool};

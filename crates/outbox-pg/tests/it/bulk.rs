@@ -1,4 +1,4 @@
-//! Many events in one call (field report B05).
+//! Many events in one call.
 
 use outbox_core::{EventId, InvalidEvent, NewEvent, Payload};
 use outbox_pg::{EnqueueError, Outbox};

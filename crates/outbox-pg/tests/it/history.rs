@@ -75,7 +75,7 @@ async fn whoever_deletes_an_event_copies_it_and_nobody_else() {
     assert_eq!(number(&mut conn, kept).await, 4_000);
 }
 
-/// Field report B77: a key that holds within a partition only. Here no table but the inbox promises one.
+/// A key that holds within a partition only. Here no table but the inbox promises one.
 #[tokio::test]
 async fn an_event_id_that_is_written_again_next_month_is_sent_again_and_has_one_effect() {
     let Some(database) = Database::migrated("history_same_id").await else { return };

@@ -1,4 +1,4 @@
-//! Ids beyond 32 and 53 bits (field report B79, enqueue side).
+//! Ids beyond 32 and 53 bits.
 
 use outbox_pg::Outbox;
 

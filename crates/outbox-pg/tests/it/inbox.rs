@@ -152,7 +152,7 @@ async fn to_accept_it_takes_the_right_to_insert_and_no_more() {
     run(&mut conn, &format!("DROP OWNED BY \"{role}\"; DROP ROLE \"{role}\"")).await.unwrap();
 }
 
-/// Field report B96: ids were forgotten before late copies came.
+/// Ids were forgotten before late copies came.
 #[tokio::test]
 async fn only_events_older_than_the_retention_are_forgotten_and_a_short_one_is_refused() {
     let Some((_database, mut conn)) = prepared("inbox_purge").await else { return };

@@ -1,4 +1,4 @@
-//! Rows that nobody who uses the library would write, and large ones (field reports B24, B27).
+//! Rows that nobody who uses the library would write, and large ones.
 
 use std::time::Duration;
 

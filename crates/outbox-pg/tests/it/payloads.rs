@@ -1,4 +1,4 @@
-//! Odd payloads and names are stored as written or refused by name (field report B27, enqueue side).
+//! Odd payloads and names are stored as written or refused by name.
 
 use outbox_core::{Event as _, InvalidEvent, NewEvent, Payload};
 use outbox_pg::{EnqueueError, Outbox};

@@ -1,5 +1,5 @@
-//! The plans of the statements that a relay makes all day, in the states of the tables that mislead a planner (field
-//! reports B17, B70), and how many statements a read and a settle are.
+//! The plans of the statements that a relay makes all day, in the states of the tables that mislead a planner,
+//! and how many statements a read and a settle are.
 
 use outbox_core::{Condition, Renewal, Standing, Store as _};
 use outbox_pg::{PgConfig, PgStore};

@@ -32,7 +32,7 @@ async fn contents(conn: &mut PgConnection, table: &str) -> String {
     sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(conn).await.unwrap()
 }
 
-/// Field report B74: however old they are, events that wait for a broker, for a retry, for an operator or for their time stay,
+/// However old they are, events that wait for a broker, for a retry, for an operator or for their time stay,
 /// and so do dead letters unless it is said how long they are kept.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_final_rows_go() {
@@ -70,7 +70,7 @@ async fn publish(conn: &mut PgConnection, reader: &mut Reader, events: i64) {
     }
 }
 
-/// Field report B75: the last partition ends while nobody makes new ones.
+/// The last partition ends while nobody makes new ones.
 #[tokio::test]
 async fn a_partition_that_is_missing_stops_nobody_and_is_made_later() {
     const LAST: &str = "

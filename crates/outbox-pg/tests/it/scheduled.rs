@@ -239,7 +239,7 @@ async fn large_events_move_a_few_at_a_time() {
     assert_eq!(number(&mut conn, "SELECT count(DISTINCT xmin::text) FROM outbox.events").await, 2, "transactions");
 }
 
-/// Field report B70: what is due later is not looked at, whatever the statistics say.
+/// What is due later is not looked at, whatever the statistics say.
 #[tokio::test]
 async fn what_is_not_due_costs_nothing() {
     let Some(database) = Database::migrated("scheduled_plan").await else { return };

@@ -1,4 +1,4 @@
-//! Any legal schema name works, any other is refused by a rule (field report B89).
+//! Any legal schema name works, any other is refused by a rule.
 
 use outbox_core::Store as _;
 use outbox_pg::{Outbox, PgConfig, PgStore, Role, SchemaName, migrate};

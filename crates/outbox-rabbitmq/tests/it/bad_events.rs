@@ -1,4 +1,4 @@
-//! One bad event among good ones: it is the only one that suffers (field reports B32, B34 and B38, publisher side).
+//! One bad event among good ones: it is the only one that suffers.
 
 use outbox_core::{Envelope, ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;

@@ -1,4 +1,4 @@
-//! A broker that dies and comes back, with its queues or without (field report B45, publisher side).
+//! A broker that dies and comes back, with its queues or without.
 
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};

@@ -128,7 +128,7 @@ async fn assert_invalid_files_are_named(secured: &Secured) {
     is_refused("mixed up", secured.with_client(secured.config(), &identity), "client.pem: no certificate").await;
 }
 
-/// Field report B85: the choice of a crypto provider is the application's, before our first connection and after it.
+/// The choice of a crypto provider is the application's, before our first connection and after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it() {

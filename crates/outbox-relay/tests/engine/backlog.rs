@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
-// B09: a blocked key must not starve the others, nor cost more the deeper it is.
+// A blocked key must not starve the others, nor cost more the deeper it is.
 #[tokio::test(start_paused = true)]
 async fn a_deep_stuck_aggregate_starves_nobody() {
     const DEEP: usize = 5_000;

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, ROUTE, SECOND, config, elapse, event, insert, run, settled};
 
-// B06: a retry must not be overtaken, and must not hold up another aggregate.
+// A retry must not be overtaken, and must not hold up another aggregate.
 #[tokio::test(start_paused = true)]
 async fn a_retry_is_not_overtaken() {
     let store = MemoryStore::new();
@@ -131,7 +131,7 @@ async fn a_row_that_cannot_be_read_dies_alone() {
     running.stop().await;
 }
 
-// B21, end to end: whatever stands in the table, no overflow, and the delay stays between base and cap.
+// Whatever stands in the table, no overflow, and the delay stays between base and cap.
 #[tokio::test(start_paused = true)]
 async fn any_number_of_attempts_is_survived() {
     let store = MemoryStore::new();

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
 
-// B18: an outage spends no attempt, makes no dead letter, and probes at a capped pace.
+// An outage spends no attempt, makes no dead letter, and probes at a capped pace.
 #[tokio::test(start_paused = true)]
 async fn five_minutes_without_a_broker_are_free() {
     let store = MemoryStore::new();

@@ -12,7 +12,7 @@ use crate::stub::{Answer, Stub, entry_ids};
 
 const SHORT: Duration = Duration::from_millis(800);
 
-/// Field report B53: of ten, two failed, one is in no list, one id is unknown; the second batch gets no answer.
+/// Of ten, two failed, one is in no list, one id is unknown; the second batch gets no answer.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_partial_failure_is_told_entry_by_entry() {
     let stub = Stub::start(|request| {

@@ -4,7 +4,7 @@ use outbox_core::{ErrorKind, Payload};
 
 use crate::queue::{Kind, Queue, error, events, ids, publish, read, url};
 
-/// One bad event of each kind; field reports B27 and B37.
+/// One bad event of each kind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_events_are_rejected_or_encoded_and_their_neighbours_arrive() {
     let Some(endpoint) = url() else { return };

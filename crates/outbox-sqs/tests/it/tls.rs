@@ -141,7 +141,7 @@ async fn a_handshake_that_hangs_is_given_up_at_connect_timeout() {
     assert_eq!(error(&outcomes[0]).kind(), ErrorKind::Unavailable, "{}", error(&outcomes[0]).report());
 }
 
-/// Field report B85: an application that has installed a provider of its own is no reason to panic, nor is one that
+/// An application that has installed a provider of its own is no reason to panic, nor is one that
 /// has not (the other tests).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_provider_that_the_application_installed_is_left_alone() {

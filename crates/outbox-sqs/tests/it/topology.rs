@@ -8,7 +8,6 @@ use outbox_sqs::{SqsConfig, SqsPublisher};
 
 use crate::queue::{KEY, Kind, Queue, SECRET, client, error, events, ids, publish, unique_name, until, url};
 
-/// Field report B46.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_queue_stops_the_destination_until_it_is_there() {
     let Some(endpoint) = url() else { return };

@@ -75,7 +75,7 @@ fn a_content_type_keeps_its_parameters_and_starts_no_line() {
     check("text/ü", "text/%C3%BC");
 }
 
-/// B32: a value of any characters stays a value.
+/// A value of any characters stays a value.
 #[test]
 fn a_value_starts_no_header_line() {
     let check = |value: &str, expected: &str| {
@@ -92,7 +92,7 @@ fn a_value_starts_no_header_line() {
     check(&"v".repeat(10_000), &"v".repeat(10_000));
 }
 
-/// B32: a name that HTTP can't carry makes the event a dead letter, with the reason.
+/// A name that HTTP can't carry makes the event a dead letter, with the reason.
 #[test]
 fn a_name_that_http_cant_carry_is_rejected() {
     for name in ["bad name", "a:b", "ключ", "", "a\r\nb", "a\0", "(a)"] {
@@ -103,7 +103,7 @@ fn a_name_that_http_cant_carry_is_rejected() {
     assert!(encode(&with(&"n".repeat(300), "v"), &rules()).is_ok());
 }
 
-/// B38: what the publisher and the operator set can't be set by an event, in any case of the letters.
+/// What the publisher and the operator set can't be set by an event, in any case of the letters.
 #[test]
 fn an_event_sets_no_header_that_is_not_its_own() {
     let plain = encode(&event().with_headers(Headers::new()), &rules()).unwrap();

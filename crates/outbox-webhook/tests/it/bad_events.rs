@@ -5,7 +5,7 @@ use outbox_core::{ErrorKind, Payload};
 use crate::events::{events, id, kinds, publish, publisher};
 use crate::receiver::{Receiver, Reply, SECRET};
 
-/// B32 and the kinds that only webhooks have: the bad ones are told with their figures, all others arrive, and nobody
+/// Invalid headers and the kinds that only webhooks have: the bad ones are told with their figures, all others arrive, and nobody
 /// sees a header that the event made up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_others_of_a_batch_of_100_arrive() {
@@ -52,7 +52,7 @@ async fn the_others_of_a_batch_of_100_arrive() {
     }
 }
 
-/// B38: an event can't take the place of what identifies or secures a request.
+/// An event can't take the place of what identifies or secures a request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn forged_headers_do_not_arrive() {
     let receiver = Receiver::start().await;

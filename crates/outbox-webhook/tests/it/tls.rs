@@ -129,7 +129,7 @@ async fn a_handshake_that_hangs_or_fails_is_unavailable() {
     refused(short, &plain, "no connection to localhost within 500ms").await;
 }
 
-/// B85: the publisher brings its own provider; whether the process has installed one makes no difference.
+/// The publisher brings its own provider; whether the process has installed one makes no difference.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_processs_own_provider_does_not_matter() {
     use tokio_rustls::rustls::crypto::{CryptoProvider, ring};

@@ -88,7 +88,7 @@ fn payload(number: i64, bytes: usize) -> String {
 /// vacuumed meanwhile.
 pub(crate) async fn clean(url: &str) -> Outcome<PgConnection> {
     let mut connection = PgConnection::connect(url).await?;
-    let drop = "DROP TABLE IF EXISTS article_outbox; DROP SCHEMA IF EXISTS outbox CASCADE";
+    let drop = "DROP TABLE IF EXISTS baseline_outbox; DROP SCHEMA IF EXISTS outbox CASCADE";
     connection.execute(sqlx::raw_sql(drop)).await?;
     Ok(connection)
 }

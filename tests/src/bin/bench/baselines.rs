@@ -14,22 +14,22 @@ use crate::servers::Servers;
 
 /// The table of usual relays: processed rows stay, a partial index covers the pending ones.
 const ARTICLE_TABLE: &str = "
-    CREATE TABLE article_outbox (
+    CREATE TABLE baseline_outbox (
       id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
       event_id uuid NOT NULL DEFAULT gen_random_uuid(),
       aggregate_type text NOT NULL, aggregate_id text NOT NULL, event_type text NOT NULL,
       payload jsonb NOT NULL, attempts int NOT NULL DEFAULT 0,
       created_at timestamptz NOT NULL DEFAULT now(), processed_at timestamptz);
-    CREATE INDEX article_pending ON article_outbox (id) WHERE processed_at IS NULL;";
+    CREATE INDEX baseline_pending ON baseline_outbox (id) WHERE processed_at IS NULL;";
 
 const CLAIM: &str = "
     SELECT id, event_id, aggregate_type, aggregate_id, event_type, payload::text
-      FROM article_outbox WHERE processed_at IS NULL
+      FROM baseline_outbox WHERE processed_at IS NULL
      ORDER BY id LIMIT $1 FOR UPDATE SKIP LOCKED";
 
-const MARK_ALL: &str = "UPDATE article_outbox SET processed_at = now() WHERE id = ANY ($1)";
+const MARK_ALL: &str = "UPDATE baseline_outbox SET processed_at = now() WHERE id = ANY ($1)";
 
-const MARK_ONE: &str = "UPDATE article_outbox SET processed_at = now() WHERE id = $1";
+const MARK_ONE: &str = "UPDATE baseline_outbox SET processed_at = now() WHERE id = $1";
 
 /// Without a lock, and past the rows that were deleted before: nothing cheaper reads them.
 const READ: &str = "
@@ -49,7 +49,7 @@ const SMALL_BATCH: i64 = 100;
 pub(crate) enum Mark {
     /// With one statement a batch.
     All,
-    /// Each with a statement of its own, as the article that made the pattern popular does.
+    /// Each with a statement of its own.
     Each,
 }
 
@@ -71,7 +71,7 @@ pub(crate) async fn bare_loop(servers: &Servers, backlog: &Backlog) -> Outcome<F
 
 /// Drains the table of a usual relay: claim, publish to nobody and mark, in one transaction a batch.
 pub(crate) async fn usual_relay(mark: Mark, servers: &Servers, backlog: &Backlog) -> Outcome<Figures> {
-    let mut connection = article_table(servers, backlog).await?;
+    let mut connection = baseline_table(servers, backlog).await?;
     let meter = Meter::start([servers.postgres_process()]);
     loop {
         let mut transaction = connection.begin().await?;
@@ -94,7 +94,7 @@ pub(crate) async fn usual_relay(mark: Mark, servers: &Servers, backlog: &Backlog
 
 /// Like [`usual_relay`] with [`Mark::All`], but publishes each batch to a broker and waits for its acknowledgements.
 pub(crate) async fn set_based(servers: &Servers, backlog: &Backlog, place: impl Place) -> Outcome<Figures> {
-    let mut connection = article_table(servers, backlog).await?;
+    let mut connection = baseline_table(servers, backlog).await?;
     let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, place.broker())]);
     loop {
         let mut transaction = connection.begin().await?;
@@ -112,10 +112,10 @@ pub(crate) async fn set_based(servers: &Servers, backlog: &Backlog, place: impl 
     Ok(figures)
 }
 
-async fn article_table(servers: &Servers, backlog: &Backlog) -> Outcome<PgConnection> {
+async fn baseline_table(servers: &Servers, backlog: &Backlog) -> Outcome<PgConnection> {
     let mut connection = clean(&servers.postgres()?).await?;
     connection.execute(sqlx::raw_sql(ARTICLE_TABLE)).await?;
-    backlog.fill(&mut connection, "article_outbox").await?;
+    backlog.fill(&mut connection, "baseline_outbox").await?;
     Ok(connection)
 }
 
