@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use outbox_testkit::services::process::Identity;
-use sqlx::Executor as _;
 
 use crate::fixture::{Fixture, NEVER, TABLE, eventually, insert, logical};
 
@@ -34,13 +33,16 @@ async fn failover_between_source_commit_and_copy_loses_nothing() {
     primary.set("synchronized_standby_slots", "standby").await;
     primary.init().await;
 
-    let (capture, mut syncer) = (primary.capture(), standby.session("").await);
+    // Only the worker keeps its copy of a slot until the original has caught up with it.
+    standby.set("sync_replication_slots", "on").await;
+    let capture = primary.capture();
     eventually("a synchronized slot", async || {
         primary.sql("SELECT pg_log_standby_snapshot()").await;
-        syncer.execute("SELECT pg_sync_replication_slots()").await.is_ok()
-            && standby.sql("SELECT synced AND NOT temporary FROM pg_replication_slots").await == "t"
+        standby.sql("SELECT synced AND NOT temporary FROM pg_replication_slots").await == "t"
     })
     .await;
+    standby.set("sync_replication_slots", "off").await;
+    standby.until("pg_stat_activity WHERE backend_type = 'slotsync worker' HAVING count(*) = 0").await;
     drop(capture);
     primary.until_slot_is_free().await;
 
@@ -59,7 +61,7 @@ async fn failover_between_source_commit_and_copy_loses_nothing() {
     primary.expect("a b").await;
     let later = primary.sql("SELECT now() + interval '1 s'").await;
     primary.until(&format!("pg_stat_replication WHERE reply_time > '{later}'")).await;
-    syncer.execute("SELECT pg_sync_replication_slots()").await.unwrap();
+    standby.sql("SELECT pg_sync_replication_slots()").await;
 
     let ids = "SELECT event_id FROM outbox.events ORDER BY id";
     let copied = primary.sql(ids).await;
