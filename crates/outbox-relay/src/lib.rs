@@ -7,6 +7,7 @@
 //! |---|---|---|
 //! | `postgres` | `PgRelay`, the starting point for embedding; re-export of `outbox-pg` | yes |
 //! | `rabbitmq`, `nats`, `sqs`, `kafka`, `webhook` | re-export of `outbox-rabbitmq` and so on | no |
+//! | `wal` | change data capture from the write-ahead log | no |
 //! | `traces` | spans to an OpenTelemetry collector | no |
 //! | `cli` | the binary: config file, commands, probes | no |
 
