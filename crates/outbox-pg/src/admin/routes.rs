@@ -124,9 +124,9 @@ pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec
     let mut tx = session::looking(conn).await?;
     let rows = query.bind(COUNT_LIMIT.cast_signed()).fetch_all(&mut *tx).await?;
     tx.commit().await?;
-    let group = |(aggregate_type, event_type, events): (_, _, i64)| Backlog {
-        aggregate_type,
-        event_type,
+    let group = |(aggregate_type, event_type, events): (Vec<u8>, Vec<u8>, i64)| Backlog {
+        aggregate_type: String::from_utf8_lossy(&aggregate_type).into_owned(),
+        event_type: String::from_utf8_lossy(&event_type).into_owned(),
         events: events.unsigned_abs(),
     };
     Ok(rows.into_iter().map(group).collect())
