@@ -125,7 +125,10 @@ fn timeline(found: &EventDetail, has_history: bool) -> Markup {
                 li class=(tone(event.state)) aria-current=[(event.at == found.event.at).then_some("true")] {
                     div {
                         (link(event))
-                        small { (event.waiting.as_ref().map_or("Delivered", |waiting| waiting.summary)) " · " (time(&event.changed_at)) }
+                        small {
+                            (event.waiting.as_ref().map_or("Delivered", |waiting| waiting.summary)) " · "
+                            (time(event.due_at.as_ref().unwrap_or(&event.changed_at)))
+                        }
                     }
                     (state_badge(event.state))
                 }

@@ -96,7 +96,7 @@ pub(super) fn results(found: &EventList, params: &Params, page: &str) -> Markup 
             @if found.items.is_empty() {
                 (empty(Tone::Neutral, Icon::Search, title, html! { p { (hint) } }))
             } @else {
-                (table(["Event", "Aggregate", "State", "Status", "Route", "Updated"], found.items.iter().map(row)))
+                (table(["Event", "Aggregate", "State", "Delivery", "Route", "Updated"], found.items.iter().map(row)))
             }
             (pager(first, next))
         }

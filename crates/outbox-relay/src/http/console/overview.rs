@@ -31,7 +31,10 @@ pub(super) async fn page(
     let series = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
     // The gauges are sampled less often than this page loads, so their charts end with the current value.
     let gauge = |title, value, current: f64, unit| {
-        chart(title, "cluster-wide", Some(current), &[series(value), vec![Some(current)]].concat(), unit)
+        let mut values = series(value);
+        values.pop();
+        values.push(Some(current));
+        chart(title, "cluster-wide", Some(current), &values, unit)
     };
     let throughput = series(|sample| Some(sample.throughput));
     let oldest = status.oldest_pending_age_seconds.unwrap_or_default();
@@ -61,7 +64,8 @@ pub(super) async fn page(
             _ => {}
         }
         @if status.owners.iter().any(|owner| owner.relay.is_some()) {
-            (card("Relays", "", table(["Relay", "Route", "State", "Buckets", "Version", "Last heartbeat"], status.owners.iter().filter_map(relay))))
+            @let columns = ["Relay", "Route", "State", "Buckets", "Version", "Last heartbeat"];
+            (card("Relays", "", table(columns, status.owners.iter().filter_map(relay))))
         }
     };
     Ok(Page::new("Overview", body).live())
