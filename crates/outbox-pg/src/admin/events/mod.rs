@@ -88,8 +88,13 @@ pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Searc
             page.unreadable.push(table.name());
             continue;
         }
+        let mut has_scanned = false;
         for (mut top, selector) in chunk::starts(conn, schema, &search.selector, table, search.cursor).await? {
             while top.position > 0 {
+                // Each table gets one chunk regardless, so that every page makes progress.
+                if std::mem::replace(&mut has_scanned, true) && started.elapsed() >= search.budget {
+                    return Ok(Page { next: Some(top), cut_short: true, ..page });
+                }
                 let chunk = Chunk::below(conn, schema, &selector, top).await?;
                 let records = chunk.records(conn, schema, &selector, search.state, missing).await?;
                 missing = missing.saturating_sub(u32::try_from(records.len()).unwrap_or(u32::MAX));
@@ -97,9 +102,6 @@ pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Searc
                 top.position = chunk.floor;
                 if missing == 0 {
                     return Ok(Page { next: page.records.last().map(|record| record.cursor), ..page });
-                }
-                if top.position > 0 && started.elapsed() >= search.budget {
-                    return Ok(Page { next: Some(top), cut_short: true, ..page });
                 }
             }
         }
