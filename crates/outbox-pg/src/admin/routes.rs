@@ -115,7 +115,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
     })
 }
 
-/// Counts the oldest [`COUNT_LIMIT`] undelivered events by type, largest group first.
+/// Counts up to [`COUNT_LIMIT`] of the oldest and newest undelivered events by type, largest group first.
 ///
 /// # Errors
 /// Returns the database error.

@@ -138,7 +138,7 @@ pub(crate) struct Status {
     pub(crate) retrying: Count,
     pub(crate) blocked: Count,
     pub(crate) dead_letters: Count,
-    /// Pending events that no route matches, among the oldest 10,000.
+    /// Pending events that no route matches, among the 5,000 oldest and 5,000 newest.
     pub(crate) unrouted: Count,
     pub(crate) paused_routes: Vec<String>,
     /// Fingerprint of the active route configuration.

@@ -14,7 +14,7 @@ use crate::settings::Settings;
 
 const MAX_UNROUTED_TYPES: usize = 20;
 
-/// Counts cover the oldest 10,000 undelivered events.
+/// Counts cover the 5,000 oldest and 5,000 newest undelivered events.
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct RouteList {
     pub(crate) items: Vec<Route>,
