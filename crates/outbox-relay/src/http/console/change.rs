@@ -134,7 +134,11 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
             html! { .card { (empty(Tone::Neutral, Icon::Search, "Nothing to change", body)) } },
         ));
     }
-    let mut fixed = params.filters().with("action", operation.name).with("before", preview.before);
+    let mut fixed = params.filters().with("action", operation.name);
+    // A retrying event may fail again before the operator confirms, so that cutoff is taken on submission.
+    if operation.action != Action::RetryNow {
+        fixed = fixed.with("before", preview.before);
+    }
     if let Some(since) = preview.since {
         fixed = fixed.with("since", since);
     }
@@ -169,6 +173,10 @@ pub(super) async fn apply(call: Call, Extension(user): Extension<User>, mut para
     let operation = Operation::requested(&params)?;
     let (total, done, skipped) =
         (params.parse::<u64>("total")?, params.parse::<u64>("done")?, params.parse::<u64>("skipped")?);
+    if operation.action == Action::RetryNow && done.is_none() {
+        let Json(preview) = call.run(call.admin().preview(operation.action, params.filter()?)).await?;
+        params = params.with("before", preview.before);
+    }
     let new_id = params.parse("new_id")?.unwrap_or(false);
     let change = Change {
         filter: params.filter()?,
