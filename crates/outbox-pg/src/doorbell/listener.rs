@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use sqlx::postgres::{PgConnection, PgListener, PgPoolOptions};
-use sqlx::{Acquire, Connection, Executor, Postgres, Row as _};
+use sqlx::postgres::{PgConnection, PgListener};
+use sqlx::{Acquire, Connection, Executor};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
 use super::state::{Cover, Key, Ring};
 use crate::SchemaName;
 use crate::db::connect::Connector;
+use crate::db::dedicated;
 
 /// What a relay says with its notification when it has given the key back; producers say nothing.
 const RETURNED: &str = "returned";
@@ -22,9 +23,6 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a notification to itself may take: without one there is no session, only somebody's connection.
 const ECHO_DEADLINE: Duration = Duration::from_secs(2);
-
-/// How often it is asked which session of the server two connections meet.
-const LOOKS: usize = 10;
 
 /// An idle session is asked for a sign of life this often: the driver has no keepalive of its own.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
@@ -83,22 +81,12 @@ impl Listener {
         schema: &SchemaName,
     ) -> Result<Self, ListenError> {
         let (second, host) = listening.select_host().await?;
-        let connecting = async {
-            // Of one connection, which the listener keeps; a lost one is never replaced behind our back.
-            let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
-            let pool = pool.acquire_timeout(CONNECT_DEADLINE).connect_with(host).await?;
-            let mut listener = PgListener::connect_with(&pool).await?;
-            listener.ignore_pool_close_event(true);
-            listener.eager_reconnect(false);
-            Ok::<_, sqlx::Error>(listener)
-        };
-        let mut listener = within(CONNECT_DEADLINE, connecting).await?;
+        let mut listener = within(CONNECT_DEADLINE, dedicated::connect(host)).await?;
         let events = rings_for(&mut listener, schema).await?;
         prove(&mut listener, second, notifying).await?;
         let channel = format!("outbox_{events}");
         within(RESPONSE_TIMEOUT, listener.listen(&channel)).await?;
-        let settings = sqlx::raw_sql(include_str!("sql/doorbell_session.sql"));
-        within(RESPONSE_TIMEOUT, listener.execute(settings)).await?;
+        within(RESPONSE_TIMEOUT, dedicated::configure(&mut listener)).await?;
         Ok(Self { listener, events, schema: schema.clone(), channel, answered: Instant::now() })
     }
 
@@ -201,7 +189,7 @@ async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64
 /// Proves that this session is nobody else's, and that a notification from another connection reaches it.
 async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Connector) -> Result<(), ListenError> {
     // First without listening: in a pooler's session that would last, and its next users get what they never asked for.
-    if within(CONNECT_DEADLINE, is_shared(listener, second)).await? {
+    if within(CONNECT_DEADLINE, dedicated::is_pooled(listener, second)).await? {
         return Err(ListenError::Shared);
     }
     within(RESPONSE_TIMEOUT, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_forget.sql")))).await?;
@@ -218,32 +206,6 @@ async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Conn
     within(CONNECT_DEADLINE, sent).await?;
     heard(listener, &echo).await?;
     within(RESPONSE_TIMEOUT, listener.unlisten(&echo)).await
-}
-
-/// Whether a pooler in transaction mode stands between: then two connections meet one session of the server sooner or
-/// later, or one meets several.
-async fn is_shared(listener: &mut PgListener, mut other: PgConnection) -> Result<bool, sqlx::Error> {
-    let mut before = None::<(i32, i32)>;
-    for look in 0..LOOKS {
-        // In turns, for relays that look in step with each other may go round with the pooler, and meet the same each time.
-        let met = if look.is_multiple_of(2) {
-            let first = which(&mut *listener).await?;
-            (first, which(&mut other).await?)
-        } else {
-            let first = which(&mut other).await?;
-            (which(&mut *listener).await?, first)
-        };
-        if met.0 == met.1 || before.is_some_and(|before| before != met) {
-            return Ok(true);
-        }
-        before = Some(met);
-    }
-    other.close().await?;
-    Ok(false)
-}
-
-async fn which(conn: impl Executor<'_, Database = Postgres>) -> Result<i32, sqlx::Error> {
-    conn.fetch_one(sqlx::raw_sql(include_str!("sql/doorbell_which.sql"))).await?.try_get(0)
 }
 
 async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), ListenError> {

@@ -1,0 +1,46 @@
+//! Long-lived connections that keep session state, such as advisory locks. Callers apply timeouts.
+
+use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPoolOptions};
+use sqlx::{Connection as _, Executor, Postgres, Row as _};
+
+/// How many times [`is_pooled`] samples the backends of its two connections.
+const SAMPLES: usize = 10;
+
+/// Opens a connection that reports its loss instead of reconnecting eagerly.
+pub(crate) async fn connect(host: PgConnectOptions) -> Result<PgListener, sqlx::Error> {
+    let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None);
+    let mut listener = PgListener::connect_with(&pool.connect_with(host).await?).await?;
+    listener.ignore_pool_close_event(true);
+    listener.eager_reconnect(false);
+    Ok(listener)
+}
+
+/// Enables keepalives and disables the idle timeout. The session must not be pooled.
+pub(crate) async fn configure(listener: &mut PgListener) -> Result<(), sqlx::Error> {
+    listener.execute(sqlx::raw_sql(include_str!("sql/dedicated_settings.sql"))).await.map(drop)
+}
+
+/// Detects a transaction pooler: two connections reach the same backend, or one reaches several.
+pub(crate) async fn is_pooled(listener: &mut PgListener, mut other: PgConnection) -> Result<bool, sqlx::Error> {
+    let mut previous = None::<(i32, i32)>;
+    for sample in 0..SAMPLES {
+        // Alternate the order, or a round-robin pooler could assign the same backends every time.
+        let backends = if sample.is_multiple_of(2) {
+            let first = backend_pid(&mut *listener).await?;
+            (first, backend_pid(&mut other).await?)
+        } else {
+            let first = backend_pid(&mut other).await?;
+            (backend_pid(&mut *listener).await?, first)
+        };
+        if backends.0 == backends.1 || previous.is_some_and(|previous| previous != backends) {
+            return Ok(true);
+        }
+        previous = Some(backends);
+    }
+    other.close().await?;
+    Ok(false)
+}
+
+async fn backend_pid(connection: impl Executor<'_, Database = Postgres>) -> Result<i32, sqlx::Error> {
+    connection.fetch_one(sqlx::raw_sql(include_str!("sql/backend_pid.sql"))).await?.try_get(0)
+}

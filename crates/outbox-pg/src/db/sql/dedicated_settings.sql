@@ -1,0 +1,8 @@
+-- Called by: dedicated::configure. The server ends the session, and so releases its locks, within 25 s after the relay
+-- becomes unreachable, but not for being idle. Index: none. Locks: none.
+SET tcp_keepalives_idle = 10;
+SET tcp_keepalives_interval = 5;
+SET tcp_keepalives_count = 3;
+SET tcp_user_timeout = '25s';
+SET idle_session_timeout = 0;
+SET lock_timeout = 0
