@@ -5,6 +5,7 @@
 extern crate self as libfuzzer_sys;
 pub(crate) use crate::foreign_bytes::fuzzer::fuzz_target;
 
+mod crash_detection;
 mod database;
 mod deadline;
 mod destination;

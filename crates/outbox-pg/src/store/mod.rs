@@ -1,6 +1,7 @@
 //! The store that a relay works with: connections, and the statements with the schema's name in them.
 
 mod destination;
+mod liveness;
 mod locked;
 mod ownership;
 mod pauses;
@@ -22,6 +23,7 @@ use sqlx::AssertSqlSafe;
 use uuid::Uuid;
 
 use self::destination::Destination;
+use self::liveness::CrashDetector;
 use self::ownership::{Newcomer, OwnershipSql};
 use self::pauses::Pauses;
 use self::promote::PromoteSql;
@@ -57,6 +59,7 @@ pub struct PgStore {
     relay_name: String,
     destinations: HashMap<String, Destination>,
     pauses: Pauses,
+    detector: Option<CrashDetector>,
     history: History,
     ownership: OwnershipSql,
     settle: SettleSql,
@@ -83,6 +86,7 @@ impl PgStore {
             relay_name: relay_name.into(),
             destinations: HashMap::new(),
             pauses: Pauses::default(),
+            detector: None,
             history: History::Off,
             ownership: OwnershipSql::new(&config.schema),
             settle: SettleSql::new(&config.schema),
@@ -102,6 +106,16 @@ impl PgStore {
         self
     }
 
+    /// Lets other relays with this option take over within seconds if this process dies, instead of waiting for its lease.
+    ///
+    /// Holds an advisory lock on one connection to [`PgConfig::listen_url`], outside `max_connections`, until the store is
+    /// closed or dropped. Has no effect if that URL leads to a transaction pooler.
+    #[must_use]
+    pub fn with_crash_detection(mut self) -> Self {
+        self.detector = Some(CrashDetector::new(&self.config));
+        self
+    }
+
     /// Describes where a route publishes to. A warning is logged if a live relay describes the same route differently. Only a
     /// short hash of the description is stored.
     #[must_use]
@@ -112,6 +126,9 @@ impl PgStore {
 
     /// Closes idle connections. Later calls reconnect.
     pub async fn close(&self) {
+        if let Some(detector) = &self.detector {
+            detector.stop();
+        }
         self.pool.close().await;
     }
 
@@ -172,7 +189,8 @@ impl Store for PgStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.share_out(route.routes())?;
         let (sessions, standby) = self.route(route.name());
-        let newcomer = Newcomer { name: &self.relay_name, standby, pauses: &self.pauses };
+        let newcomer =
+            Newcomer { name: &self.relay_name, standby, pauses: &self.pauses, detector: self.detector.as_ref() };
         ownership::acquire(&sessions, &self.ownership, newcomer, route, lease).await
     }
 
@@ -193,6 +211,7 @@ impl Store for PgStore {
             condition,
             self.destinations.get(route),
             &self.pauses,
+            self.detector.as_ref(),
         )
         .await
     }

@@ -28,6 +28,7 @@ use uuid::Uuid;
 use crate::SchemaName;
 use crate::db::session::{Begin, CallError, OPEN_DEADLINE, Purpose, Session, Sessions};
 use crate::store::destination::Destination;
+use crate::store::liveness::CrashDetector;
 use crate::store::pauses::Pauses;
 
 /// The longest time for a call on a few rows. A renewal has at most a third of its lease.
@@ -90,6 +91,8 @@ pub(crate) struct Newcomer<'a> {
     pub(crate) standby: Uuid,
     /// Receives the route's pause, so that a restarted relay publishes nothing before its first renewal.
     pub(crate) pauses: &'a Pauses,
+    /// A relay on standby never renews, so it checks for crashes when it tries to join.
+    pub(super) detector: Option<&'a CrashDetector>,
 }
 
 impl Newcomer<'_> {
@@ -150,6 +153,9 @@ async fn take(
 ) -> Result<Acquisition, CallError> {
     let (route, owner) = (ownership.route().to_owned(), ownership.owner);
     session.begin(&sql.begin, DEADLINE).await?;
+    if let Some(detector) = joins.and_then(|newcomer| newcomer.detector) {
+        detector.check(&mut session, &sql.begin, DEADLINE).await?;
+    }
     session.connection().execute(sqlx::query(AssertSqlSafe(&*sql.expire)).persistent(false)).await?;
     session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
     session.begin(&sql.begin, DEADLINE).await?;
@@ -267,28 +273,39 @@ async fn put_in_force(
     Ok(InForce::Ours(ours))
 }
 
-pub(crate) async fn renew(
+pub(super) async fn renew(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
     condition: &Condition,
     destination: Option<&Destination>,
     pauses: &Pauses,
+    detector: Option<&CrashDetector>,
 ) -> Result<Renewal, StoreError> {
+    if let Some(detector) = detector {
+        detector.started().await;
+    }
     // Two more are left before the lease ends.
     let deadline = DEADLINE.min(ownership.lease / 3);
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;
         session.begin(&sql.begin, deadline).await?;
+        let mut condition = condition.to_json();
+        if let Some(detector) = detector
+            && let Some(marker) = detector.check(&mut session, &sql.begin, deadline).await?
+        {
+            condition = marker.added_to(&condition);
+        }
+        // Added last, because relays expect the destination at the start of the object.
+        if let Some(destination) = destination {
+            condition = destination.added_to(&condition);
+        }
         let standing: Option<(i64, i64, Option<i64>, i64, bool, bool)> = sqlx::query_as(AssertSqlSafe(&*sql.renew))
             .persistent(false)
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
             .bind(numbers(ownership))
-            .bind(
-                destination
-                    .map_or_else(|| condition.to_json(), |destination| destination.added_to(&condition.to_json())),
-            )
+            .bind(condition)
             .bind(destination.map(|destination| &destination.digest))
             .fetch_optional(session.connection())
             .await?;

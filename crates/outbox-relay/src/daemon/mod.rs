@@ -75,6 +75,7 @@ fn build_relay(settings: &Settings, traces: &Tracer) -> Result<PgRelay, Failure>
     let missing = || Failure::Config(vec![Problem::new("database.url", "is missing")]);
     let mut relay = PgRelay::builder(settings.database.pg.clone().ok_or_else(missing)?)
         .with_name(&settings.name)
+        .with_crash_detection(settings.crash_detection)
         .with_database_metrics(settings.admin.listen.is_some());
     relay = match settings.wakeup {
         Wakeup::Doorbell { fallback } => relay.with_doorbell(fallback),

@@ -33,6 +33,7 @@ pub struct PgRelayBuilder {
     history: Option<(Duration, Partition)>,
     dead_letters: Option<Duration>,
     database_metrics: bool,
+    crash_detection: bool,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
 }
@@ -48,6 +49,7 @@ impl PgRelayBuilder {
             history: None,
             dead_letters: None,
             database_metrics: true,
+            crash_detection: true,
             #[cfg(feature = "wal")]
             capture: None,
         }
@@ -108,6 +110,13 @@ impl PgRelayBuilder {
     #[must_use]
     pub const fn with_database_metrics(mut self, enabled: bool) -> Self {
         self.database_metrics = enabled;
+        self
+    }
+
+    /// Sets whether [crash detection](PgStore::with_crash_detection) is on, which uses one more connection. Default `true`.
+    #[must_use]
+    pub const fn with_crash_detection(mut self, enabled: bool) -> Self {
+        self.crash_detection = enabled;
         self
     }
 
@@ -173,6 +182,9 @@ impl PgRelayBuilder {
         let mut store = PgStore::new(&self.database, &self.name)?;
         for (route, description) in &self.destinations {
             store = store.with_destination(route, description);
+        }
+        if self.crash_detection {
+            store = store.with_crash_detection();
         }
         Ok(if self.history.is_some() { store.with_history() } else { store })
     }

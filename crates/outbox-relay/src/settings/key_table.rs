@@ -24,7 +24,7 @@ pub(crate) const KEYS: &[Key] = &[
         "listen_url",
         Kind::SecretUrl,
         Default::Absent("`url`"),
-        "Direct connection to the same database for `LISTEN`. Set it when `url` points to a pooler in transaction mode.",
+        "Direct connection to the same database for `LISTEN` and crash detection. Set it when `url` points to a pooler in transaction mode.",
     ),
     key(
         DATABASE,
@@ -165,6 +165,13 @@ pub(crate) const KEYS: &[Key] = &[
         Kind::Duration,
         Default::Of(Field::Duration(|c| &mut c.lease)),
         "How long an unresponsive relay keeps its buckets, 3s to 365d. Low values risk losing the lease when the database is slow; high values delay failover.",
+    ),
+    key(
+        RELAY,
+        "crash_detection",
+        Kind::Switch,
+        Default::Is("true"),
+        "Take over from a crashed relay within seconds instead of waiting for its lease. Uses one more connection. Also evicts a live relay that is disconnected for over 1.5 s, which can cause duplicates.",
     ),
     key(
         RELAY,

@@ -76,6 +76,7 @@ pub(crate) struct Settings {
     /// The relay's label.
     pub(crate) name: String,
     pub(crate) wakeup: Wakeup,
+    pub(crate) crash_detection: bool,
     /// How published events are kept; `None` is off.
     pub(crate) history: Option<History>,
     /// How long dead letters are kept; `None` is for ever.

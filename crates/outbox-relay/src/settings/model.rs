@@ -68,6 +68,7 @@ impl Reader<'_> {
                     },
                 },
             },
+            crash_detection: matches!(self.value(&relay("crash_detection")), Some(Value::Switch(true))),
             history: self.history(problems),
             dead_letters: self.retention("dead_letters.keep", problems),
             capture,

@@ -35,7 +35,7 @@ fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
 
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
     let route = Selection::everything("orders");
-    let newcomer = Newcomer { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default() };
+    let newcomer = Newcomer { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default(), detector: None };
     ownership::acquire(sessions, sql, newcomer, &route, lease).await.unwrap().owned().unwrap()
 }
 
@@ -91,8 +91,9 @@ async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
     let lease = Duration::from_secs(12);
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let given_up =
-        ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default()).await.unwrap_err();
+    let given_up = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
+        .await
+        .unwrap_err();
     assert_eq!(given_up.kind(), StoreErrorKind::Unavailable);
     // The client and the server both enforce a third of the lease; either may report first.
     let cause = format!("{given_up:?}");
@@ -112,7 +113,7 @@ async fn a_renewal_never_waits_for_other_work() {
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
     assert!(third.is_err(), "no more than was allowed");
     assert!(
-        ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default())
+        ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
             .await
             .unwrap()
             .is_held()
@@ -136,7 +137,7 @@ async fn a_route_that_hangs_takes_no_connection_from_another() {
     let sql = OwnershipSql::new(&SchemaName::default());
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
     assert!(
-        ownership::renew(&hanging, &sql, &owned, &Condition::default(), None, &Pauses::default())
+        ownership::renew(&hanging, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
             .await
             .unwrap()
             .is_held()

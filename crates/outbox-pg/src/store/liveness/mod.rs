@@ -1,0 +1,103 @@
+//! Ends the leases of crashed relays early. `docs/adr/0013-crash-detection.md` gives the safety argument.
+
+mod lock;
+mod suspects;
+
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use sqlx::{AssertSqlSafe, Executor as _};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use self::lock::{LivenessLock, State};
+use self::suspects::Suspects;
+use crate::db::config::PgConfig;
+use crate::db::session::{Begin, CallError, Session};
+
+/// How long a renewal waits for the first attempt to lock. Well below a third of the shortest lease.
+const STARTUP_WAIT: Duration = Duration::from_millis(500);
+
+/// States that a relay held its lock during the current run of the server. Only relays with a marker are evicted.
+#[derive(Debug)]
+pub(super) struct Marker(String);
+
+impl Marker {
+    /// Adds the marker to the JSON object that a relay stores with each renewal.
+    pub(super) fn added_to(&self, condition: &str) -> String {
+        condition.replacen('{', &format!("{{\"liveness\":\"{}\",", self.0), 1)
+    }
+}
+
+/// Holds this relay's liveness lock and checks those of the others. Shared by all routes.
+#[derive(Debug)]
+pub(super) struct CrashDetector {
+    config: PgConfig,
+    /// Random. A collision makes a crashed relay look alive until its lease expires.
+    key: i32,
+    lock: Mutex<Option<LivenessLock>>,
+    suspects: Mutex<Suspects>,
+    check: Arc<str>,
+    evict: Arc<str>,
+}
+
+impl CrashDetector {
+    pub(super) fn new(config: &PgConfig) -> Self {
+        Self {
+            config: config.clone(),
+            key: fastrand::i32(0..),
+            lock: Mutex::default(),
+            suspects: Mutex::default(),
+            check: config.schema.sql(include_str!("../sql/liveness_check.sql")),
+            evict: config.schema.sql(include_str!("../sql/liveness_evict.sql")),
+        }
+    }
+
+    /// Waits briefly for the lock, so that the first renewal already has a marker.
+    pub(super) async fn started(&self) {
+        let _ = timeout(STARTUP_WAIT, self.state().wait_for(|state| *state != State::Starting)).await; // a later renewal adds it
+    }
+
+    /// Releases the lock until the next call.
+    pub(super) fn stop(&self) {
+        self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
+    }
+
+    /// Evicts crashed relays and returns this relay's marker. Does neither unless this relay holds its lock.
+    ///
+    /// Must come first in a transaction. An eviction is committed and a new transaction begun, so that the caller never
+    /// waits for a row while holding those of other relays.
+    pub(super) async fn check(
+        &self,
+        session: &mut Session<'_>,
+        begin: &Begin,
+        deadline: Duration,
+    ) -> Result<Option<Marker>, CallError> {
+        let State::Held { reconnected } = *self.state().borrow() else { return Ok(None) };
+        let sent = Instant::now();
+        let check = sqlx::query_as(AssertSqlSafe(&*self.check)).persistent(false).bind(self.key);
+        let Some((marker, missing)) = check.fetch_optional(session.connection()).await? else { return Ok(None) };
+        let crashed = self.suspects.lock().unwrap_or_else(PoisonError::into_inner).observe(
+            missing,
+            sent,
+            Instant::now(),
+            reconnected,
+        );
+        if !crashed.is_empty() {
+            let evict = sqlx::query_as(AssertSqlSafe(&*self.evict)).persistent(false).bind(crashed);
+            let evicted: Vec<(String, String)> = evict.fetch_all(session.connection()).await?;
+            session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
+            for (route, relay) in evicted {
+                tracing::info!(route, relay, "another relay crashed or disconnected; ended its lease");
+            }
+            session.begin(begin, deadline).await?;
+        }
+        Ok(Some(Marker(marker)))
+    }
+
+    /// Starts the lock's task on first use.
+    fn state(&self) -> watch::Receiver<State> {
+        let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        lock.get_or_insert_with(|| LivenessLock::spawn(self.config.listen_connector(), self.key)).state()
+    }
+}

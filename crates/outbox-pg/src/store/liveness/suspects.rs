@@ -1,0 +1,66 @@
+//! Decides when a missing liveness lock counts as a crash. Pure.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// How long a live relay has to take its lock again or renew its lease.
+const GRACE: Duration = Duration::from_millis(1_500);
+
+/// How long a relay suspects no other after reconnecting, since the same outage may have hit them. Exceeds the lock's
+/// maximum backoff.
+const AFTER_RECONNECT: Duration = Duration::from_secs(15);
+
+/// Relays without their lock, by ID and renewal time, and when each was first seen so.
+#[derive(Debug, Default)]
+pub(super) struct Suspects(HashMap<String, Instant>);
+
+impl Suspects {
+    /// Records the result of a query that ran from `sent` to `received`, and returns the relays to evict.
+    pub(super) fn observe(
+        &mut self,
+        mut missing: Vec<String>,
+        sent: Instant,
+        received: Instant,
+        reconnected: Option<Instant>,
+    ) -> Vec<String> {
+        if reconnected.is_some_and(|reconnected| sent < reconnected + AFTER_RECONNECT) {
+            missing.clear();
+        }
+        self.0.retain(|relay, _| missing.contains(relay));
+        missing.retain(|relay| sent >= *self.0.entry(relay.clone()).or_insert(received) + GRACE);
+        missing
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each step gives the time in milliseconds, the relays without a lock and those to evict. A query takes 100 ms.
+    fn check(reconnected: bool, steps: &[(u64, &str, &str)]) {
+        let (mut suspects, start) = (Suspects::default(), Instant::now());
+        for &(time, missing, expected) in steps {
+            let [sent, received] = [time, time + 100].map(|time| start + Duration::from_millis(time));
+            let missing = missing.chars().map(String::from).collect();
+            let evicted = suspects.observe(missing, sent, received, reconnected.then_some(start));
+            assert_eq!(evicted.concat(), expected, "at {time} ms");
+        }
+    }
+
+    #[test]
+    fn grace_period_excludes_query_time() {
+        check(false, &[(0, "a", ""), (1_599, "ab", ""), (1_600, "ab", "a")]);
+    }
+
+    #[test]
+    fn regaining_the_lock_restarts_the_grace_period() {
+        check(false, &[(0, "a", ""), (1_000, "", ""), (2_000, "a", ""), (4_000, "a", "a")]);
+    }
+
+    #[test]
+    fn reconnected_relay_waits_before_suspecting_others() {
+        check(true, &[(0, "a", ""), (14_000, "a", ""), (16_000, "a", ""), (18_000, "a", "a")]);
+    }
+}
