@@ -85,6 +85,7 @@ async fn measure(port: u16, consoles: usize, window: Duration) -> Outcome<Figure
     let (before, started) = (published(port).await?, Instant::now());
     let open = try_join_all(PAGES[..consoles].iter().map(|(_, path)| keep_open(port, path)));
     timeout(window, open).await.ok().transpose()?;
+    // tidy: the measurement window
     sleep(window.saturating_sub(started.elapsed())).await;
     figures.insert(0, (EVENTS_PER_SECOND, (published(port).await? - before) / started.elapsed().as_secs_f64()));
     Ok(figures)
@@ -95,6 +96,7 @@ async fn keep_open(port: u16, path: &str) -> Outcome {
     loop {
         let page = get(port, path).await?;
         let interval = page.split_once("data-refresh=\"").and_then(|(_, rest)| rest.split('"').next());
+        // tidy: the refresh interval of a browser
         sleep(Duration::from_millis(interval.ok_or("the page does not refresh")?.parse()?)).await;
     }
 }
