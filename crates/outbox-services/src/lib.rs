@@ -11,8 +11,10 @@
 //! A server ends with its launcher's `Drop`; should the whole process be killed, its [`process::Guard`] ends it.
 
 pub mod browser;
+pub mod debezium;
 pub mod drivers;
 pub mod install;
+mod java;
 pub mod kafka;
 mod ledger;
 pub mod nats;

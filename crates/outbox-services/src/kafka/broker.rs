@@ -7,9 +7,9 @@ use std::process::Child;
 use std::time::Duration;
 
 use super::config::{Membership, Ports};
-use super::{Options, admin, find, java};
+use super::{Options, admin, find};
 use crate::process::{Guard, Identity, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
-use crate::{Result, ServiceError};
+use crate::{Result, ServiceError, java};
 
 /// A start takes about 3 s on an idle machine.
 const START_LIMIT: Duration = Duration::from_secs(120);

@@ -1,8 +1,8 @@
 //! Broker options and the `server.properties` generated from them.
 
 use super::Security;
-use super::java::Profile;
 use crate::Result;
+use crate::java::Profile;
 use crate::process::free_port;
 
 /// How a broker is started.

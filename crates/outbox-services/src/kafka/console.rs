@@ -1,7 +1,7 @@
 //! Reads records with Kafka's console consumer, which is independent of the Rust client under test.
 
-use super::java::{self, Profile};
 use super::{find, record_count};
+use crate::java::{self, Profile};
 use crate::process::run;
 use crate::{Result, ServiceError};
 

@@ -2,12 +2,10 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use super::java::{Profile, class_archive};
 use super::{Kafka, Options, URL_VARIABLE};
-use crate::install::{base_dir, fresh, make_base_dir, part_of, publish, remove};
-use crate::process::run;
+use crate::install::{base_dir, part_of, publish};
+use crate::java::{self, Profile, class_archive};
 use crate::{Result, ServiceError};
 
 /// The version that is downloaded.
@@ -15,8 +13,6 @@ pub const VERSION: &str = "4.4.0";
 
 /// Selects another Kafka installation: a directory with the JAR files in `libs`.
 pub const HOME_VARIABLE: &str = "OUTBOX_TEST_KAFKA_HOME";
-
-const MAVEN_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
 
 /// Returns the installation named by [`HOME_VARIABLE`], or else the downloaded one.
 ///
@@ -39,13 +35,9 @@ pub fn download(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     if let Ok(home) = find() {
         return Ok(home);
     }
-    make_base_dir()?;
     let home = download_dir();
     progress(&format!("Apache Kafka {VERSION}: downloading with Maven (about 45 MB)"));
-    let work = fresh(&part_of(&home))?;
-    let fetched = fetch_jars(&work).and_then(|()| publish(&work, &home));
-    remove(&work)?;
-    fetched.map_err(|error| {
+    java::download(&home, include_str!("pom.xml"), &format!("kafka.version={VERSION}")).map_err(|error| {
         ServiceError::new(format!("Kafka could not be downloaded (install Maven and Java 17 or newer): {error}"))
     })?;
     if let Err(error) = archive_classes(&home) {
@@ -56,16 +48,6 @@ pub fn download(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 
 fn download_dir() -> PathBuf {
     base_dir().join(format!("kafka-{VERSION}"))
-}
-
-fn fetch_jars(dir: &Path) -> Result<()> {
-    fs::write(dir.join("pom.xml"), include_str!("pom.xml"))
-        .map_err(|error| ServiceError::while_doing("can't write pom.xml", error))?;
-    run(Command::new("mvn")
-        .args(["--batch-mode", "--quiet", MAVEN_GOAL, "-DoutputDirectory=libs", "-DincludeScope=runtime"])
-        .arg(format!("-Dkafka.version={VERSION}"))
-        .current_dir(dir))
-    .map(drop)
 }
 
 /// Runs a broker once to record a class data sharing archive, which halves the CPU time of later starts.

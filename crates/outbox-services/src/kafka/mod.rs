@@ -8,7 +8,6 @@ mod broker;
 mod config;
 mod console;
 pub(crate) mod download;
-mod java;
 mod security;
 mod shared;
 

@@ -1,11 +1,18 @@
-//! JVM command lines for the broker and Kafka's tools.
+//! Maven downloads and JVM command lines for Kafka and Debezium.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use crate::install::{fresh, make_base_dir, part_of, publish, remove};
+use crate::process::run;
+use crate::{Result, ServiceError};
+
+const MAVEN_GOAL: &str = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies";
+
 /// How the JVM is tuned.
 #[derive(Debug, Clone, Default)]
-pub(super) enum Profile {
+pub(crate) enum Profile {
     /// Minimal start-up cost: C1 compiler only and a small heap.
     #[default]
     FastStart,
@@ -15,14 +22,33 @@ pub(super) enum Profile {
     Throughput,
 }
 
-pub(super) fn class_archive(home: &Path) -> PathBuf {
+/// Creates `home` with the dependencies of `pom` in `libs`. `property` is a Maven property, as `name=value`.
+pub(crate) fn download(home: &Path, pom: &str, property: &str) -> Result<()> {
+    make_base_dir()?;
+    let work = fresh(&part_of(home))?;
+    fs::write(work.join("pom.xml"), pom).map_err(|error| ServiceError::while_doing("can't write pom.xml", error))?;
+    let fetched = run(Command::new("mvn")
+        .args(["--batch-mode", "--quiet", MAVEN_GOAL, "-DoutputDirectory=libs", "-DincludeScope=runtime"])
+        .arg(format!("-D{property}"))
+        .current_dir(&work))
+    .and_then(|_| publish(&work, home));
+    remove(&work)?;
+    fetched
+}
+
+/// A JDK program, from `JAVA_HOME` or else `PATH`.
+pub(crate) fn tool(name: &str) -> Command {
+    let path = std::env::var_os("JAVA_HOME").map(|jdk| PathBuf::from(jdk).join("bin").join(name));
+    Command::new(path.filter(|path| path.is_file()).unwrap_or_else(|| PathBuf::from(name)))
+}
+
+pub(crate) fn class_archive(home: &Path) -> PathBuf {
     home.join("classes.jsa")
 }
 
 /// Builds a command that runs `main_class` from the installation at `home`, in the working directory `dir`.
-pub(super) fn command(home: &Path, dir: &Path, profile: &Profile, main_class: &str) -> Command {
-    let java = std::env::var_os("JAVA_HOME").map(|jdk| PathBuf::from(jdk).join("bin/java"));
-    let mut command = Command::new(java.filter(|java| java.is_file()).unwrap_or_else(|| PathBuf::from("java")));
+pub(crate) fn command(home: &Path, dir: &Path, profile: &Profile, main_class: &str) -> Command {
+    let mut command = tool("java");
     match profile {
         Profile::Throughput => command.args(["-Xms1g", "-Xmx1g"]),
         Profile::FastStart | Profile::RecordClasses(_) => {

@@ -1,0 +1,131 @@
+//! The JVM that runs connectors.
+
+use std::fs::{self, File};
+use std::path::{Path, PathBuf};
+use std::process::{Child, ChildStdout, Stdio};
+use std::time::Duration;
+
+use super::connector::Connector;
+use crate::install::base_dir;
+use crate::java::{self, Profile};
+use crate::process::{Guard, Identity, free_port, log_tail, private_dir, run, spawn_server};
+use crate::{Result, ServiceError};
+
+/// The version that is downloaded on first use.
+pub const VERSION: &str = "3.6.3.Final";
+
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
+const LOG_FILE: &str = "log";
+
+/// The heap is fixed because the default grows with the machine's memory. Most objects live for one batch.
+const EMBEDDED_JVM_OPTIONS: [&str; 5] =
+    ["-Xms384m", "-Xmx384m", "-Xmn256m", "-XX:+UseParallelGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"];
+
+/// A Debezium process. `Drop` kills it and removes its directory.
+#[derive(Debug)]
+pub struct Debezium {
+    child: Child,
+    process: Identity,
+    dir: PathBuf,
+    _guard: Guard,
+}
+
+impl Debezium {
+    /// Starts a standalone Kafka Connect worker that publishes to `brokers`, without waiting for it to connect.
+    ///
+    /// # Errors
+    /// When Debezium cannot be downloaded or Java cannot be started.
+    pub fn start_connect(brokers: &str, connectors: &[Connector]) -> Result<Self> {
+        Self::start(|home, dir| {
+            let (defaults, port) = (include_str!("worker.properties"), free_port()?);
+            let worker = format!("{defaults}bootstrap.servers={brokers}\nlisteners=http://127.0.0.1:{port}\n");
+            let main_class = "org.apache.kafka.connect.cli.ConnectStandalone";
+            let mut command = java::command(home, dir, &Profile::FastStart, main_class);
+            command.arg(write(dir, "worker.properties", &worker)?);
+            for (index, connector) in connectors.iter().enumerate() {
+                command.arg(write(dir, &format!("connector-{index}.properties"), &connector.properties)?);
+            }
+            spawn_server(&mut command, &dir.join(LOG_FILE))
+        })
+    }
+
+    /// Starts the embedded engine, which writes one line per event to the returned pipe.
+    ///
+    /// # Errors
+    /// When Debezium cannot be downloaded or no JDK is installed.
+    pub fn start_embedded(connector: Connector) -> Result<(Self, ChildStdout)> {
+        let connector = connector.with("offset.storage.file.filename", "offsets");
+        let mut debezium = Self::start(|home, dir| {
+            let class_path = format!("{}/libs/*:{}", home.display(), dir.display());
+            let source = write(dir, "PrintEvents.java", include_str!("PrintEvents.java"))?;
+            run(java::tool("javac").args(["-Xlint:all", "-Werror", "-cp", &class_path]).arg(source))?;
+            let mut command = java::tool("java");
+            command.args(EMBEDDED_JVM_OPTIONS).args(["-cp", &class_path, "PrintEvents"]).current_dir(dir);
+            command.arg(write(dir, "connector.properties", &connector.properties)?);
+            File::create(dir.join(LOG_FILE))
+                .and_then(|log| command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn())
+                .map_err(|error| ServiceError::while_doing("can't start Java", error))
+        })?;
+        let output = debezium.child.stdout.take().ok_or_else(|| ServiceError::new("Debezium has no output pipe"))?;
+        Ok((debezium, output))
+    }
+
+    fn start(spawn: impl FnOnce(&Path, &Path) -> Result<Child>) -> Result<Self> {
+        let home = install()?;
+        let dir = private_dir("outbox-debezium")?;
+        let mut guard = Guard::new(&dir)?;
+        let child = spawn(&home, &dir)?;
+        let exited = || ServiceError::new(format!("Debezium exited at start-up: {}", log_tail(&dir.join(LOG_FILE))));
+        let process = Identity::of(child.id()).ok_or_else(exited)?;
+        guard.watch(&process)?;
+        Ok(Self { child, process, dir, _guard: guard })
+    }
+
+    /// The JVM's process.
+    #[must_use]
+    pub fn process(&self) -> &Identity {
+        &self.process
+    }
+
+    /// The warnings and errors logged so far.
+    #[must_use]
+    pub fn log(&self) -> String {
+        fs::read_to_string(self.dir.join(LOG_FILE)).unwrap_or_else(|error| format!("can't read the log: {error}"))
+    }
+
+    /// Sends `SIGTERM` and waits for the process to exit. Kafka Connect commits its offsets first.
+    ///
+    /// # Errors
+    /// When it is still running after two minutes.
+    pub fn stop(self) -> Result<()> {
+        self.process.signal("TERM")?;
+        self.process.wait_gone(STOP_TIMEOUT)
+    }
+}
+
+impl Drop for Debezium {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            eprintln!("Debezium's log:\n{}", self.log());
+        }
+        if let Err(error) = self.child.kill().and_then(|()| self.child.wait()) {
+            eprintln!("can't kill Debezium: {error}");
+        }
+    }
+}
+
+fn install() -> Result<PathBuf> {
+    let home = base_dir().join(format!("debezium-{VERSION}"));
+    if !home.is_dir() {
+        java::download(&home, include_str!("pom.xml"), &format!("release={VERSION}")).map_err(|error| {
+            ServiceError::while_doing("can't download Debezium (install Maven and JDK 17 or newer)", error)
+        })?;
+    }
+    Ok(home)
+}
+
+fn write(dir: &Path, name: &str, text: &str) -> Result<PathBuf> {
+    let path = dir.join(name);
+    fs::write(&path, text).map_err(|error| ServiceError::while_doing(&format!("can't write {name}"), error))?;
+    Ok(path)
+}
