@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `src/bin/axum-service.rs` | A web service with a derived event and an embedded relay |
 //! | `src/orders.rs` | Business code that writes data and its event in one transaction |
+//! | `src/legacy_outbox.rs` | The same service with a Debezium outbox table, for change data capture |
 //! | `src/bin/custom-relay.rs` | A custom relay binary for any broker |
 //! | `src/bin/idempotent-consumer.rs` | A consumer that ignores duplicate deliveries |
 //! | `src/bin/modular-monolith.rs` | In-process event handling without a broker |
@@ -32,5 +33,6 @@ mod embedding {}
 mod writing_events {}
 
 pub mod consumer;
+pub mod legacy_outbox;
 pub mod orders;
 pub mod writers;

@@ -71,12 +71,17 @@ pub async fn add_item(
     order: i64,
     cents: i64,
 ) -> Result<(EventId, ItemAdded), OrderError> {
+    let added = update_order(tx, order, cents).await?;
+    let event = outbox.in_transaction(tx).enqueue(&added).await?;
+    Ok((event, added))
+}
+
+/// Creates or updates the order, which locks its row.
+pub(crate) async fn update_order(conn: &mut PgConnection, order: i64, cents: i64) -> Result<ItemAdded, OrderError> {
     let sql = "INSERT INTO orders (id, total_cents) VALUES ($1, $2)
                ON CONFLICT (id) DO UPDATE
                SET version = orders.version + 1, total_cents = orders.total_cents + excluded.total_cents
                RETURNING version, total_cents";
-    let (version, total_cents) = sqlx::query_as(sql).bind(order).bind(cents).fetch_one(&mut **tx).await?;
-    let added = ItemAdded { order, version, total_cents };
-    let event = outbox.in_transaction(tx).enqueue(&added).await?;
-    Ok((event, added))
+    let (version, total_cents) = sqlx::query_as(sql).bind(order).bind(cents).fetch_one(conn).await?;
+    Ok(ItemAdded { order, version, total_cents })
 }

@@ -14,6 +14,7 @@ use outbox_pg::Outbox;
 use sqlx::PgPool;
 use tokio::task::JoinSet;
 
+use crate::legacy_outbox;
 use crate::orders::{OrderError, add_item};
 
 /// The percentage of transactions that roll back.
@@ -39,6 +40,15 @@ pub struct Load {
     pub orders: i64,
     /// Seeds each writer's actions. Their interleaving remains nondeterministic.
     pub seed: u64,
+}
+
+/// The table that writers insert events into.
+#[derive(Debug, Clone, Copy)]
+pub enum Table {
+    /// `outbox.events`.
+    Events,
+    /// The table of [`legacy_outbox`].
+    Legacy,
 }
 
 /// An event whose transaction was committed.
@@ -73,13 +83,26 @@ pub struct Journal {
 /// # Cancel safety
 /// Dropping the future stops the writers. Do not reuse the pool afterwards: it may hold open transactions.
 pub async fn run(pool: PgPool, load: Load, committed: Arc<AtomicUsize>) -> Result<Journal, OrderError> {
+    run_on(Table::Events, pool, load, committed).await
+}
+
+/// Like [`run`], with a choice of table.
+///
+/// # Errors
+/// As for [`run`].
+pub async fn run_on(
+    table: Table,
+    pool: PgPool,
+    load: Load,
+    committed: Arc<AtomicUsize>,
+) -> Result<Journal, OrderError> {
     // Writers claim one event at a time, so a paused writer does not hold up the remaining work.
     let to_do = Arc::new(AtomicUsize::new(load.events));
     let mut writers = JoinSet::new();
     for number in 0..load.writers {
         let seed = load.seed.wrapping_mul(1_000_003).wrapping_add(number as u64);
         let rng = Rng::with_seed(seed);
-        writers.spawn(write(pool.clone(), rng, load.orders, Arc::clone(&to_do), Arc::clone(&committed)));
+        writers.spawn(write(table, pool.clone(), rng, load.orders, Arc::clone(&to_do), Arc::clone(&committed)));
     }
     let mut all = Journal::default();
     while let Some(ended) = writers.join_next().await {
@@ -95,6 +118,7 @@ pub async fn run(pool: PgPool, load: Load, committed: Arc<AtomicUsize>) -> Resul
 }
 
 async fn write(
+    table: Table,
     pool: PgPool,
     mut rng: Rng,
     orders: i64,
@@ -114,7 +138,10 @@ async fn write(
 
         let began_at = Instant::now();
         let mut tx = pool.begin().await?;
-        let (event, added) = add_item(&mut tx, &outbox, order, cents).await?;
+        let (event, added) = match table {
+            Table::Events => add_item(&mut tx, &outbox, order, cents).await?,
+            Table::Legacy => legacy_outbox::add_item(&mut tx, order, cents).await?,
+        };
         tokio::time::sleep(Duration::from_millis(pause)).await;
         if keep {
             tx.commit().await?;

@@ -2,7 +2,7 @@
 
 use crate::Outcome;
 use crate::cargo::{bin_dir, cargo, must};
-use crate::servers::{Broker, Purpose, Servers};
+use crate::servers::{Broker, Purpose, Servers, find_postgres};
 use crate::test::lead_to_binaries;
 
 /// Each broker of the demo but standard output, which needs none: its name, which is also its feature, and its server.
@@ -28,6 +28,10 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
         Servers::default()
     } else {
         println!("== services");
+        if arguments.iter().any(|argument| argument == "--capture") {
+            // The demo starts its own server, even if a URL names another.
+            find_postgres(None)?;
+        }
         Servers::acquire(Purpose::Demo, None, &servers(arguments))?
     };
     println!("== demo");

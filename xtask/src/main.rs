@@ -23,7 +23,7 @@ use std::process::ExitCode;
 const HELP: &str = "\
 cargo xtask <command>
 
-  demo [--broker stdout|rabbitmq|nats|sqs|kafka|webhook] [--ui] [...]
+  demo [--broker stdout|rabbitmq|nats|sqs|kafka|webhook] [--capture] [--ui] [...]
                                            start the required services and run the demo
   test [--full] [--pg MAJOR] [--relays N] [nextest arguments]
                                            run all tests against real services; --relays sets relays per test

@@ -184,12 +184,15 @@ fn take_kafka() -> Outcome<Taken> {
 
 /// Starts PostgreSQL, after downloading it where it is absent.
 pub(crate) fn start_postgres(major: Option<u32>) -> Outcome<Postgres> {
-    let binaries = match Binaries::find(major) {
-        Ok(found) => found,
-        Err(_) => Binaries::in_dir(&download_postgres(major.unwrap_or(DOWNLOADED_POSTGRES))?).map_err(text)?,
-    };
+    let binaries = find_postgres(major)?;
     println!("PostgreSQL: starting version {} from {}", binaries.major, binaries.dir.display());
     Postgres::start(Options::default().with_major(binaries.major)).map_err(text)
+}
+
+/// Locates PostgreSQL's binaries, downloading them if necessary.
+pub(crate) fn find_postgres(major: Option<u32>) -> Outcome<Binaries> {
+    Binaries::find(major)
+        .or_else(|_| Binaries::in_dir(&download_postgres(major.unwrap_or(DOWNLOADED_POSTGRES))?).map_err(text))
 }
 
 /// Downloads one version of PostgreSQL if it is not there yet.

@@ -32,6 +32,10 @@ pub(crate) struct Args {
     pub(crate) custom_relay: bool,
 
     /// Keeps running with steady traffic and a few failures, and prints the address of the web console
-    #[arg(long, conflicts_with_all = ["broker", "events", "kill", "custom_relay"])]
+    #[arg(long, conflicts_with_all = ["broker", "events", "kill", "custom_relay", "capture"])]
     pub(crate) ui: bool,
+
+    /// Writes to a Debezium outbox table and captures it from the write-ahead log; starts its own PostgreSQL
+    #[arg(long, conflicts_with = "custom_relay")]
+    pub(crate) capture: bool,
 }

@@ -14,11 +14,12 @@ use std::time::{Duration, Instant};
 
 use clap::Parser as _;
 use outbox_examples::consumer::{Arrivals, Destination, Failure};
+use outbox_examples::legacy_outbox;
 use outbox_examples::orders::create_table;
-use outbox_examples::writers::{self, Journal, Load};
-use outbox_testkit::services::postgres;
-use sqlx::PgPool;
+use outbox_examples::writers::{self, Journal, Load, Table};
+use outbox_testkit::services::postgres::{self, Options, Postgres};
 use sqlx::postgres::PgPoolOptions;
+use sqlx::{Connection as _, PgConnection, PgPool};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinHandle;
 
@@ -53,14 +54,22 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<bool, Failure> {
     let started = Instant::now();
-    // Dropped last, after everything that uses it has ended.
-    let database = postgres::test_database("demo")?;
-    say(started, &format!("database {}", database.name));
+    // Dropped last, after everything that uses them has ended.
+    let (server, database);
+    let url = if args.capture {
+        server = Postgres::start(Options::default().with_setting("wal_level", "logical"))?;
+        say(started, "PostgreSQL started with wal_level = logical");
+        server.url()
+    } else {
+        database = postgres::test_database("demo")?;
+        say(started, &format!("database {}", database.name));
+        database.url.clone()
+    };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
     runtime.block_on(async {
         let mut terminate = signal(SignalKind::terminate())?;
         let stopped = tokio::select! {
-            outcome = with_broker(args, &database.url, started) => return outcome,
+            outcome = with_broker(args, &url, started) => return outcome,
             interrupted = tokio::signal::ctrl_c() => { interrupted?; "interrupted" }
             _ = terminate.recv() => "asked to stop",
         };
@@ -100,6 +109,12 @@ async fn demo(
     let arrivals = Arrivals::default();
     let mut relay = Relay::prepare(database, &target, args.custom_relay, arrivals.clone()).await?;
     say(started, "migrated");
+    if args.capture {
+        let mut conn = PgConnection::connect(database).await?;
+        legacy_outbox::create_table(&mut conn).await?;
+        relay.enable_capture(&mut conn).await?;
+        say(started, "capturing public.outboxevent; writers delete each row right after inserting it");
+    }
     let outcome = watch(args, database, destination, &arrivals, &mut relay, started).await;
     match outcome {
         Ok(seen) => {
@@ -134,7 +149,8 @@ async fn watch(
     let load = Load { events, writers: WRITERS, orders: ORDERS, seed: args.seed };
     let committed = Arc::new(AtomicUsize::new(0));
     say(started, &format!("{WRITERS} writers over {ORDERS} orders, {events} events"));
-    let writers = tokio::spawn(writers::run(pool.clone(), load, Arc::clone(&committed)));
+    let table = if args.capture { Table::Legacy } else { Table::Events };
+    let writers = tokio::spawn(writers::run_on(table, pool.clone(), load, Arc::clone(&committed)));
     let mut crowd = Crowd { writers, committed, arrivals, relay, consumer, kills: 0 };
     let journal = crowd.until_all_arrived(events, usize::from(args.kill), started).await?;
     let (kills, consumer) = (crowd.kills, crowd.consumer.take());

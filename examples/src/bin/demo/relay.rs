@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use outbox_examples::consumer::{Arrivals, Failure, read_lines};
 use outbox_testkit::services::process::{Guard, Identity, private_dir};
+use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
 
@@ -21,6 +22,16 @@ const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// How much of the relay's log is shown on failure.
 const LOG_LINES: usize = 20;
+
+const CONFIG_FILE: &str = "outbox.toml";
+
+const CAPTURE: &str = r#"
+[capture]
+slot = "demo"
+
+[[capture.table]]
+name = "public.outboxevent"
+"#;
 
 /// A relay that may be running. Dropping it kills the process and removes its directory.
 pub(crate) struct Relay {
@@ -73,19 +84,23 @@ impl Relay {
     pub(crate) async fn with_config(toml: &str, arrivals: Arrivals) -> Result<Self, Failure> {
         let dir = private_dir("outbox-demo")?;
         let guard = Guard::new(&dir)?;
-        let config = dir.join("outbox.toml");
+        let config = dir.join(CONFIG_FILE);
         // The file may contain passwords.
         let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(&config)?;
         file.write_all(toml.as_bytes())?;
+        call(&config, &["migrate", "up"]).await?;
         let config = config.display().to_string();
-        let program = outbox_relay()?;
-        let migrated = Command::new(&program).args(["migrate", "up", "--config", &config]).output().await?;
-        if !migrated.status.success() {
-            return Err(format!("the migration failed: {}", String::from_utf8_lossy(&migrated.stderr)).into());
-        }
         let arguments = ["run", "--config", &config].map(str::to_owned).to_vec();
-        let launch = Launch { program, arguments, reads_stdout: false };
+        let launch = Launch { program: outbox_relay()?, arguments, reads_stdout: false };
         Ok(Self { running: None, launch, arrivals, dir, guard })
+    }
+
+    /// Configures capture of `public.outboxevent`, and creates the publication and the slot.
+    pub(crate) async fn enable_capture(&self, conn: &mut PgConnection) -> Result<(), Failure> {
+        let config = self.dir.join(CONFIG_FILE);
+        std::fs::OpenOptions::new().append(true).open(&config)?.write_all(CAPTURE.as_bytes())?;
+        sqlx::raw_sql(AssertSqlSafe(call(&config, &["wal", "sql"]).await?)).execute(conn).await?;
+        call(&config, &["wal", "init"]).await.map(drop)
     }
 
     /// Starts the process.
@@ -151,6 +166,15 @@ impl Relay {
     fn log(&self) -> PathBuf {
         self.dir.join("relay.log")
     }
+}
+
+/// Runs a command of `outbox-relay` and returns its standard output.
+async fn call(config: &Path, arguments: &[&str]) -> Result<String, Failure> {
+    let output = Command::new(outbox_relay()?).args(arguments).arg("--config").arg(config).output().await?;
+    if !output.status.success() {
+        return Err(format!("`{}` failed: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr)).into());
+    }
+    Ok(String::from_utf8(output.stdout)?)
 }
 
 async fn read_to_end(running: Running) -> Result<(), Failure> {
