@@ -135,6 +135,9 @@ pub struct KafkaConfig {
     /// An event whose header of this name is `true` is sent as a tombstone: a record with a null value, which deletes its key
     /// from a compacted topic. Default `None`: no tombstones.
     pub tombstone_header: Option<String>,
+    /// If an event has a header of this name, its value replaces the event ID in the record's `id` header. This preserves
+    /// source IDs that are not UUIDs. Requires [`Format::Debezium`]. Default `None`.
+    pub id_header: Option<String>,
     /// Serialization of the record key. Changing it moves aggregates to other partitions. Default `string`.
     pub key_converter: Converter,
     /// Serialization of the record value. The JSON converters require [`Format::Debezium`]. Default `string`.
@@ -166,6 +169,7 @@ impl Default for KafkaConfig {
             aws_region: None,
             format: Format::default(),
             tombstone_header: None,
+            id_header: None,
             key_converter: Converter::default(),
             value_converter: Converter::default(),
         }
@@ -326,6 +330,13 @@ impl KafkaConfig {
         self
     }
 
+    /// Sets the header whose value is sent as the `id` header.
+    #[must_use]
+    pub fn with_id_header(mut self, name: impl Into<String>) -> Self {
+        self.id_header = Some(name.into());
+        self
+    }
+
     /// Sets the serialization of the record key.
     #[must_use]
     pub const fn with_key_converter(mut self, converter: Converter) -> Self {
@@ -368,8 +379,10 @@ impl KafkaConfig {
             "max_message_bytes",
             format!("must be 2KiB to 256MiB, got {} bytes", self.max_message_bytes),
         );
-        let convertible = self.value_converter == Converter::String || self.format == Format::Debezium;
-        need(convertible, "value_converter", "requires the `debezium` format".to_owned());
+        let is_converted = self.value_converter != Converter::String;
+        for (field, is_set) in [("value_converter", is_converted), ("id_header", self.id_header.is_some())] {
+            need(!is_set || self.format == Format::Debezium, field, "requires the `debezium` format".to_owned());
+        }
         let template = topic::parse(&self.topic);
         if let Err(problem) = &template {
             need(false, "topic", problem.clone());

@@ -39,6 +39,11 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
             "the payload has {bytes} bytes, max_message_bytes ({max}) leaves {max_payload} for it"
         )));
     }
+    if let Some(source_id) = config.id_header.as_deref().and_then(|name| event.header(name))
+        && let Some((_, id)) = message.system.iter_mut().find(|(name, _)| name == "id")
+    {
+        *id = source_id.into();
+    }
     let system = message.system.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
     let headers: krafka::Headers = system
         .chain([("content-type", message.content_type.as_ref())])

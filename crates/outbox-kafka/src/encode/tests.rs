@@ -1,6 +1,7 @@
 use std::time::{Duration, SystemTime};
 
 use outbox_core::wire::FORMATS;
+use outbox_core::wire::Format;
 use outbox_core::{ErrorKind, EventId, Headers, NewEvent, Payload};
 use outbox_testkit::golden;
 
@@ -152,4 +153,18 @@ fn tombstone_needs_both_the_setting_and_the_header() {
         let record = encode(&event, &template, config).unwrap();
         assert_eq!((record.value.is_none(), record.key), (is_tombstone, Some("42".into())));
     }
+}
+
+#[test]
+fn id_header_replaces_the_event_id_only_if_configured_and_present() {
+    let (template, disabled) = (topic::parse("orders").unwrap(), config().with_format(Format::Debezium));
+    let (enabled, uuid) = (disabled.clone().with_id_header("outbox-id"), event().event_id.to_string());
+    for (config, header, id) in
+        [(&enabled, "outbox-id", "7"), (&enabled, "other", &uuid), (&disabled, "outbox-id", &uuid)]
+    {
+        let event = event().with_headers(Headers::from([(header.into(), "7".into())]));
+        let record = encode(&event, &template, config).unwrap();
+        assert_eq!(record.headers[0], ("id".to_owned(), Some(id.to_owned().into())));
+    }
+    assert_eq!(enabled.with_format(Format::Plain).check_publishing().unwrap_err()[0].field, "id_header");
 }

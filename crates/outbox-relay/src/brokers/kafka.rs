@@ -46,6 +46,13 @@ const KEYS: &[Key] = &[
     ),
     key(
         KAFKA,
+        "id_header",
+        Kind::Text,
+        Default::Absent("none"),
+        "Name of a header, such as `outbox-id`, whose value replaces the event ID in the `id` header. Requires the `debezium` format.",
+    ),
+    key(
+        KAFKA,
         "tombstone_header",
         Kind::Text,
         Default::Absent("no tombstones"),
