@@ -135,3 +135,39 @@ groups:
           runbook: docs/operations/OutboxGaugesMissing.md
           summary: Outbox database gauges are missing
           description: Backlog alerts cannot fire. Check the relay log and /readyz for database errors.
+
+      - alert: OutboxCaptureHalted
+        expr: max by (job) (outbox_capture_halted) == 1
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxCaptureHalted.md
+          summary: Change data capture is halted
+          description: Events may be missing. /readyz and `outbox-relay wal status` give the reason.
+
+      - alert: OutboxCaptureStopped
+        expr: max by (job) (outbox_wal_slot_active) == 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxCaptureStopped.md
+          summary: No relay is reading the capture slot
+          description: Events are waiting and WAL is accumulating. Run `outbox-relay check --connect`.
+
+      - alert: OutboxSlotAtRisk
+        expr: min by (job) (outbox_wal_safe_bytes) * 3 < max by (job) (outbox_wal_retained_bytes)
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxSlotAtRisk.md
+          summary: The capture slot is close to max_slot_wal_keep_size
+          description: Events can be lost if the slot is invalidated. Raise the limit.
+
+      - alert: OutboxWalRetained
+        expr: max by (job) (outbox_wal_retained_bytes) > 5 * 1024^3
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxWalRetained.md
+          summary: "The capture slot retains {{ $value | humanize1024 }}B of WAL"
+          description: The database disk can fill up. Run `outbox-relay wal status`.

@@ -109,3 +109,24 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 15m
         exp_samples: [{ labels: '{alertname="OutboxGaugesMissing"}', value: 1 }]
+
+  - name: each capture problem raises only its own alert
+    interval: 15s
+    input_series:
+      - { series: 'outbox_capture_halted{job="healthy",instance="a",route="*"}', values: '0x80' }
+      - { series: 'outbox_wal_slot_active{job="healthy",instance="a",route="*"}', values: '1x80' }
+      - { series: 'outbox_wal_retained_bytes{job="healthy",instance="a",route="*"}', values: '100000000x80' }
+      - { series: 'outbox_wal_safe_bytes{job="healthy",instance="a",route="*"}', values: '900000000x80' }
+      - { series: 'outbox_capture_halted{job="halted",instance="a",route="*"}', values: '1x80' }
+      - { series: 'outbox_wal_slot_active{job="stopped",instance="a",route="*"}', values: '0x80' }
+      - { series: 'outbox_wal_retained_bytes{job="limited",instance="a",route="*"}', values: '800000000x80' }
+      - { series: 'outbox_wal_safe_bytes{job="limited",instance="a",route="*"}', values: '200000000x80' }
+      - { series: 'outbox_wal_retained_bytes{job="unlimited",instance="a",route="*"}', values: '6000000000x80' }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - { labels: '{alertname="OutboxCaptureHalted",job="halted"}', value: 1 }
+          - { labels: '{alertname="OutboxCaptureStopped",job="stopped"}', value: 1 }
+          - { labels: '{alertname="OutboxSlotAtRisk",job="limited"}', value: 1 }
+          - { labels: '{alertname="OutboxWalRetained",job="unlimited"}', value: 1 }
