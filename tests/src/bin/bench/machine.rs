@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::Outcome;
 use crate::report::{EVENTS_PER_SECOND, Figures, Measure};
 
-const CPU_HERE: Measure = Measure::new("cpu_us_per_event", "client CPU, µs/event");
+pub(crate) const CPU_HERE: Measure = Measure::new("cpu_us_per_event", "client CPU, µs/event");
 pub(crate) const CPU_POSTGRES: Measure = Measure::new("postgres_cpu_us_per_event", "PostgreSQL CPU, µs/event");
 pub(crate) const CPU_BROKER: Measure = Measure::new("broker_cpu_us_per_event", "broker CPU, µs/event");
 

@@ -7,6 +7,7 @@
 mod backlog;
 mod baselines;
 mod brokers;
+mod capture;
 mod chart;
 mod console;
 mod defaults;
@@ -63,6 +64,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "held-snapshot",
         about: "throughput while a long-lived snapshot blocks vacuum",
         run: |settings, servers| Box::pin(held_snapshot::run(settings, servers)),
+    },
+    Scenario {
+        name: "capture",
+        about: "change data capture and direct inserts against Debezium; needs a JDK and Maven",
+        run: |settings, _| Box::pin(capture::run(settings)),
     },
     Scenario {
         name: "webhook",

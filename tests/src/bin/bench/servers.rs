@@ -41,18 +41,11 @@ impl Servers {
             return Ok(url);
         }
         let start = || {
-            let mut options = match Binaries::find(None) {
-                Ok(binaries) => Options::default().with_major(binaries.major),
-                Err(_) => {
-                    let newest = *install::POSTGRES_MAJORS.end();
-                    install::postgres(newest, &progress)?;
-                    Options::default().with_major(newest)
-                }
-            };
+            let mut options = postgres_options()?;
             if self.statement_statistics {
                 options = options.with_setting("shared_preload_libraries", "pg_stat_statements");
             }
-            Postgres::start(options.durable().with_setting("shared_buffers", "256MB"))
+            Postgres::start(options)
         };
         Ok(started(&self.postgres, start)?.url())
     }
@@ -91,6 +84,19 @@ impl Servers {
             Sqs::start(Emulator::Fauxqs)
         })
     }
+}
+
+/// Durable settings for an installed PostgreSQL, which is downloaded if necessary.
+pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
+    let options = match Binaries::find(None) {
+        Ok(binaries) => Options::default().with_major(binaries.major),
+        Err(_) => {
+            let newest = *install::POSTGRES_MAJORS.end();
+            install::postgres(newest, &progress)?;
+            Options::default().with_major(newest)
+        }
+    };
+    Ok(options.durable().with_setting("shared_buffers", "256MB"))
 }
 
 fn started<T>(server: &OnceCell<T>, start: impl FnOnce() -> Result<T, ServiceError>) -> Outcome<&T> {
