@@ -30,6 +30,7 @@ mod consuming;
 mod cost;
 mod database_faults;
 mod deadlocks;
+mod debezium;
 mod doorbell_costs;
 mod dumps;
 mod embedding;

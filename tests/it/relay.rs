@@ -40,13 +40,14 @@ pub(crate) fn binary() -> Option<PathBuf> {
 #[derive(Debug, Clone)]
 pub(crate) struct RelayConfig {
     binary: PathBuf,
+    file: Option<PathBuf>,
     env: Vec<(String, String)>,
 }
 
 impl RelayConfig {
     /// No destination yet. `None` when there is no binary and none is required.
     pub(crate) fn new(database_url: &str) -> Option<Self> {
-        let config = Self { binary: binary()?, env: Vec::new() };
+        let config = Self { binary: binary()?, file: None, env: Vec::new() };
         let config = config.with("database.url", database_url).with("admin.listen", "127.0.0.1:0");
         // A full sweep would hide an event that was missed.
         let config = config.with("log.format", "json").with("relay.full_sweep_interval", "1h");
@@ -76,14 +77,22 @@ impl RelayConfig {
         config.with(&format!("{key}_file"), file.to_str().unwrap())
     }
 
+    /// Also reads a TOML file. Keys set with [`Self::with`] override it.
+    pub(crate) fn with_config_file(self, file: &Path) -> Self {
+        Self { file: Some(file.to_owned()), ..self }
+    }
+
     /// To an exchange.
     pub(crate) fn with_rabbitmq(self, url: &str, exchange: &str) -> Self {
         self.with("route.0.rabbitmq.url", url).with("route.0.rabbitmq.exchange", exchange)
     }
 
-    fn command(&self, arguments: &[&str], directory: &Path) -> Command {
+    pub(crate) fn command(&self, arguments: &[&str], directory: &Path) -> Command {
         let mut command = Command::new(&self.binary);
         command.args(arguments).current_dir(directory).env_clear().envs(self.env.iter().cloned()).stdin(Stdio::null());
+        if let Some(file) = &self.file {
+            command.arg("--config").arg(file);
+        }
         command
     }
 

@@ -1,0 +1,5 @@
+//! Capture compared with Debezium's outbox event router, running in Kafka Connect.
+
+mod fixture;
+mod handover;
+mod records;
