@@ -170,6 +170,8 @@ pub struct TableMapping {
     pub header_columns: BTreeMap<String, String>,
     /// Marks a NULL payload with the header `outbox-null-payload: true`, for Kafka's `tombstone_header`. Default `false`.
     pub tombstone_on_null: bool,
+    /// Like `tombstone_on_null`, but also marks blank text, as Debezium's outbox event router does. Default `false`.
+    pub tombstone_on_empty: bool,
 }
 
 impl Default for TableMapping {
@@ -186,6 +188,7 @@ impl Default for TableMapping {
             content_type: None,
             header_columns: BTreeMap::new(),
             tombstone_on_null: false,
+            tombstone_on_empty: false,
         }
     }
 }
@@ -256,6 +259,13 @@ impl TableMapping {
     #[must_use]
     pub fn with_tombstone_on_null(mut self, tombstone_on_null: bool) -> Self {
         self.tombstone_on_null = tombstone_on_null;
+        self
+    }
+
+    /// Sets [`tombstone_on_empty`](Self::tombstone_on_empty).
+    #[must_use]
+    pub fn with_tombstone_on_empty(mut self, tombstone_on_empty: bool) -> Self {
+        self.tombstone_on_empty = tombstone_on_empty;
         self
     }
 

@@ -11,6 +11,7 @@ use super::error::{CaptureError, Result};
 use super::protocol::response::Column;
 
 pub(super) const BYTEA_OID: u32 = 17;
+const BOOL_OID: u32 = 16;
 const JSON_OID: u32 = 114;
 const JSONB_OID: u32 = 3802;
 
@@ -21,13 +22,13 @@ const NULL_PAYLOAD_HEADER: &str = "outbox-null-payload";
 /// A [`TableMapping`] resolved to column indexes for one version of the table.
 pub(super) struct RowMapper<'c> {
     table: &'c TableMapping,
-    width: usize,
+    /// The type OID of each column.
+    types: Vec<u32>,
     /// Every mapped column by name.
     mapped: Vec<(&'c str, usize)>,
     event_id: usize,
     names: [usize; 3],
     payload: usize,
-    payload_type: u32,
     created_at: Option<usize>,
     headers: Option<usize>,
     content_type: Option<usize>,
@@ -43,15 +44,13 @@ impl<'c> RowMapper<'c> {
             })
         };
         let labelled = |(label, column): (&'c String, &'c String)| Ok((label.as_str(), find(column)?));
-        let payload = find(&table.payload)?;
         Ok(Self {
             table,
-            width: columns.len(),
+            types: columns.iter().map(|column| column.type_oid).collect(),
             mapped: table.columns().map(|name| labelled((name, name))).collect::<Result<_>>()?,
             event_id: find(&table.event_id)?,
             names: [find(&table.aggregate_type)?, find(&table.aggregate_id)?, find(&table.event_type)?],
-            payload,
-            payload_type: columns[payload].type_oid,
+            payload: find(&table.payload)?,
             created_at: table.created_at.as_ref().map(find).transpose()?,
             headers: table.headers.as_ref().map(find).transpose()?,
             content_type: table.content_type.as_ref().map(find).transpose()?,
@@ -61,7 +60,7 @@ impl<'c> RowMapper<'c> {
 
     /// Adds the row to `batch`, as a defect if it is not a valid event.
     pub(super) fn map(&self, row: &[Option<&str>], origin: Origin, batch: &mut Batch) -> Result<()> {
-        if row.len() != self.width {
+        if row.len() != self.types.len() {
             return Err(CaptureError::protocol("a row does not match its relation"));
         }
         let hashed = |id: &str| hashed_id(&[self.table.name.as_bytes(), b"\0", id.as_bytes()]);
@@ -85,7 +84,7 @@ impl<'c> RowMapper<'c> {
         let headers = self.headers(event.id, row)?;
         let decoded;
         let mut event = Event { headers: headers.as_deref(), ..event };
-        match (row[self.payload], self.payload_type) {
+        match (row[self.payload], self.types[self.payload]) {
             (None, _) => event.payload = Some("null"),
             (Some(json), JSON_OID | JSONB_OID) => event.payload = Some(json),
             (Some(hex), BYTEA_OID) => {
@@ -110,14 +109,30 @@ impl<'c> RowMapper<'c> {
         let stored = stored.transpose().map_err(|error| error.to_string())?.unwrap_or_default();
         let mut headers = BTreeMap::new();
         headers.extend(stored.iter().map(|(name, value)| (name.as_str(), value.as_str())));
-        headers.extend(self.header_columns.iter().filter_map(|(name, index)| Some((*name, row[*index]?))));
+        for &(name, index) in &self.header_columns {
+            let value = match (row[index], self.types[index]) {
+                (None, _) => continue,
+                (Some("t"), BOOL_OID) => "true",
+                (Some("f"), BOOL_OID) => "false",
+                (Some(text), _) => text,
+            };
+            headers.insert(name, value);
+        }
         if source_id != id.hyphenated().encode_lower(&mut Uuid::encode_buffer()) {
             headers.insert(ID_HEADER, source_id);
         }
-        if self.table.tombstone_on_null && row[self.payload].is_none() {
+        if self.is_tombstone(row[self.payload]) {
             headers.insert(NULL_PAYLOAD_HEADER, "true");
         }
         (!headers.is_empty()).then(|| serde_json::to_string(&headers)).transpose().map_err(|error| error.to_string())
+    }
+
+    fn is_tombstone(&self, payload: Option<&str>) -> bool {
+        match payload {
+            None => self.table.tombstone_on_null || self.table.tombstone_on_empty,
+            // Debezium uses Java's `String.trim`, which removes characters up to U+0020.
+            Some(text) => self.table.tombstone_on_empty && text.bytes().all(|byte| byte <= b' '),
+        }
     }
 }
 

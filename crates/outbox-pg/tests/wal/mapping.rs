@@ -78,6 +78,22 @@ async fn columns_are_mapped_whatever_the_session_defaults() {
 }
 
 #[tokio::test]
+async fn blank_payloads_and_boolean_headers_follow_debezium() {
+    let ddl = "CREATE TABLE t (id serial, aggregatetype text DEFAULT 'o', aggregateid text DEFAULT '1', type text,
+                               payload text, urgent boolean)";
+    let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+    let table = TableMapping::new("public.t").with_tombstone_on_empty(true).with_header_column("urgent", "urgent");
+    pg.config.tables = vec![table];
+    pg.init().await;
+    let _capture = pg.capture();
+    pg.sql("INSERT INTO t (type, payload, urgent) VALUES ('null', NULL, true), ('blank', ' ', NULL), ('text', ' x', false)").await;
+
+    pg.expect("null blank text").await;
+    let headers = "SELECT headers ->> 'outbox-null-payload', headers ->> 'urgent' FROM outbox.events ORDER BY id";
+    assert_eq!(pg.sql(headers).await, "true|true\ntrue|\n|false");
+}
+
+#[tokio::test]
 async fn only_transactional_messages_with_the_prefix_are_copied() {
     let Some(mut pg) = Fixture::with(logical(), "").await else { return };
     pg.config.tables.clear();

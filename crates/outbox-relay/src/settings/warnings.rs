@@ -4,11 +4,18 @@ use crate::settings::{RouteSettings, Settings};
 
 pub(crate) fn all(settings: &Settings) -> Vec<String> {
     let mut warnings = of_routes(&settings.routes);
-    let marks_nulls = settings.capture.iter().flat_map(|capture| &capture.tables).any(|table| table.tombstone_on_null);
+    let marks_nulls = settings
+        .capture
+        .iter()
+        .flat_map(|capture| &capture.tables)
+        .any(|table| table.tombstone_on_null || table.tombstone_on_empty);
     let sends_tombstones =
         |route: &RouteSettings| route.broker.text("tombstone_header").as_deref() == Some("outbox-null-payload");
     if marks_nulls && !settings.routes.iter().any(sends_tombstones) {
-        warnings.push("tombstone_on_null needs tombstone_header = \"outbox-null-payload\" on a Kafka route".to_owned());
+        warnings.push(
+            "tombstone_on_empty or tombstone_on_null needs tombstone_header = \"outbox-null-payload\" on a Kafka route"
+                .to_owned(),
+        );
     }
     warnings
 }
