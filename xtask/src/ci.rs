@@ -87,6 +87,7 @@ impl Steps {
             self.step("demo with the relay killed four times", || {
                 demo::run_built(&words("--broker rabbitmq --kill 4 --events 8000"))
             })?;
+            self.step("demo with capture", || demo::run_built(&words("--capture --kill 2 --events 2000")))?;
             self.step("tests with three relays", || test::run(&words(SHARED_BY_THREE)))?;
             for broker in ["rabbitmq", "nats"] {
                 let seeds = format!("--minutes 1 --seeds 10 --broker {broker}");
