@@ -16,6 +16,7 @@ impl Connector {
     /// # Errors
     /// When the table does not exist, the name is taken or `wal_level` is not `logical`.
     pub fn create(server: &Postgres, name: &str, table: &str) -> Result<Self> {
+        // tidy: sets up a test server, not the outbox schema
         server.psql(&format!("CREATE PUBLICATION {name} FOR TABLE {table}"))?;
         server.psql(&format!("SELECT pg_create_logical_replication_slot('{name}', 'pgoutput')"))?;
         Ok(Self { properties: include_str!("connector.properties").to_owned() }
