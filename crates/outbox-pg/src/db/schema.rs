@@ -236,12 +236,26 @@ mod tests {
         }
     }
 
+    /// The SQL files under a directory of this crate, at any depth.
+    fn sql_files(directory: &str) -> Vec<std::path::PathBuf> {
+        let (mut pending, mut files) =
+            (vec![std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(directory)], Vec::new());
+        while let Some(path) = pending.pop() {
+            if path.is_dir() {
+                pending.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
+            } else if path.extension().is_some_and(|extension| extension == "sql") {
+                files.push(path);
+            }
+        }
+        assert!(!files.is_empty(), "no SQL files in {directory}");
+        files
+    }
+
     /// Inside a literal or a dollar quote the quoted name would be data, and a quote in it the end of the literal.
     #[test]
     fn the_placeholder_stands_only_where_an_identifier_may() {
         let mut seen = 0;
-        for entry in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/src/sql")).unwrap() {
-            let path = entry.unwrap().path();
+        for path in sql_files("src") {
             let text = std::fs::read_to_string(&path).unwrap();
             let lines: Vec<&str> = text.lines().map(|line| line.split("--").next().unwrap_or(line)).collect();
             let code = lines.join("\n");
@@ -258,11 +272,8 @@ mod tests {
     /// A database in another encoding refuses a statement with a character that it lacks, also in a comment.
     #[test]
     fn statements_are_in_ascii() {
-        for directory in ["src/sql", "migrations"] {
-            for entry in std::fs::read_dir(format!("{}/{directory}", env!("CARGO_MANIFEST_DIR"))).unwrap() {
-                let path = entry.unwrap().path();
-                assert!(std::fs::read(&path).unwrap().is_ascii(), "{}", path.display());
-            }
+        for path in ["src", "migrations"].into_iter().flat_map(sql_files) {
+            assert!(std::fs::read(&path).unwrap().is_ascii(), "{}", path.display());
         }
     }
 }
