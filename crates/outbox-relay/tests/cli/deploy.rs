@@ -63,7 +63,8 @@ fn each_configuration_is_valid_with_the_secrets_of_the_script() {
 #[test]
 fn the_configuration_of_the_readme_is_valid() {
     let readme = text("../README.md");
-    let (_, config) = readme.split_once("```toml\n").unwrap();
+    let (_, config) = readme.split_once("```toml\n# outbox.toml").unwrap();
+    let (_, config) = config.split_once('\n').unwrap();
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("outbox.toml"), config.split_once("```").unwrap().0).unwrap();
     let done = relay(directory.path(), &["check"], &[], "");
