@@ -2,4 +2,8 @@
 
 #![no_main]
 
-libfuzzer_sys::fuzz_target!(|data: &[u8]| outbox_pg::wal::fuzzing::message(data));
+use libfuzzer_sys::fuzz_target;
+
+fuzz_target!(|data: &[u8]| {
+    outbox_pg::wal::fuzzing::message(data);
+});

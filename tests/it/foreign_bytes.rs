@@ -1,13 +1,12 @@
-//! The fuzzer's targets without the fuzzer: its seeds, and what a few seconds make of them. `cargo xtask fuzz` goes
-//! further, led by what an input reaches.
+//! The fuzzer's targets without the fuzzer: its seeds and a fixed set of mutations. `cargo xtask fuzz` runs the
+//! coverage-guided search.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-/// How long each target is tried with changed seeds.
-const LENGTH: Duration = Duration::from_secs(2);
+/// Mutated inputs per target.
+const MUTATIONS: usize = 2000;
 
 /// The most bytes that a change inserts or removes at once.
 const MOST_BYTES: usize = 16;
@@ -52,6 +51,8 @@ targets! {
     request "../../fuzz/targets/request.rs"
     topic "../../fuzz/targets/topic.rs"
     url "../../fuzz/targets/url.rs"
+    wal_message "../../fuzz/targets/wal_message.rs"
+    wal_stream "../../fuzz/targets/wal_stream.rs"
 }
 
 #[test]
@@ -65,21 +66,20 @@ fn every_target_is_here() {
 fn try_seeds(target: &str, run: fn(&[u8])) {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds").join(target);
     let files = fs::read_dir(directory).unwrap();
-    let seeds: Vec<Vec<u8>> = files.map(|entry| fs::read(entry.unwrap().path()).unwrap()).collect();
+    let mut seeds: Vec<Vec<u8>> = files.map(|entry| fs::read(entry.unwrap().path()).unwrap()).collect();
+    seeds.sort();
+    fastrand::seed(1);
     assert!(!seeds.is_empty(), "{target} has no seeds");
     for seed in &seeds {
         try_one(run, seed);
     }
-    let (begun, mut tried) = (Instant::now(), 0_u64);
-    while begun.elapsed() < LENGTH {
+    for _ in 0..MUTATIONS {
         let mut input = any(&seeds).clone();
         for _ in 0..fastrand::usize(1..=4) {
             change(&mut input, any(&seeds));
         }
         try_one(run, &input);
-        tried += 1;
     }
-    println!("{} seeds and {tried} changed ones", seeds.len());
 }
 
 fn any(seeds: &[Vec<u8>]) -> &Vec<u8> {

@@ -9,5 +9,4 @@ mod faults;
 mod fixture;
 mod gaps;
 mod mapping;
-mod parsers;
 mod starting;
