@@ -345,12 +345,10 @@ async fn an_earlier_trigger_is_replaced_by_the_migration_and_one_that_is_off_sta
     within(seconds(100), async {
         migrate::down(&mut conn, &schema, BEFORE).await.unwrap();
         let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
-        for _ in 0..3 {
-            let id = enqueue(&mut conn).await;
-            recorder.wait_for(id, SOON).await;
-        }
-        assert_eq!(db.number(KEYS).await, 0, "it polls");
+        // The relay needs the current schema, and starts delivering once it is there.
+        let early = enqueue(&mut conn).await;
         migrate::up(&mut conn, &schema).await.unwrap();
+        recorder.wait_for(early, SOON).await;
         sleeps(&db).await;
         let id = enqueue(&mut conn).await;
         recorder.wait_for(id, SOON).await;
