@@ -93,3 +93,18 @@ async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition
     capture.halts_with("one of its tables changed").await;
     assert!(pg.admin().accept(&Default::default()).await.unwrap_err().to_string().contains("fast is unlogged"));
 }
+
+#[tokio::test]
+async fn accept_refuses_tables_that_would_not_be_captured() {
+    let Some(pg) = Fixture::initialized().await else { return };
+    for (change, table) in [
+        (&*format!("DROP TABLE outboxevent; {TABLE}"), "outboxevent"),
+        ("CREATE TABLE child () INHERITS (outboxevent)", "child"),
+    ] {
+        pg.sql(change).await;
+        let error = pg.admin().accept(&Default::default()).await.unwrap_err().to_string();
+        assert!(error.contains(table) && error.contains("not in publication app"), "{error}");
+        pg.sql(&format!("ALTER PUBLICATION app ADD TABLE {table}")).await;
+        pg.accept().await;
+    }
+}

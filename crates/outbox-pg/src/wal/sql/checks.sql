@@ -65,8 +65,18 @@ UNION
 SELECT 'error', format('column %I of %s is mapped to created_at but is neither a timestamp nor text', col, name)
   FROM mapped WHERE is_time AND category NOT IN ('D', 'S')
 UNION
-SELECT 'mismatch', format('table %s is mapped but not in publication %I, so its rows are not captured', name, $2)
-  FROM mapped WHERE oid IS NULL AND EXISTS (TABLE publication)
+SELECT 'error', format('table %s inherits from a captured table but is not in publication %I', oid::regclass, $2)
+  FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND NOT relispartition AND oid NOT IN (SELECT oid FROM member)
+UNION
+SELECT 'error', format('table %s is mapped but not in publication %I, so its rows are not captured; run '
+                       'ALTER PUBLICATION %I ADD TABLE %I.%I', w.name, $2, $2, n.nspname, c.relname)
+  FROM mapped AS w, pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+ WHERE w.oid IS NULL AND n.nspname || '.' || c.relname = w.name AND c.relkind IN ('r', 'p') AND EXISTS (TABLE publication)
+UNION
+SELECT 'mismatch', format('table %s is mapped but does not exist', name)
+  FROM mapped
+ WHERE oid IS NULL AND NOT EXISTS (SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
+                                    WHERE n.nspname || '.' || c.relname = name AND c.relkind IN ('r', 'p'))
 UNION
 SELECT 'mismatch', format('table %s is published but not mapped; add a capture.table', name) FROM member WHERE name <> ALL ($5)
 UNION
