@@ -211,8 +211,21 @@ impl CaptureAdmin {
     /// Events within a gap are not recovered.
     ///
     /// # Errors
-    /// Fails if capture is off or a check fails.
+    /// Fails if capture is off, a check fails, or resuming would discard events that the slot still holds.
     pub async fn accept(&self, operator: &Operator) -> Result<(), CaptureError> {
+        self.resume(operator, false).await
+    }
+
+    /// Like [`accept`](Self::accept), but discards uncopied events if that is the only way to resume. Before
+    /// PostgreSQL 18, this is the case after the publication was recreated.
+    ///
+    /// # Errors
+    /// Fails if capture is off or a check fails.
+    pub async fn force_accept(&self, operator: &Operator) -> Result<(), CaptureError> {
+        self.resume(operator, true).await
+    }
+
+    async fn resume(&self, operator: &Operator, may_discard: bool) -> Result<()> {
         let Self { schema, config, .. } = self;
         config.validate()?;
         let (mut conn, mut source, before) = self.connect_exclusively(None).await?;
@@ -223,6 +236,13 @@ impl CaptureAdmin {
         require_no_errors(findings(&mut conn, schema, config, &source.sender, Severity::Warning).await?)?;
         // Before version 18, decoding fails at any change from a period without the publication.
         if before.slot_position().is_none() || (source.sender.major_version < 18 && before.publication_was_replaced()) {
+            if before.slot_position().is_some() && !may_discard {
+                return Err(CaptureError::refused(format!(
+                    "the publication was recreated, so this server needs a new slot and all events after position {} \
+                     would be lost; recover them with a backfill, or pass --force",
+                    before.stored.position.lsn
+                )));
+            }
             if before.slot.is_some() {
                 source.drop_slot(&config.slot).await?;
             }

@@ -85,7 +85,10 @@ async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition
     pg.sql(&insert("lost")).await;
     capture.halts_with("publication was dropped").await;
     pg.publish().await;
-    pg.accept().await;
+    if pg.server.binaries().major < 18 {
+        assert!(pg.admin().accept(&Default::default()).await.unwrap_err().to_string().contains("would be lost"));
+    }
+    pg.admin().force_accept(&Default::default()).await.unwrap();
     pg.sql(&insert("after")).await;
     pg.expect("after").await;
 

@@ -53,11 +53,12 @@ impl CaptureService {
         Ok(tokio::time::timeout(limit, self.admin.wait()).await.map_err(timed_out)??)
     }
 
-    pub(crate) async fn accept(&self, operator: &Operator) -> Result<()> {
+    pub(crate) async fn accept(&self, force: bool, operator: &Operator) -> Result<()> {
         if operator.reason.as_deref().is_none_or(|reason| reason.trim().is_empty()) {
             return Err(AdminError::invalid("reason", "must not be empty"));
         }
-        Ok(self.configured()?.accept(operator).await?)
+        let admin = self.configured()?;
+        Ok(if force { admin.force_accept(operator).await } else { admin.accept(operator).await }?)
     }
 
     /// With `wait`, first lets capture catch up. Returns `false` if capture was not set up.

@@ -42,6 +42,9 @@ pub(crate) enum WalCommand {
     /// Resume after a gap, a publication change or a new message prefix; missing events are not recovered
     #[command(after_help = "Example:\n  outbox-relay wal accept --reason 'added billing.outbox'")]
     Accept {
+        /// Resume even if uncopied events must be discarded
+        #[arg(long)]
+        force: bool,
         /// Reason to record in the `audit` table
         #[arg(long, value_name = "TEXT")]
         reason: String,
@@ -98,8 +101,8 @@ pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Ou
             service.wait(wait.timeout).await?;
             print(output, "capture has caught up\n", &json!({ "caught_up": true }))
         }
-        WalCommand::Accept { reason } => {
-            service.accept(&operator(Some(reason))).await?;
+        WalCommand::Accept { force, reason } => {
+            service.accept(force, &operator(Some(reason))).await?;
             print(output, "capture is on\n", &json!({ "state": "on" }))
         }
         WalCommand::Drop { force, reason, wait } => {
