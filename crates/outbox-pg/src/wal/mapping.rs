@@ -63,7 +63,11 @@ impl<'c> RowMapper<'c> {
         if row.len() != self.types.len() {
             return Err(CaptureError::protocol("a row does not match its relation"));
         }
-        let hashed = |id: &str| hashed_id(&[self.table.name.as_bytes(), b"\0", id.as_bytes()]);
+        // Table name and serial ID alone would collide between services that share a stream or a consumer.
+        let hashed = |id: &str| {
+            let [aggregate_type, aggregate_id, _] = self.names.map(|index| row[index].unwrap_or_default().as_bytes());
+            hashed_id(&[self.table.name.as_bytes(), b"\0", aggregate_type, b"\0", aggregate_id, b"\0", id.as_bytes()])
+        };
         let id = row[self.event_id].map(|id| Uuid::try_parse(id).unwrap_or_else(|_| hashed(id)));
         let event = Event {
             origin,

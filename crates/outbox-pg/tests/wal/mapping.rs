@@ -73,7 +73,7 @@ async fn columns_are_mapped_whatever_the_session_defaults() {
     assert_eq!(pg.sql("SELECT extract(epoch FROM min(created_at))::int FROM outbox.events").await, "86400");
     assert_eq!(
         pg.sql("SELECT event_id FROM outbox.events WHERE event_type = 'bytes'").await,
-        "debe0319-183f-868f-b385-ac8fd21029b3"
+        "9eb2054c-c6e4-84d0-b16c-ef54ca0b74e4"
     );
 }
 
