@@ -94,17 +94,16 @@ impl CaptureAdmin {
         let tables = self.config.tables.iter().map(TableMapping::quoted_name).collect::<Vec<_>>().join(", ");
         let for_tables = if tables.is_empty() { String::new() } else { format!(" FOR TABLE {tables}") };
         let (relay_role, wal_role) = self.endpoints.users()?;
+        let restricts_messages = self.config.message_prefix.is_some() && !self.config.public_messages;
+        let messages = self.schema.sql(include_str!("sql/setup_messages.sql"));
         let places = [
+            ("{messages}", if restricts_messages { &*messages } else { "" }),
             ("{publication}", &*escape_identifier(&self.config.slot)),
             ("{for_tables}", &for_tables),
             ("{relay_role}", &escape_identifier(&relay_role)),
             ("{wal_role}", &escape_identifier(&wal_role)),
         ];
-        let mut script = filled(self.schema.sql(include_str!("sql/setup.sql")).trim_start(), &places);
-        if self.config.message_prefix.is_some() && !self.config.public_messages {
-            script.push_str(&self.schema.sql(include_str!("sql/setup_messages.sql")));
-        }
-        Ok(script)
+        Ok(filled(self.schema.sql(include_str!("sql/setup.sql")).trim_start(), &places))
     }
 
     /// Checks both connections, the server settings, the publication, the mappings and the stored state.

@@ -94,7 +94,7 @@ async fn capture_refuses_another_slot_or_prefix_and_rechecks_settings() {
     let capture = pg.capture();
     capture.halts_with("message_prefix differs").await;
 
-    pg.sql(pg.admin().setup_sql().unwrap().split_once("REPLICATION;").unwrap().1).await;
+    pg.sql(pg.admin().setup_sql().unwrap().split_once("CREATE PUBLICATION").unwrap().0).await;
     pg.accept().await;
     pg.sql(&insert("a")).await;
     pg.expect("a").await;
