@@ -1,2 +1,3 @@
 -- Called by: Backfill, on the replication connection. Index: the source table's, if any. Locks: AccessShareLock on it.
-SELECT {columns} FROM {table} WHERE {filter} ORDER BY {order_by} LIMIT {limit}
+-- Ties, such as now() within a transaction, fall back to physical order, which is usually insertion order.
+SELECT {columns} FROM {table} WHERE {filter} ORDER BY {order_by}, ctid LIMIT {limit}
