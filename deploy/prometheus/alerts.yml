@@ -154,6 +154,17 @@ groups:
           summary: No relay is reading the capture slot
           description: Events are waiting and WAL is accumulating. Run `outbox-relay check --connect`.
 
+      - alert: OutboxCaptureLagging
+        expr: |
+          max by (job) (resets(outbox_capture_lag_bytes[10m]) == 0 and delta(outbox_capture_lag_bytes[10m]) > 0)
+          and max by (job) (outbox_wal_slot_active) == 1
+        for: 5m
+        labels: { severity: warning }
+        annotations:
+          runbook: docs/operations/OutboxCaptureLagging.md
+          summary: Capture lag is growing
+          description: Capture is connected but stalled or too slow. Run `outbox-relay wal status`.
+
       - alert: OutboxSlotAtRisk
         expr: min by (job) (outbox_wal_safe_bytes) * 3 < max by (job) (outbox_wal_retained_bytes)
         for: 1m

@@ -117,6 +117,10 @@ tests:
       - { series: 'outbox_wal_slot_active{job="healthy",instance="a",route="*"}', values: '1x80' }
       - { series: 'outbox_wal_retained_bytes{job="healthy",instance="a",route="*"}', values: '100000000x80' }
       - { series: 'outbox_wal_safe_bytes{job="healthy",instance="a",route="*"}', values: '900000000x80' }
+      - { series: 'outbox_capture_lag_bytes{job="healthy",instance="a",route="*"}', values: '0+9x19 0+9x19 0+9x19 0+9x20' }
+      - { series: 'outbox_capture_lag_bytes{job="stalled",instance="a",route="*"}', values: '0+9x80' }
+      - { series: 'outbox_wal_slot_active{job="stalled",instance="a",route="*"}', values: '1x80' }
+      - { series: 'outbox_capture_lag_bytes{job="stopped",instance="a",route="*"}', values: '0+9x80' }
       - { series: 'outbox_capture_halted{job="halted",instance="a",route="*"}', values: '1x80' }
       - { series: 'outbox_wal_slot_active{job="stopped",instance="a",route="*"}', values: '0x80' }
       - { series: 'outbox_wal_retained_bytes{job="limited",instance="a",route="*"}', values: '800000000x80' }
@@ -127,6 +131,7 @@ tests:
         eval_time: 20m
         exp_samples:
           - { labels: '{alertname="OutboxCaptureHalted",job="halted"}', value: 1 }
+          - { labels: '{alertname="OutboxCaptureLagging",job="stalled"}', value: 1 }
           - { labels: '{alertname="OutboxCaptureStopped",job="stopped"}', value: 1 }
           - { labels: '{alertname="OutboxSlotAtRisk",job="limited"}', value: 1 }
           - { labels: '{alertname="OutboxWalRetained",job="unlimited"}', value: 1 }
