@@ -94,15 +94,18 @@ impl Route {
     fn new(routing: &Routing, name: &str, filter: Option<String>, pending: Count) -> Self {
         let members = || routing.members.iter().filter(|member| member.route == name);
         let is_owned = members().map(|member| member.buckets.len()).sum::<usize>() >= Buckets::ALL.len();
-        let problem = (!is_owned && filter.is_some())
-            .then(|| Diagnosis::new(Cause::NoRelay, None))
-            .or_else(|| members().find_map(|member| Diagnosis::of_outage(&member.condition)))
-            .or_else(|| members().find_map(|member| Diagnosis::of_topic(&member.condition)));
         let pause = routing.pause_of(name).map(|pause| Pause {
             reason: pause.reason.clone(),
             actor: pause.actor.clone(),
             since: rfc3339_micros(pause.since),
         });
+        let problem = (!is_owned && filter.is_some())
+            .then(|| Diagnosis::new(Cause::NoRelay, None))
+            .or_else(|| members().find_map(|member| Diagnosis::of_outage(&member.condition)))
+            // A paused route does not probe its topics, so their errors may be out of date.
+            .or_else(|| {
+                members().filter(|_| pause.is_none()).find_map(|member| Diagnosis::of_topic(&member.condition))
+            });
         let warnings = if pause.is_some() { outdated_relays(routing, name) } else { Vec::new() };
         Self { name: name.to_owned(), filter, pending, relays: members().count(), pause, problem, warnings }
     }

@@ -112,7 +112,7 @@ impl IdleTracker {
         if buckets != Buckets::ALL && now < others_alive {
             return Some(others_alive);
         }
-        if buckets.is_empty() {
+        if buckets.is_empty() || pipeline.is_paused() {
             self.read_started();
         }
         if self.report_idle(buckets == Buckets::ALL) {

@@ -64,9 +64,7 @@ impl Lease {
             next_prune: cx.now + PRUNE_INTERVAL,
         };
         lease.adopt(cx, &lease.ownership);
-        if paused {
-            lease.report_pause(cx);
-        }
+        lease.report_pause(cx);
         lease
     }
 
@@ -84,6 +82,10 @@ impl Lease {
             may_publish: !stopping && !self.paused && cx.now < expires,
             expires,
         }
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.paused
     }
 
     pub(super) fn draining(&self) -> Buckets {
@@ -126,9 +128,8 @@ impl Lease {
                 cx.store_succeeded(StoreCall::Renew);
                 self.backoff.succeeded();
                 (self.renewed, self.relays, self.standing) = (sent, standing.relays, Some(standing));
-                if std::mem::replace(&mut self.paused, paused) != paused {
-                    self.report_pause(cx);
-                }
+                self.paused = paused;
+                self.report_pause(cx);
                 let interval = renewal_interval(self.relays, cx.config.lease, cx.rng.f64());
                 self.next_renewal = self.next_renewal.min(cx.now + interval);
                 if !self.rebalancing && self.releasing.is_none() {
@@ -278,11 +279,10 @@ impl Lease {
     }
 
     fn report_pause(&self, cx: &Context<'_>) {
-        tracing::info!(
-            route = cx.config.name,
-            "route {} by an operator",
-            if self.paused { "paused" } else { "resumed" }
-        );
+        if cx.reporter.paused(self.paused) != self.paused {
+            let change = if self.paused { "paused" } else { "resumed" };
+            tracing::info!(route = cx.config.name, "route {change} by an operator");
+        }
     }
 }
 

@@ -160,6 +160,10 @@ impl<'a> Pipeline<'a> {
         self.grant().buckets
     }
 
+    pub(super) fn is_paused(&self) -> bool {
+        self.lease.is_paused()
+    }
+
     pub(super) fn awaits_wakeup(&self) -> bool {
         self.stop.is_none() && self.fetch.is_asleep() && !self.buckets().is_empty()
     }
@@ -172,14 +176,15 @@ impl<'a> Pipeline<'a> {
     pub(super) fn is_idle(&mut self, now: Instant) -> bool {
         self.cx.queue.advance(now);
         let is_caught_up = self.fetch.is_asleep() && self.fetch.is_current(self.grant());
-        self.stop.is_none()
-            && (is_caught_up || self.buckets().is_empty())
+        let is_drained = (is_caught_up || self.buckets().is_empty())
             && self.fetch.reading_since().is_none()
+            && self.dispatch.is_idle()
+            && self.cx.queue.is_idle();
+        self.stop.is_none()
+            && (is_drained || self.is_paused())
             && self.lease.is_stable()
             && self.cx.window.unlocked() == 0
             && self.completion.is_settled()
-            && self.dispatch.is_idle()
-            && self.cx.queue.is_idle()
     }
 
     fn report(&mut self) {

@@ -90,6 +90,8 @@ families! {
         "Circuit breaker state: 0 closed, 1 half-open, 2 open. Omitted if this relay owns none of the route's buckets.";
     PAUSED_TOPICS = "outbox_paused_topics", Gauge, ["route"],
         "Topics paused because their destination is missing or refuses events.";
+    ROUTE_PAUSED = "outbox_route_paused", Gauge, ["route"],
+        "1 while an operator has paused the route.";
     BUCKETS = "outbox_buckets_owned", Gauge, ["route"],
         "Buckets owned by this relay, out of 64 per route.";
     LISTENER = "outbox_listener_up", Gauge, ["route"],

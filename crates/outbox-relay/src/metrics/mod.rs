@@ -292,6 +292,7 @@ fn gauges(text: &mut Text, routes: &[RouteHealth]) {
         known.then(|| number(route.gauges().breaker.load(Relaxed)))
     });
     each(&families::PAUSED_TOPICS, |route| Some(number(route.gauges().paused_topics.load(Relaxed))));
+    each(&families::ROUTE_PAUSED, |route| Some(flag(route.status().paused)));
     each(&families::BUCKETS, |route| Some(number(route.status().buckets as u64)));
     each(&families::STANDBY, |route| Some(flag(route.status().standby.is_some())));
 }

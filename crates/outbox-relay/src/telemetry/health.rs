@@ -45,6 +45,8 @@ pub struct RouteStatus {
     pub locked: usize,
     /// The state of the route's destination.
     pub destination: DestinationState,
+    /// An operator has paused the route. It is then ready whatever the state of its destination.
+    pub paused: bool,
     /// The route has stopped.
     pub ended: bool,
 }
@@ -63,6 +65,8 @@ impl RouteStatus {
             return None; // another relay does the work; this one is ready to take over
         }
         match &self.destination {
+            // Only a publish can clear a destination error.
+            _ if self.paused => None,
             DestinationState::Up => None,
             DestinationState::Unknown => Some("destination: not checked yet".to_owned()),
             DestinationState::Paused(reason) => Some(format!("destination: {reason}")),

@@ -131,6 +131,12 @@ impl Reporter {
         self.update(|status| status.standby = difference);
     }
 
+    /// Records whether an operator has paused the route, and returns the previous value.
+    pub(crate) fn paused(&self, mut paused: bool) -> bool {
+        self.update(|status| std::mem::swap(&mut status.paused, &mut paused));
+        paused
+    }
+
     pub(crate) fn ended(&self) {
         self.update(|status| status.ended = true);
     }

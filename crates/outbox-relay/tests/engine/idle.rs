@@ -183,3 +183,15 @@ async fn a_dead_relay_is_waited_for_and_a_live_one_keeps_its_share() {
     assert!(begun.elapsed() < 60 * SECOND, "took {:?}", begun.elapsed());
     alive.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn paused_route_is_idle_and_keeps_its_events() {
+    let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));
+    insert(&store, 0..5_000);
+    store.set_paused(ROUTE, true);
+    assert_eq!(relay(&store, &publisher).run_until_idle(elapse(60 * SECOND)).await.unwrap(), Rest::Idle);
+    assert!(publisher.delivered_ids().is_empty());
+    store.set_paused(ROUTE, false);
+    assert_eq!(drain(&store, &publisher).await, Rest::Idle);
+    assert_once_in_order(&store, &publisher, 5_000);
+}

@@ -89,6 +89,7 @@ async fn counts_are_what_happened() {
         ("outbox_spilled_aggregates", 0.0),
         ("outbox_breaker_state", 0.0),
         ("outbox_paused_topics", 0.0),
+        ("outbox_route_paused", 0.0),
         ("outbox_buckets_owned", 64.0),
         ("outbox_config_standby", 0.0),
     ] {

@@ -6,7 +6,7 @@ use outbox_core::StoreErrorKind;
 use outbox_relay::{Route, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore};
 
-use crate::rig::{SECOND, config, elapse, insert, run, settled};
+use crate::rig::{ROUTE, SECOND, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn not_ready_until_both_sides_have_answered_and_whenever_one_is_away() {
@@ -66,4 +66,18 @@ async fn a_bad_config_is_refused_with_everything_that_is_wrong() {
     let refused = Route::new(config, Arc::new(MemoryStore::new()), Arc::new(MemoryPublisher::new()));
     let fields: Vec<_> = refused.unwrap_err().into_iter().map(|error| error.field).collect();
     assert_eq!(fields, ["name", "window", "lease"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn paused_route_is_ready_while_its_destination_is_down() {
+    let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));
+    publisher.set_down();
+    insert(&store, ["a"]);
+    let running = run(config(), &store, &publisher);
+    for paused in [false, true, false] {
+        store.set_paused(ROUTE, paused);
+        running.status(|status| status.owner && status.paused == paused).await;
+        assert_eq!(running.health.status().not_ready().is_none(), paused);
+    }
+    running.stop().await;
 }

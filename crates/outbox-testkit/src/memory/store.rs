@@ -1,5 +1,6 @@
 //! `Store` in memory: relays, transactions, and the view that tests look through.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -49,6 +50,7 @@ impl fmt::Debug for Relay {
 pub(super) struct Shared {
     tables: Mutex<Tables>,
     clock: Mutex<Duration>,
+    paused: Mutex<HashSet<String>>,
     born: (Instant, SystemTime),
     changed: watch::Sender<()>,
 }
@@ -103,6 +105,7 @@ impl MemoryStore {
         let shared = Shared {
             tables: Mutex::new(Tables::default()),
             clock: Mutex::new(Duration::ZERO),
+            paused: Mutex::default(),
             born: (Instant::now(), SystemTime::now()),
             changed: watch::Sender::new(()),
         };
@@ -217,6 +220,16 @@ impl MemoryStore {
         self.relay.shared.changed.send_replace(());
     }
 
+    /// Pauses or resumes a route on all relays, as an operator would.
+    pub fn set_paused(&self, route: &str, paused: bool) {
+        let mut routes = lock(&self.relay.shared.paused);
+        if paused {
+            routes.insert(route.to_owned());
+        } else {
+            routes.remove(route);
+        }
+    }
+
     /// Ages every relay of the route enough to count towards shares.
     pub fn age_relays(&self, route: &str) {
         self.statement(|tables, _| tables.owners.age_relays(route));
@@ -304,6 +317,10 @@ impl Store for MemoryStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         let owner = self.relay.owner;
         self.relay.call(Call::Acquire, |tables, now| tables.owners.acquire(route, owner, lease, now)).await
+    }
+
+    fn is_paused(&self, route: &str) -> bool {
+        lock(&self.relay.shared.paused).contains(route)
     }
 
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
