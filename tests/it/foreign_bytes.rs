@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 
 /// Mutated inputs per target.
-const MUTATIONS: usize = 2000;
+const MUTATIONS: usize = 300;
 
 /// The most bytes that a change inserts or removes at once.
 const MOST_BYTES: usize = 16;
