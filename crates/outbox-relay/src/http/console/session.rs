@@ -53,6 +53,10 @@ pub(super) fn authenticate(
     if require_same_origin(&headers).is_ok() {
         headers.remove(ORIGIN);
     }
+    // A link from another site cannot read the page, and a form on another site still sends its `Origin`.
+    if headers.get("sec-fetch-dest").is_some_and(|destination| destination == "document") {
+        headers.remove("sec-fetch-site");
+    }
     Ok(User { role: access.check(uri, &headers)?, name: None })
 }
 
@@ -136,6 +140,20 @@ mod tests {
         ] {
             let result = require_same_origin(&headers(&[("host", "localhost:9464"), (name, value)]));
             assert_eq!(result.is_ok(), accepted, "{name}: {value}");
+        }
+    }
+
+    #[test]
+    fn without_a_token_other_sites_may_link_but_not_embed_or_post() {
+        let access = Access { token: None, read_token: None, is_loopback: true };
+        for (destination, origin, accepted) in
+            [("document", None, true), ("document", Some("http://other.example"), false), ("iframe", None, false)]
+        {
+            let mut pairs =
+                vec![("host", "localhost"), ("sec-fetch-site", "cross-site"), ("sec-fetch-dest", destination)];
+            pairs.extend(origin.map(|origin| ("origin", origin)));
+            let user = authenticate(&access, &Uri::from_static("/ui/"), &headers(&pairs), SystemTime::now());
+            assert_eq!(user.is_ok(), accepted, "{pairs:?}");
         }
     }
 
