@@ -71,7 +71,8 @@ impl Diagnosis {
             Cause::Backoff => ("Waiting to retry", "It is retried automatically. If the cause is fixed, retry it now."),
             Cause::TopicPaused => (
                 "A topic of the route is paused",
-                "Events for that topic, and later events of their aggregates, wait until the topic is fixed at the broker.",
+                "If this event or an earlier one of its aggregate uses a paused topic, fix that topic at the broker. \
+                 Otherwise the event is only queued.",
             ),
             Cause::Queued => ("Queued", "Its relay reports no problem. It is in flight or behind the backlog."),
         };
@@ -88,7 +89,11 @@ impl Diagnosis {
     }
 
     pub(super) fn of_topic(condition: &Condition) -> Option<Self> {
-        Some(Self::new(Cause::TopicPaused, Some(condition.paused_topic.as_ref()?)))
+        let mut detail = condition.paused_topic.clone()?;
+        if condition.paused_topics > 1 {
+            detail += &format!(" (one of {} paused topics)", condition.paused_topics);
+        }
+        Some(Self::new(Cause::TopicPaused, Some(&detail)))
     }
 }
 
