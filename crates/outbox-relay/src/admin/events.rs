@@ -58,6 +58,8 @@ pub(crate) struct EventList {
     pub(crate) cut_short: bool,
     /// Names the tables that were skipped for lack of a privilege.
     pub(crate) warning: Option<String>,
+    /// Whether `history.keep` is set. If not, an event that is not listed may have been delivered.
+    pub(crate) has_history: bool,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -82,7 +84,7 @@ pub(super) async fn list(database: &mut Database, settings: &Settings, search: &
     let page = query(schema, events::search(&mut tx, schema, search)).await?;
     let evidence = query(schema, evidence(&mut tx, schema, settings, &page.records)).await?;
     query(schema, tx.commit()).await?;
-    Ok(EventList::new(page, &evidence, schema))
+    Ok(EventList::new(page, &evidence, schema, settings))
 }
 
 pub(super) async fn show(
@@ -124,7 +126,7 @@ pub(super) async fn show(
         payload_base64: content.payload_bytes.map(|bytes| BASE64_STANDARD.encode(bytes)),
         payload_size: content.size,
         truncated: content.truncated,
-        timeline: EventList::new(timeline, &evidence, schema),
+        timeline: EventList::new(timeline, &evidence, schema, settings),
     })
 }
 
@@ -198,8 +200,9 @@ impl Event {
 }
 
 impl EventList {
-    fn new(page: events::Page, evidence: &Evidence<'_>, schema: &SchemaName) -> Self {
+    fn new(page: events::Page, evidence: &Evidence<'_>, schema: &SchemaName, settings: &Settings) -> Self {
         Self {
+            has_history: settings.history.is_some(),
             warning: unreadable(&page, schema),
             items: page.records.into_iter().map(|record| Event::new(record, evidence)).collect(),
             next: page.next.map(|next| next.to_string()),

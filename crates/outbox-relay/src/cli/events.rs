@@ -61,6 +61,9 @@ pub(super) async fn run(
             let found = admin.events(settings, EventQuery { filter: filter.into(), state, cursor, limit }).await?;
             let why = if found.cut_short { "the search was cut short" } else { "there may be more" };
             let more = found.next.as_ref().map(|next| format!("{why}: --cursor {next}\n")).unwrap_or_default();
+            if !found.has_history {
+                eprintln!("history is off (history.keep), so an event that is not listed may have been delivered");
+            }
             print(output, &(lines(&found) + &more), &found)
         }
         EventsCommand::Show { event_id } => {
