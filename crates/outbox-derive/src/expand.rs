@@ -3,7 +3,7 @@
 use proc_macro2::TokenStream;
 use quote::quote;
 use syn::spanned::Spanned as _;
-use syn::{DeriveInput, Path, Result, WherePredicate, parse_quote_spanned};
+use syn::{DeriveInput, GenericArgument, Path, PathArguments, Result, Type, WherePredicate, parse_quote_spanned};
 
 use crate::input::{self, Case, Field, Input};
 
@@ -24,7 +24,8 @@ pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
         let from = |Field { member, .. }: &Field, value| quote!(#path { #member: __field, .. } => #value);
         match case {
             Case::Transparent(field) => {
-                signatures.each_ref().map(|(method, _)| from(field, quote!(#core::Event::#method(__field))))
+                let event = pointee(&field.ty);
+                signatures.each_ref().map(|(method, _)| from(field, quote!(<#event as #core::Event>::#method(__field))))
             }
             Case::Declared { aggregate_type, event_type, aggregate_id, event_id, headers } => {
                 let converted = quote!(::std::convert::Into::into(::std::clone::Clone::clone(__field)));
@@ -65,7 +66,10 @@ fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
     let bound = |Field { ty, .. }: &Field, traits| -> WherePredicate { parse_quote_spanned!(ty.span()=> #ty: #traits) };
     let into = |target| quote!(::std::clone::Clone + ::std::convert::Into<#core::#target>);
     match case {
-        Case::Transparent(field) => vec![bound(field, quote!(#core::Event))],
+        Case::Transparent(field) => {
+            let event = pointee(&field.ty);
+            vec![parse_quote_spanned!(event.span()=> #event: #core::Event)]
+        }
         Case::Declared { aggregate_id, event_id, headers, .. } => {
             let serialize = parse_quote_spanned!(item.ident.span()=> Self: #core::__Serialize);
             let mut bounds = vec![serialize, bound(aggregate_id, quote!(::std::fmt::Display))];
@@ -73,5 +77,21 @@ fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
             bounds.extend(headers.iter().map(|field| bound(field, into(quote!(Headers)))));
             bounds
         }
+    }
+}
+
+/// Strips references, `Box` and `Arc`, which do not implement `Event`. Deref coercion does the same to the value.
+fn pointee(ty: &Type) -> &Type {
+    if let Type::Reference(reference) = ty {
+        pointee(&reference.elem)
+    } else if let Type::Path(path) = ty
+        && let Some(last) = path.path.segments.last()
+        && (last.ident == "Box" || last.ident == "Arc")
+        && let PathArguments::AngleBracketed(arguments) = &last.arguments
+        && let Some(GenericArgument::Type(inner)) = arguments.args.first()
+    {
+        pointee(inner)
+    } else {
+        ty
     }
 }

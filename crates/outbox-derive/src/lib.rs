@@ -13,7 +13,7 @@ mod tests;
 /// | `aggregate_id` | field | Required. Any `Display` type. |
 /// | `event_id` | field | An `EventId` or `Uuid` to use instead of a generated ID |
 /// | `headers` | field | The event's `Headers`. Add `#[serde(skip)]` to omit them from the payload. |
-/// | `transparent` | type or variant | Forwards every method to the only field, which must be an `Event` |
+/// | `transparent` | type or variant | Forwards every method to the only field, an `Event` that may be in a `Box` or `Arc` |
 /// | `crate = path` | type | The path to `outbox_core`, if the dependency is renamed |
 ///
 /// Names are never inferred from identifiers, so renaming a Rust type cannot change how its events are routed.
