@@ -5,7 +5,7 @@
 -- Index: none (one row per relay and route). Locks: AccessShareLock.
 WITH held AS MATERIALIZED (
   SELECT objid::text AS key
-    FROM pg_locks
+    FROM pg_lock_status()
    WHERE locktype = 'advisory' AND classid = 1869968483 AND objsubid = 2 AND granted
      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())
 ), server AS (
