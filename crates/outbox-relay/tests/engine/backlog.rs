@@ -166,3 +166,17 @@ async fn prefetch_of_slow_aggregates_does_not_starve_a_later_one() {
     assert_once_in_order(&store, &publisher, 9_001);
     running.stop().await;
 }
+
+#[tokio::test(start_paused = true)]
+async fn stuck_aggregate_does_not_make_the_others_spill() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI).with_script(|event, _| {
+        if event.aggregate_id == "0" { Scripted::fail(ErrorKind::Failed) } else { Scripted::Confirm }
+    }));
+    insert(&store, (0..20_000).map(|n| n % 50));
+    let running = run(config(), &store, &publisher);
+    publisher.wait_for(19_600).await;
+    let spilled = running.health.counters().spilled.load(Relaxed);
+    assert!(spilled <= 400, "{spilled} events were spilled, but the stuck aggregate has only 400");
+    running.stop().await;
+}

@@ -37,8 +37,8 @@ const DUE_TOLERANCE: Duration = Duration::from_millis(500);
 /// Events per paused topic that a refresh checks for deletion.
 const REFRESHED_PER_TOPIC: usize = 100;
 
-/// While nothing is spilled, one key may prefetch this fraction of `queue_events`. A backlog spread over at least this
-/// many aggregates is then read only once.
+/// One key may prefetch this fraction of `queue_events`, so a backlog spread over at least this many aggregates is read
+/// only once. Prefetching stops once as many keys are spilled.
 const PREFETCH_KEYS: usize = 32;
 
 /// The limits of one batch.
@@ -178,7 +178,7 @@ impl Queue {
         for claimed in events {
             let (key, id) = (claimed.key, claimed.envelope.id);
             let follows_spilled = self.is_ordered && self.spill.is_ahead_of(key, id);
-            let prefetch = if self.spill.len() == 0 { self.budget.events / PREFETCH_KEYS } else { 0 };
+            let prefetch = if self.spill.len() < PREFETCH_KEYS { self.budget.events / PREFETCH_KEYS } else { 0 };
             if follows_spilled || !self.insert(claimed, prefetch.max(EVENTS_PER_KEY), now) {
                 self.drop_event(key, id);
                 self.refill_if_low(key);
