@@ -32,7 +32,7 @@ pub enum ErrorKind {
 }
 
 impl ErrorKind {
-    /// The name in logs, metrics and the table: lower case, stable.
+    /// Returns the stable, lowercase name used in logs, metrics and tables.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

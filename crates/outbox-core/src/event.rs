@@ -17,7 +17,7 @@ use uuid::Uuid;
 /// supported brokers; the table's CHECK constraints enforce the same number.
 pub const MAX_NAME_BYTES: usize = 255;
 
-/// The longest content type, in UTF-8 bytes: AMQP carries it as a short string too.
+/// The maximum content type length in UTF-8 bytes, which is the limit of an AMQP short string.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
 
 /// A unique event ID, identical in the outbox, in every delivery and in the consumer's inbox.
@@ -34,7 +34,7 @@ impl EventId {
         Self(id)
     }
 
-    /// The UUID itself.
+    /// Returns the UUID.
     #[must_use]
     pub const fn as_uuid(&self) -> Uuid {
         self.0
@@ -360,8 +360,8 @@ pub enum InvalidEvent {
 impl InvalidEvent {
     /// Validates an event without accessing the database.
     ///
-    /// JSON is checked by a scan that keeps no tree: numbers of any size and nesting of any depth pass here. PostgreSQL
-    /// refuses nesting beyond its `max_stack_depth`, some thousands of levels by default.
+    /// The JSON check is a streaming scan, which accepts numbers of any size and nesting of any depth. PostgreSQL
+    /// rejects nesting beyond its `max_stack_depth`, several thousand levels by default.
     ///
     /// # Errors
     /// Returns the first validation failure.

@@ -12,8 +12,8 @@ use crate::{Buckets, Envelope, StoreError};
 pub struct Claimed {
     /// The event.
     pub envelope: Envelope,
-    /// The ordering key: equal for equal (aggregate type, aggregate id). Computed by the store as a hash, so two
-    /// aggregates may share one; they are then ordered against each other, which is harmless.
+    /// The ordering key: a hash of the aggregate type and ID, computed by the store. A collision is harmless: it only
+    /// serializes the two aggregates.
     pub key: u64,
     /// The bucket, for fencing.
     pub bucket: u16,
@@ -39,7 +39,7 @@ pub struct Retrying {
     pub crashes: u32,
     /// The event is blocked until an operator acts, regardless of `due_in`.
     pub blocked: bool,
-    /// Time until the next attempt may be made, by the database's clock at the read; zero when it is due.
+    /// The time until the next attempt, by the database clock at the time of the read. Zero if it is due.
     pub due_in: Duration,
 }
 
@@ -64,10 +64,10 @@ pub enum ReadScope {
 pub struct ReadRequest {
     /// The events to read.
     pub scope: ReadScope,
-    /// At most this many events, at least 1.
+    /// The maximum number of events, at least 1.
     pub max_events: usize,
-    /// Stop before the event that would exceed this many bytes, or after it at the latest; the first event always
-    /// passes.
+    /// The byte limit. The read stops no later than after the event that exceeds it, and always includes the first
+    /// event.
     pub max_bytes: usize,
     /// IDs that the lane may forget, because their deletion committed before this request or their bucket was released.
     pub forget: Vec<i64>,

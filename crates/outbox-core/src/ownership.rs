@@ -13,13 +13,13 @@ use crate::{Buckets, Routes, Selection};
 /// valid when its event was read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ownership {
-    /// The route, and which events it takes.
+    /// The route and the events that it receives.
     pub selection: Selection,
     /// The ID of this run of the relay. Ownership never depends on a name.
     pub owner: Uuid,
     /// How long the lease lasts from each renewal, by the database's clock.
     pub lease: Duration,
-    /// The fencing token of each bucket that is owned; there may be none.
+    /// The fencing token of each owned bucket. May be empty.
     pub tokens: BTreeMap<u16, i64>,
     /// For each bucket, the number of consecutive owners that stopped without releasing it; absent if zero. Reset by a
     /// full release or by [`Store::forget_deaths`](crate::Store::forget_deaths). Giving back individual buckets
@@ -68,7 +68,7 @@ pub enum Acquisition {
 }
 
 impl Acquisition {
-    /// The ownership, if it has a bucket.
+    /// Returns the ownership if it includes at least one bucket.
     #[must_use]
     pub fn owned(self) -> Option<Ownership> {
         match self {

@@ -20,8 +20,7 @@ pub struct Capabilities {
     /// The broker reports dropped duplicates ([`Receipt::duplicate`]). Default `false`: they are confirmed like new
     /// messages.
     pub reports_duplicates: bool,
-    /// The largest message in bytes, as far as it is known before sending: the body, and whatever else the broker
-    /// counts. Default `None`: unknown.
+    /// The maximum message size in bytes: the body plus any overhead that the broker counts. Default `None`: unknown.
     pub max_event_bytes: Option<usize>,
 }
 
@@ -53,7 +52,7 @@ impl Capabilities {
         self
     }
 
-    /// Declares the largest message.
+    /// Declares the maximum message size.
     #[must_use]
     pub const fn with_max_event_bytes(mut self, bytes: usize) -> Self {
         self.max_event_bytes = Some(bytes);
@@ -103,13 +102,13 @@ pub struct PublishReport {
 }
 
 impl PublishReport {
-    /// A report for a batch of `events`, all slots empty.
+    /// Creates a report with one empty slot per event.
     #[must_use]
     pub fn unfilled(events: usize) -> Self {
         Self { slots: vec![None; events] }
     }
 
-    /// The same error for each event of a batch.
+    /// Creates a report with the same error for every event.
     #[must_use]
     pub fn all_failed(events: usize, error: &PublishError) -> Self {
         Self { slots: vec![Some(Err(error.clone())); events] }
@@ -134,7 +133,7 @@ impl PublishReport {
         self.slots.is_empty()
     }
 
-    /// The outcomes for a batch of `events`: exactly that many, unfilled and missing slots as unconfirmed.
+    /// Returns exactly `events` outcomes. Unfilled and missing slots are unconfirmed.
     #[must_use]
     pub fn into_outcomes(mut self, events: usize) -> Vec<Outcome> {
         self.slots.resize(events, None);
@@ -172,7 +171,7 @@ impl FromIterator<Outcome> for PublishReport {
 /// A dropped `publish` future leaves the publisher usable; what it had sent may still arrive.
 #[async_trait]
 pub trait Publisher: fmt::Debug + Send + Sync + 'static {
-    /// What the broker can do. Constant over the publisher's life.
+    /// Returns the broker's capabilities, which must not change during the publisher's lifetime.
     fn capabilities(&self) -> Capabilities;
 
     /// The topic that an event goes to: the unit that [`ErrorKind::Misconfigured`] pauses.

@@ -22,7 +22,7 @@ pub struct Confirmed {
     pub locked: bool,
 }
 
-/// A change of an event's state that only the owner of its bucket may make.
+/// A change to an event's state. Only the owner of its bucket may apply it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteBack {
     /// The row ID.
@@ -65,7 +65,7 @@ pub enum Change {
 pub struct Promotion {
     /// How many events were moved.
     pub events: u64,
-    /// There may be more that are due.
+    /// Whether more events may be due.
     pub more: bool,
     /// The error for events that the outbox rejected. They stay scheduled, block no others and are retried on each
     /// call.

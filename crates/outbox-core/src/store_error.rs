@@ -21,7 +21,7 @@ pub enum StoreErrorKind {
 }
 
 impl StoreErrorKind {
-    /// The name in logs: lower case, stable.
+    /// Returns the stable, lowercase name used in logs.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -1,5 +1,4 @@
-//! Durations and sizes with units, and lists, as config files write them; for `#[serde(deserialize_with = "…")]` of
-//! adapters' configs.
+//! Parsers for durations, sizes and lists in configuration files, for use with `#[serde(deserialize_with = "…")]`.
 
 use std::fmt;
 use std::time::Duration;
@@ -17,7 +16,7 @@ const SIZE_UNITS: &[(&str, u64)] = &[
     ("GiB", 1 << 30),
 ];
 
-/// Reads `50ms`, `2s`, `5m`, `1h`, `7d`.
+/// Parses a duration such as `50ms`, `2s`, `5m`, `1h` or `7d`.
 ///
 /// # Errors
 /// Returns a message if the number or unit is missing or invalid, or the value overflows.
@@ -25,7 +24,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     parse(text, DURATION_UNITS, "50ms").map(Duration::from_millis)
 }
 
-/// Reads `512B`, `64KiB`, `16MiB`, `1GiB` and the decimal units `KB`, `MB`, `GB`.
+/// Parses a size such as `512B`, `64KiB`, `16MiB` or `1GiB`. Also accepts the decimal units `KB`, `MB` and `GB`.
 ///
 /// # Errors
 /// Returns a message if the number or unit is missing or invalid, or the value overflows.
@@ -34,7 +33,7 @@ pub fn parse_size(text: &str) -> Result<usize, String> {
     usize::try_from(bytes).map_err(|_| "is too large".to_owned())
 }
 
-/// Writes a size so that [`parse_size`] reads it back.
+/// Formats a size for [`parse_size`].
 #[must_use]
 pub fn format_size(bytes: usize) -> String {
     let bytes = bytes as u64;

@@ -4,14 +4,13 @@ use std::fmt;
 
 use async_trait::async_trait;
 
-/// Wakes a relay that found nothing to do.
+/// Wakes an idle relay.
 ///
 /// # Cancel safety
-/// `wait` must be cancel safe: the relay drops it whenever something else needs attention and calls it again.
+/// `wait` must be cancel safe: the relay drops the future whenever it has other work, and then calls it again.
 #[async_trait]
 pub trait Wakeup: fmt::Debug + Send {
-    /// Returns when the relay should read again, and why: something may have been committed, or the poll interval is
-    /// over.
+    /// Waits until an event may have been committed or the poll interval elapses, and returns the cause.
     async fn wait(&mut self) -> WakeCause;
 
     /// Whether a commit would wake the relay now. The default, `None`, means that this source only polls.
@@ -38,10 +37,10 @@ pub enum WakeCause {
 }
 
 impl WakeCause {
-    /// Every cause, so that one that never happens can be shown as 0.
+    /// All causes, so that metrics can report zero counts.
     pub const ALL: &[Self] = &[Self::Poll, Self::Doorbell, Self::Check];
 
-    /// The name in metrics: lower case, stable.
+    /// Returns the stable, lowercase name used in metrics.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -5,7 +5,7 @@
 //!
 //! Consumers read it back with [`Format::read`].
 //!
-//! | config text | format |
+//! | Configuration value | Format |
 //! |---|---|
 //! | `plain` | [`Format::Plain`] |
 //! | `cloudevents` | [`Format::CloudEvents`], binary mode |
@@ -30,23 +30,23 @@ pub use cloudevents::{
 };
 pub use read::{Received, Unreadable};
 
-/// How an event is written on the wire. Part of the external contract.
+/// The message format of an event. Part of the external contract.
 ///
-/// Made from the text in the config by [`FromStr`] or `Deserialize`.
+/// Parse a configuration value with [`FromStr`] or `Deserialize`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(try_from = "String")]
 #[non_exhaustive]
 pub enum Format {
-    /// Body = payload bytes; everything else in headers with plain names. The default.
+    /// The payload as the body, with metadata in headers. The default.
     #[default]
     Plain,
-    /// CloudEvents 1.0 by the binding of each protocol.
+    /// CloudEvents 1.0, using each protocol's binding.
     CloudEvents(CloudEvents),
-    /// What Debezium's outbox event router emits in its default configuration: body = payload bytes, header `id` =
-    /// event id, and the message key, where the protocol has one, = aggregate id. The header `eventType` is added, as
-    /// that router's option `type:header:eventType` does: without it no consumer could tell what happened.
+    /// The default output of Debezium's outbox event router: the payload as the body, the event ID in the `id` header,
+    /// and the aggregate ID as the message key if the protocol has one. Adds the `eventType` header, like the router
+    /// option `type:header:eventType`, so that consumers can identify the event type.
     ///
-    /// The router's default topic is [`DEBEZIUM_TOPIC`]; an adapter's topic is set in its own config.
+    /// The router's default topic is [`DEBEZIUM_TOPIC`]. Each adapter's configuration sets its topic.
     Debezium,
 }
 
@@ -60,7 +60,7 @@ const PLAIN: [&str; 5] = ["event-id", "event-type", "aggregate-type", "aggregate
 /// The headers of the Debezium format, in their order.
 const DEBEZIUM_HEADERS: [&str; 2] = ["id", "eventType"];
 
-/// The topic of Debezium's outbox event router in its default configuration, as a template of this project.
+/// The default topic of Debezium's outbox event router, as a topic template.
 pub const DEBEZIUM_TOPIC: &str = "outbox.event.{aggregate_type:tokens}";
 
 /// An unrecognized [`Format`] name.
@@ -79,10 +79,11 @@ pub struct Message<'a> {
     /// The media type of the body, for the protocol's content type field. (NATS needs it as `ce-datacontenttype` too in
     /// the binary mode of CloudEvents.)
     pub content_type: Cow<'a, str>,
-    /// Headers of the format, in a fixed order. Their names are ASCII letters, digits and `-` with the prefix that the
-    /// adapter gave, and fit every protocol; some hold upper-case letters (`eventType`).
+    /// The format's headers, in a fixed order. Names consist of the adapter's prefix, ASCII letters, digits and `-`,
+    /// and are valid in every protocol. Some contain uppercase letters (`eventType`).
     pub system: Vec<(Cow<'static, str>, Cow<'a, str>)>,
-    /// The event's own headers that no header of the format overrides (`content-type` included, in any case), by name.
+    /// The event's own headers, ordered by name. Omits those that a format header or `content-type` overrides, ignoring
+    /// case.
     pub own: Vec<(&'a str, &'a str)>,
 }
 
@@ -221,8 +222,8 @@ fn own_headers<'a>(event: &'a Envelope, system: &[(Cow<'static, str>, Cow<'a, st
     event.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).filter(|(name, _)| !taken(name)).collect()
 }
 
-/// Percent-encodes what a protocol can't carry, byte by byte in UTF-8: every character that `carries` refuses, and `%`,
-/// so that a consumer can decode. Borrows when there is nothing to encode.
+/// Percent-encodes the UTF-8 bytes of `%` and of every character that `carries` rejects. Borrows the input if nothing
+/// needs encoding.
 #[must_use]
 pub fn percent_encode(value: &str, carries: impl Fn(char) -> bool) -> Cow<'_, str> {
     let passes = |c: char| c != '%' && carries(c);

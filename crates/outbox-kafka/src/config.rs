@@ -20,8 +20,8 @@ pub const DEFAULT_TOPIC: &str = "{aggregate_type}";
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(12);
 /// Allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A broker's own default for `message.max.bytes` is 12 bytes more.
-/// <https://kafka.apache.org/documentation/#brokerconfigs_message.max.bytes>
+/// 12 bytes below the broker's default `message.max.bytes`:
+/// <https://kafka.apache.org/documentation/#brokerconfigs_message.max.bytes>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
 /// What is kept of `max_message_bytes` for the batch around a message and for the names of the event.
@@ -93,10 +93,9 @@ pub struct KafkaConfig {
     /// Timeout for connecting and for metadata requests. Default [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
-    /// The largest message with its key, headers and the batch around it, before compression; a larger event is
-    /// rejected before sending. 1 KiB of it is kept for names, so the largest payload is this less 1 KiB. Must not
-    /// exceed the topic's `max.message.bytes` (`message.max.bytes` of the broker). 2 KiB to 256 MiB. Default
-    /// [`DEFAULT_MAX_MESSAGE_BYTES`].
+    /// Maximum uncompressed message size, including key, headers and batch overhead, 2 KiB to 256 MiB. A larger event
+    /// is rejected before sending. 1 KiB is reserved for names, so the payload limit is 1 KiB lower. Must not exceed
+    /// the topic's `max.message.bytes` (the broker's `message.max.bytes`). Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
     /// How batches are compressed: `none`, `gzip`, `snappy` or `lz4`. Default `none`.

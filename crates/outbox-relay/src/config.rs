@@ -33,7 +33,7 @@ pub enum OnDead {
 pub struct RouteConfig {
     /// Route name, 1 to 63 bytes. Used for ownership in the `buckets` table and as the `route` log field.
     pub name: String,
-    /// Which events the route matches; of several routes the first that matches takes an event. Default: all.
+    /// The events that the route matches. An event goes to the first matching route. Default: all.
     pub filter: Filter,
     /// Whether events of one aggregate wait for each other. Default [`Ordering::Aggregate`].
     pub ordering: Ordering,
@@ -56,21 +56,21 @@ pub struct RouteConfig {
     pub window: usize,
     /// The byte limit of the in-flight window. Default 64 MiB.
     pub window_bytes: usize,
-    /// Events in one publish call and in one read; a read of a backlog brings up to five times as many. Default 1000.
+    /// Maximum events per publish call and per read. Backlog reads fetch up to five times as many. Default 1,000.
     pub batch_size: usize,
-    /// Bytes in one read and in one publish call; one larger event still passes alone. Default 16 MiB.
+    /// Maximum bytes per read and per publish call. A larger event is sent in its own batch. Default 16 MiB.
     pub max_batch_bytes: usize,
-    /// Events in memory that wait for their aggregate or topic. What does not fit is dropped and read again later.
-    /// Default 10,000.
+    /// Maximum events queued in memory for their aggregate or topic. Events that do not fit are evicted and reread
+    /// later. Default 10,000.
     pub queue_events: usize,
     /// The byte limit of the queue. Default 64 MiB.
     pub queue_bytes: usize,
-    /// How long an idle route waits before it reads again. Default 50 ms: the latency when idle.
+    /// The interval between idle reads, which determines latency when idle. Default 50 ms.
     pub poll_interval: Duration,
     /// Lease duration. A short lease can expire when the database is slow; a long one delays takeover after a crash.
     /// Renewed every third of the duration. Default 15 s.
     pub lease: Duration,
-    /// How often the whole table is compared with memory, as a safety net. Default 60 s.
+    /// The interval between full scans for missed events. Default 60 s.
     pub full_sweep_interval: Duration,
     /// How long shutdown waits for broker acknowledgements. Default 20 s.
     pub shutdown_grace: Duration,
@@ -91,7 +91,7 @@ macro_rules! setters {
 impl RouteConfig {
     /// The minimum poll interval, which limits idle database load.
     pub const MIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
-    /// The shortest lease: three renewals, each of which may wait a second for the database.
+    /// The minimum lease, which allows three renewals of up to one second each.
     pub const MIN_LEASE: Duration = Duration::from_secs(3);
     /// The upper limit for all durations, which prevents overflow in clocks and PostgreSQL intervals.
     pub const MAX_DURATION: Duration = Duration::from_secs(365 * 24 * 3600);

@@ -65,8 +65,8 @@ pub struct SqsConfig {
     /// Maximum concurrent requests across all calls, 1 to 256, each with up to 10 events. A low value limits
     /// throughput; a high value uses more connections and risks throttling. Default [`DEFAULT_MAX_IN_FLIGHT`].
     pub max_in_flight: usize,
-    /// The largest message, body and attributes together, and the largest sum of a batch; 1 KiB to 1 MiB. A larger
-    /// event is rejected before sending. Must not exceed the queue's `MaximumMessageSize`. Default
+    /// Maximum size of a message, including attributes, and of a whole batch, 1 KiB to 1 MiB. A larger event is
+    /// rejected before sending. Must not exceed the queue's `MaximumMessageSize`. Default
     /// [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,

@@ -17,7 +17,8 @@ use crate::endpoint::Endpoint;
 use crate::guard::{self, Reach};
 use crate::sign::Keys;
 
-/// Standard Webhooks advises 15 to 30 seconds; with the wait for a connection it stays below the relay's 30 s.
+/// Standard Webhooks recommends 15 to 30 seconds. With the connection wait, this stays below the relay's 30 s publish
+/// timeout.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
 /// Allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -90,7 +91,7 @@ pub struct WebhookConfig {
     /// Default [`DEFAULT_REQUEST_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub request_timeout: Duration,
-    /// How long a connection may take: resolving, connecting and TLS together. Default [`DEFAULT_CONNECT_TIMEOUT`].
+    /// Total timeout for DNS resolution, connecting and the TLS handshake. Default [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
     /// Maximum concurrent requests, each on its own connection, 1 to 1024. A low value limits throughput; a high value

@@ -30,7 +30,7 @@ struct Named {
     filter: Filter,
 }
 
-/// The routes of a relay in their order. An event goes to the first one whose filter matches it, and to no other.
+/// The ordered routes of a relay. An event goes only to the first route whose filter matches it.
 ///
 /// Cheap to clone. Relays compare the serialized form to check that they have the same routes.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -110,7 +110,7 @@ impl Routes {
         Ok(Self::checked(routes.into_iter().map(named).collect())?)
     }
 
-    /// One route that takes every event.
+    /// Creates a single route that receives every event.
     pub fn everything(name: impl Into<String>) -> Self {
         Self([Named { name: name.into(), filter: Filter::default() }].into())
     }
@@ -149,7 +149,7 @@ impl Routes {
         self.0.iter().map(|Named { name, filter }| (name.as_str(), filter))
     }
 
-    /// The events that the route of this name takes.
+    /// Returns the selection of the named route.
     #[must_use]
     pub fn selection(&self, name: &str) -> Option<Selection> {
         let place = self.0.iter().position(|route| route.name == name)?;
@@ -241,7 +241,7 @@ fn hidden_by(filter: &Filter, earlier: &[Named]) -> Option<Vec<String>> {
     Some(names)
 }
 
-/// The events that one route takes: those that it matches and no earlier one does.
+/// The events that one route receives: those that match its filter and no earlier route's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selection {
     routes: Routes,
@@ -249,7 +249,7 @@ pub struct Selection {
 }
 
 impl Selection {
-    /// Every event, for a route of this name.
+    /// Selects every event for the named route.
     pub fn everything(name: impl Into<String>) -> Self {
         Self { routes: Routes::everything(name), place: 0 }
     }

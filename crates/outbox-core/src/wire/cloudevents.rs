@@ -16,7 +16,7 @@ use crate::{Envelope, Payload, rfc3339_micros};
 /// the pair of `source` and `id` is unique for any source.
 pub const DEFAULT_SOURCE: &str = "/outbox";
 
-/// The longest `source`, in bytes: the same bound as for all names that travel with an event.
+/// The maximum `source` length in bytes, the same as for an event's other names.
 pub const MAX_SOURCE_BYTES: usize = 255;
 
 /// The content type of the structured mode.
@@ -41,7 +41,7 @@ pub enum CloudEventsMode {
 
 /// The settings of [`Format::CloudEvents`](super::Format::CloudEvents).
 ///
-/// | attribute | is |
+/// | Attribute | Value |
 /// |---|---|
 /// | `specversion` | `1.0` |
 /// | `id` | the event id |

@@ -92,7 +92,8 @@ pub struct Unreadable {
 }
 
 impl Unreadable {
-    /// Names a part, for example ``the header `event-id` ``, and what is wrong with it, for example `is missing`.
+    /// Creates an error from the invalid part, such as ``the header `event-id` ``, and its problem, such as `is
+    /// missing`.
     pub fn new(part: impl Into<Cow<'static, str>>, problem: impl Into<Cow<'static, str>>) -> Self {
         Self { part: part.into(), problem: problem.into(), source: None }
     }

@@ -16,7 +16,7 @@ const SERVER_VERSIONS: std::ops::RangeInclusive<u32> = 14..=18;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Facts {
-    /// For example 15.
+    /// The server's major version, for example 15.
     pub server_major: u32,
     /// The server is a replica.
     pub in_recovery: bool,

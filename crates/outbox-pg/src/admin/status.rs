@@ -20,7 +20,7 @@ pub const COUNT_LIMIT: u64 = 10_000;
 pub struct Count {
     /// The number of rows.
     pub rows: u64,
-    /// Counted, not estimated and not cut off at [`COUNT_LIMIT`].
+    /// Whether the count is exact, rather than estimated or capped at [`COUNT_LIMIT`].
     pub exact: bool,
 }
 
@@ -48,9 +48,9 @@ pub struct RouteOwner {
     pub name: Option<String>,
     /// The relay's version, if it is still registered.
     pub version: Option<String>,
-    /// How many of the 64 buckets.
+    /// The number of buckets, out of 64.
     pub buckets: u64,
-    /// Time until its lease ends, by the database's clock; zero when it has ended, `None` without a relay.
+    /// The time until the lease expires, by the database clock. Zero if it has expired, `None` without a relay.
     pub lease_left: Option<Duration>,
     /// The highest number of consecutive unclean exits among these buckets' owners.
     pub deaths: u32,

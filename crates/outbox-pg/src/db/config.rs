@@ -49,8 +49,8 @@ pub struct PgConfig {
     /// Replaces `listen_url` in the same way. Default `None`.
     #[serde(skip)]
     pub listen_url_source: Option<SecretSource>,
-    /// Where the [`Doorbell`](crate::Doorbell) listens: a direct connection to the same database when `url` leads through
-    /// a pooler in transaction mode. Hidden as `url` is. Default: `url`.
+    /// A direct connection to the same database for the [`Doorbell`](crate::Doorbell) and crash detection. Set it when
+    /// `url` points to a pooler in transaction mode. Redacted like `url`. Default: `url`.
     pub listen_url: Option<String>,
     /// The schema of the outbox's tables. Default `outbox`.
     pub schema: SchemaName,
@@ -63,7 +63,7 @@ pub struct PgConfig {
 }
 
 impl PgConfig {
-    /// The defaults for the database at a URL.
+    /// Creates a default configuration for a connection string.
     pub fn new(url: impl Into<String>) -> Self {
         Self { url: url.into(), ..Self::default() }
     }
@@ -82,7 +82,7 @@ impl PgConfig {
         self
     }
 
-    /// Sets where the doorbell listens.
+    /// Sets the direct connection for the doorbell and crash detection.
     #[must_use]
     pub fn with_listen_url(mut self, url: impl Into<String>) -> Self {
         self.listen_url = Some(url.into());
@@ -121,10 +121,10 @@ impl PgConfig {
 
     /// Validates the configuration and returns the driver's options for the first host. Does not connect.
     ///
-    /// The result prints the password in its `Debug`: never log it.
+    /// Never log the result: its `Debug` output includes the password.
     ///
     /// # Errors
-    /// [`ConfigError`] with the field that is wrong.
+    /// Returns a [`ConfigError`] that names the invalid field.
     pub fn connect_options(&self) -> Result<PgConnectOptions, ConfigError> {
         if let Some(connections) = self.max_connections.filter(|connections| !MAX_CONNECTIONS.contains(connections)) {
             let (low, high) = (MAX_CONNECTIONS.start(), MAX_CONNECTIONS.end());
@@ -134,10 +134,10 @@ impl PgConfig {
         first_host("url", &self.connector())
     }
 
-    /// As [`connect_options`](Self::connect_options), for the connection that listens.
+    /// Like [`connect_options`](Self::connect_options), for the listening connection.
     ///
     /// # Errors
-    /// [`ConfigError`] with the field that is wrong.
+    /// Returns a [`ConfigError`] that names the invalid field.
     pub fn listen_options(&self) -> Result<PgConnectOptions, ConfigError> {
         let is_set = self.listen_url.is_some() || self.listen_url_source.is_some();
         first_host(if is_set { "listen_url" } else { "url" }, &self.listen_connector())

@@ -58,7 +58,7 @@ pub struct DoorbellHealth {
 }
 
 impl DoorbellHealth {
-    /// Whether a session listens now. While none does, idle routes poll.
+    /// Whether a session is listening. If not, idle routes poll.
     #[must_use]
     pub fn is_listening(&self) -> bool {
         self.routes.is_listening()
@@ -114,7 +114,7 @@ impl Doorbell {
         DoorbellHealth { routes: Arc::clone(&self.routes) }
     }
 
-    /// Opens a listening session, proves that a notification reaches it, and closes it again.
+    /// Tests that notifications arrive, using a temporary session.
     ///
     /// # Errors
     /// Returns [`DoorbellError`] if notifications would not arrive.

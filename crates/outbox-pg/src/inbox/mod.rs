@@ -61,7 +61,7 @@ pub enum Arrival {
 
 /// The inbox in one schema of the consumer's database. Cheap to clone; holds no connection.
 ///
-/// [`Inbox::default`] is the one in the schema `inbox`. Any schema will do, that of the consumer's own tables too.
+/// [`Inbox::default`] uses the schema `inbox`. Any schema works, including that of the consumer's own tables.
 #[derive(Debug, Clone)]
 pub struct Inbox {
     schema: SchemaName,
@@ -74,7 +74,8 @@ pub struct Inbox {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum InboxError {
-    /// A consumer's name must have 1 to 255 bytes and no U+0000. Nothing was sent: the transaction can go on.
+    /// The consumer name is not 1 to 255 bytes long, or contains U+0000. No SQL was sent, and the transaction remains
+    /// usable.
     #[error("the consumer's name must have 1 to {MAX_NAME_BYTES} bytes and no U+0000, got {bytes} bytes")]
     Consumer {
         /// Its length in bytes of UTF-8.
@@ -119,13 +120,13 @@ pub enum InboxError {
         #[source]
         source: sqlx::Error,
     },
-    /// Anything else, for example a lost connection or a serialization failure: roll back, and wait for redelivery.
+    /// Any other failure, such as a lost connection or a serialization failure. Roll back and wait for redelivery.
     #[error("the inbox could not be used")]
     Database(#[from] sqlx::Error),
 }
 
 impl Inbox {
-    /// The inbox in a schema.
+    /// Creates a handle to the inbox in `schema`.
     #[must_use]
     pub fn new(schema: SchemaName) -> Self {
         let accept = schema.sql(include_str!("sql/inbox_accept.sql"));
@@ -171,7 +172,7 @@ impl Inbox {
         Ok(tx.commit().await?)
     }
 
-    /// The statements that create the table in an existing schema, for the tool that migrates the consumer's database.
+    /// Returns the SQL that creates the table in an existing schema, for use with your own migration tool.
     #[must_use]
     pub fn sql(&self) -> String {
         self.schema.sql(include_str!("sql/inbox_create.sql")).as_ref().to_owned()

@@ -44,10 +44,10 @@ const DEAD_LETTERS_REASON: &str = "older than dead_letters.keep";
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum Partition {
-    /// A day, by UTC.
+    /// One UTC day.
     #[default]
     Day,
-    /// A month: fewer tables, kept for up to a month longer.
+    /// One month. Uses fewer tables, but keeps events for up to a month longer.
     Month,
 }
 
@@ -108,11 +108,11 @@ impl Progress {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Purged {
-    /// The partition that was dropped, if it was one.
+    /// The name of the dropped partition, if any.
     pub partition: Option<String>,
     /// The number of events deleted, estimated above [`COUNT_LIMIT`].
     pub events: u64,
-    /// Where the next step begins, `None` when nothing is left.
+    /// The start of the next step, or `None` after the last.
     pub next: Option<i64>,
 }
 

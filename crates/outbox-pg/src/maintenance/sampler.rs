@@ -44,9 +44,9 @@ pub struct Figures {
     /// The age of the oldest open transaction writing to `events`, or zero. For sessions that this role cannot inspect, it is
     /// measured from when they were first seen.
     pub oldest_writer_age: Option<Duration>,
-    /// The age, in transactions, of the oldest snapshot that holds vacuum back.
+    /// The age, in transactions, of the oldest snapshot that blocks vacuum.
     pub oldest_xmin_age: Option<u64>,
-    /// Rows of `events` that were deleted and not yet vacuumed, as the server counts them.
+    /// Dead rows in `events`, from PostgreSQL statistics.
     pub dead_rows: Option<u64>,
     /// The capture position and its replication slot, even if this process does not capture.
     #[cfg(feature = "wal")]

@@ -51,14 +51,14 @@ const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
 pub struct MigrationStatus {
     /// Versions that are applied, oldest first.
     pub applied: Vec<i64>,
-    /// Versions that this program knows and the schema lacks, oldest first.
+    /// Versions that are not yet applied, oldest first.
     pub pending: Vec<i64>,
-    /// Versions that the schema has and this program does not know: it is older than the schema.
+    /// Applied versions that are unknown to this release, because the schema is newer.
     pub unknown: Vec<i64>,
 }
 
 impl MigrationStatus {
-    /// Whether the schema has everything that this program needs.
+    /// Whether every migration known to this release is applied.
     #[must_use]
     pub const fn is_current(&self) -> bool {
         self.pending.is_empty()
@@ -75,7 +75,7 @@ impl MigrationStatus {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum MigrateError {
-    /// The schema is newer than this program.
+    /// The schema is newer than this release.
     #[error("the schema has migration {version}, which this program does not know: use a newer program")]
     Unknown {
         /// The version.
@@ -90,7 +90,7 @@ pub enum MigrateError {
         /// The schema, quoted.
         schema: String,
     },
-    /// An applied migration differs from the one that this program has.
+    /// An applied migration has a different checksum than in this release.
     #[error("migration {version} was applied with a different checksum")]
     Changed {
         /// The version.

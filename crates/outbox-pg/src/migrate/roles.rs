@@ -8,7 +8,7 @@ use crate::db::schema::{SchemaName, filled};
 /// The longest name in bytes, as that of a schema.
 const MAX_BYTES: usize = 63;
 
-/// A role of `migrate roles`, of which each schema has its own.
+/// A database role created by `migrate roles`. Each outbox schema has its own set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
     /// Writes events.

@@ -40,10 +40,10 @@ use crate::admin::{AdminService, CaptureService, Limits};
 use crate::failure::Failure;
 use crate::settings::{self, Inputs, Needs};
 
-/// Runs the command line of this process: the whole of `main`.
+/// Runs the command-line interface. This is the binary's `main`.
 ///
-/// Exit codes: 0 done, 1 failed, 2 bad usage or configuration. It reads the process's arguments and environment and
-/// installs a logger on stderr, so it is for binaries only.
+/// Exit codes: 0 success, 1 failure, 2 invalid usage or configuration. Intended only for binaries, because it reads the
+/// process's arguments and environment and installs a logger on stderr.
 #[must_use]
 pub fn main() -> ExitCode {
     let (output, done) = match Args::try_parse() {

@@ -149,7 +149,7 @@ pub struct Gauges {
     pub spilled_aggregates: AtomicU64,
     /// Blocked events that the route has read so far. Updated once per second.
     pub blocked: AtomicU64,
-    /// Retries and dead letters that the database refuses to store; their aggregates wait, and they are tried again.
+    /// Retries and dead letters that the database rejected. Their aggregates wait while the writes are retried.
     pub refused_write_backs: AtomicU64,
     /// Paused topics, counted even while the whole destination is paused.
     pub paused_topics: AtomicU64,
