@@ -1,4 +1,4 @@
-//! Certificates for tests of TLS: a good one, one that has expired, one for another host, one of another authority.
+//! Certificates for TLS tests: valid, expired, for another host, or from another CA.
 
 use std::net::IpAddr;
 
@@ -8,35 +8,35 @@ use rcgen::{
 };
 use uuid::Uuid;
 
-/// A certificate authority of its own, which nothing trusts until it is told to.
+/// A private certificate authority (CA), trusted only where a test configures it.
 pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     pem: String,
 }
 
-/// When an issued certificate holds.
+/// The validity period of an issued certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Validity {
-    /// Now, and for as long as anybody will run these tests.
+    /// Valid now and for the foreseeable future.
     Valid,
-    /// Not any more: it ended years ago.
+    /// Expired years ago.
     Expired,
 }
 
 /// A certificate with its private key, both in PEM (the key as PKCS#8).
 #[derive(Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The certificate alone, without the authority's.
+    /// The leaf certificate, without the CA certificate.
     pub cert_pem: String,
     /// Its private key.
     pub key_pem: String,
 }
 
 impl Authority {
-    /// Makes an authority with a new key.
+    /// Creates a CA with a new key.
     ///
     /// # Panics
-    /// When no certificate can be made, which is a defect of this module.
+    /// If certificate generation fails, which is a bug in this module.
     #[expect(clippy::new_without_default, reason = "each one is different")]
     #[must_use]
     pub fn new() -> Self {
@@ -50,17 +50,17 @@ impl Authority {
         Self { issuer: Issuer::new(params, key), pem }
     }
 
-    /// Its certificate in PEM, for whoever shall trust it.
+    /// Returns the CA certificate as PEM.
     #[must_use]
     pub fn pem(&self) -> String {
         self.pem.clone()
     }
 
-    /// Issues a certificate that serves and authenticates `host`, a name or an IP address. A client's certificate
-    /// takes the name of the client as host; it is its common name too.
+    /// Issues a server and client certificate for `host`, a DNS name or IP address. `host` is also the common name, so
+    /// pass the client's name for a client certificate.
     ///
     /// # Panics
-    /// When the host is no name in ASCII.
+    /// If `host` is not an ASCII name.
     #[must_use]
     pub fn issue(&self, host: &str, validity: Validity) -> Identity {
         let mut params = params(validity);

@@ -1,4 +1,4 @@
-//! A crypto provider of rustls as an application installs one for its whole process.
+//! A process-wide rustls crypto provider, as an application would install.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -6,15 +6,15 @@ use rustls::crypto::{CryptoProvider, GetRandomFailed, SecureRandom, ring};
 
 static ASKED: AtomicUsize = AtomicUsize::new(0);
 
-/// Proof that the application's provider is installed, and of who uses it.
+/// A handle to the installed provider that reports whether it was used.
 #[derive(Debug)]
 pub struct InstalledProvider(());
 
 impl InstalledProvider {
-    /// Installs `ring` with a source of random bytes that counts, which every handshake asks.
+    /// Installs `ring` with an instrumented random source, which every handshake calls.
     ///
     /// # Panics
-    /// When one is installed already: a library has chosen for the application.
+    /// If a provider is already installed, which means that a library installed one implicitly.
     #[must_use]
     pub fn install() -> Self {
         let provider = CryptoProvider { secure_random: &Counting, ..ring::default_provider() };
@@ -22,7 +22,7 @@ impl InstalledProvider {
         Self(())
     }
 
-    /// Whether anybody has used it.
+    /// Whether the provider has been used.
     #[must_use]
     pub fn was_used(&self) -> bool {
         ASKED.load(Ordering::Relaxed) > 0

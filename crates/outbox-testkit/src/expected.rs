@@ -1,5 +1,4 @@
-//! The event that a test of a service expects, among those that the service enqueued or that a publisher got. When it is not
-//! there, the failure shows what was there instead.
+//! Assertions on the events that a service enqueued or a publisher received. A failure lists the actual events.
 //!
 //! ```
 //! use outbox_core::{Envelope, EventId, NewEvent, Payload};
@@ -28,21 +27,21 @@ const MAX_SHOWN: usize = 50;
 /// The most characters of a payload that a failure shows.
 const MAX_PAYLOAD: usize = 300;
 
-/// An event that a test has got hold of.
+/// An event type that [`Expected`] can match.
 pub trait Observed {
-    /// What can be said about it.
+    /// Returns the fields to match.
     fn observed(&self) -> Observation<'_>;
 }
 
-/// What can be said about an event.
+/// The fields of an observed event.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct Observation<'a> {
-    /// What kind of thing the event is about.
+    /// The aggregate type.
     pub aggregate_type: &'a str,
-    /// Which one.
+    /// The aggregate ID.
     pub aggregate_id: &'a str,
-    /// What happened.
+    /// The event type.
     pub event_type: &'a str,
     /// The payload.
     pub body: &'a Bytes,
@@ -87,7 +86,7 @@ enum Body {
     Bytes(Bytes),
 }
 
-/// An event as a test expects it. What is not said about it may be anything.
+/// An expected event. Unspecified fields match any value.
 #[derive(Debug, Clone)]
 #[must_use = "it says nothing before `is_among` or `is_not_among`"]
 pub struct Expected {
@@ -98,55 +97,55 @@ pub struct Expected {
 }
 
 impl Expected {
-    /// An event of this type.
+    /// Expects an event of this type.
     pub fn event(event_type: impl Into<String>) -> Self {
         Self { event_type: event_type.into(), aggregate: None, body: None, headers: Headers::new() }
     }
 
-    /// It is about this aggregate.
+    /// Requires this aggregate.
     pub fn about(mut self, aggregate_type: impl Into<String>, aggregate_id: impl ToString) -> Self {
         self.aggregate = Some((aggregate_type.into(), aggregate_id.to_string()));
         self
     }
 
-    /// The payload is this JSON, whatever its spaces and the order of its keys.
+    /// Requires this JSON payload, ignoring whitespace and key order.
     pub fn with_json(mut self, payload: impl Into<Value>) -> Self {
         self.body = Some(Body::Json(payload.into()));
         self
     }
 
-    /// The payload is JSON with these fields, in objects within it too; others may stand beside them. An array must be equal.
+    /// Requires a JSON payload with at least these fields, recursively. Arrays must be equal.
     pub fn with_fields(mut self, fields: impl Into<Value>) -> Self {
         self.body = Some(Body::Fields(fields.into()));
         self
     }
 
-    /// The payload is these bytes.
+    /// Requires exactly these payload bytes.
     pub fn with_bytes(mut self, payload: impl Into<Bytes>) -> Self {
         self.body = Some(Body::Bytes(payload.into()));
         self
     }
 
-    /// It has this header.
+    /// Requires this header value.
     pub fn with_header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.headers.insert(name.into(), value.into());
         self
     }
 
-    /// Returns the first event that is as expected.
+    /// Returns the first matching event.
     ///
     /// # Panics
-    /// When there is none: with all events that are there, and what is wrong with each.
+    /// If no event matches. The message lists the events and how each differs.
     #[track_caller]
     pub fn is_among<'e, E: Observed>(&self, events: &'e [E]) -> &'e E {
         let found = events.iter().find(|event| self.differs(&event.observed()).is_none());
         found.unwrap_or_else(|| panic!("{}", self.missing(events)))
     }
 
-    /// Makes sure that no event is so.
+    /// Asserts that no event matches.
     ///
     /// # Panics
-    /// When there is one, with it.
+    /// If an event matches. The message shows it.
     #[track_caller]
     pub fn is_not_among<E: Observed>(&self, events: &[E]) {
         if let Some(event) = events.iter().find(|event| self.differs(&event.observed()).is_none()) {

@@ -1,6 +1,6 @@
-//! Golden files: what an adapter puts on the wire, kept as text beside its tests.
+//! Golden files: an adapter's encoded messages, stored as text beside its tests.
 //!
-//! A change of the wire is a change of the external contract, so it must show in a diff.
+//! Message formats are an external contract, so any change must appear in a diff.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use outbox_core::{Envelope, EventId, Headers, NewEvent, Payload};
 use uuid::Uuid;
 
-/// One event of each kind that a wire format treats in its own way, with a name for the golden file.
+/// Returns one named sample event for each case that a message format treats specially.
 #[must_use]
 pub fn events() -> Vec<(&'static str, Envelope)> {
     let event = |number: u128, payload: Payload, headers: &[(&str, &str)]| {
@@ -68,7 +68,7 @@ pub fn events() -> Vec<(&'static str, Envelope)> {
     ]
 }
 
-/// One message as text: its named parts in their order, then the body.
+/// Renders a message as text: its named parts in order, then the body.
 #[must_use]
 pub fn section(title: &str, parts: &[(String, String)], body: &[u8]) -> String {
     let mut text = format!("=== {title}\n");
@@ -82,11 +82,11 @@ pub fn section(title: &str, parts: &[(String, String)], body: &[u8]) -> String {
     text
 }
 
-/// Compares with a golden file.
+/// Compares text with a golden file.
 ///
 /// # Panics
-/// When the file is absent or differs. What was found is then in a file beside it whose name ends in `.new`; rename
-/// it when the change is wanted.
+/// If the file is missing or differs. The actual text is written beside it with the suffix `.new`; rename that file to
+/// accept the change.
 pub fn check(path: impl AsRef<Path>, actual: &str) {
     let path = path.as_ref();
     let new = path.with_extension("new");

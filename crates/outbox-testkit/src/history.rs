@@ -1,7 +1,7 @@
-//! The history checker: what was committed against what arrived.
+//! The history checker, which compares committed events with delivered ones.
 //!
-//! Pure: it is told what producers committed and rolled back, then judges one sequence of arrivals. It knows no
-//! database and no broker, so every test that ends with "none lost, none invented, in order" ends with the same code.
+//! Record the producers' commits and rollbacks, then check a sequence of deliveries for lost, phantom and reordered
+//! events. The checker does no I/O, so it works with any database and broker.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -12,8 +12,8 @@ use outbox_core::EventId;
 /// How many examples of each fault a verdict holds: enough to start looking, few enough to read.
 pub const MAX_EXAMPLES: usize = 5;
 
-/// What producers did. Their order in each aggregate is told by *places*: numbers that grow from commit to commit of
-/// one aggregate, for example the version in the row that the producers lock. Gaps are allowed.
+/// The producers' commits and rollbacks. Order within an aggregate is given by *places*: numbers that increase with
+/// each commit, such as the version of the aggregate's locked row. Gaps are allowed.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     committed: HashMap<EventId, Step>,
@@ -28,7 +28,7 @@ struct Step {
     place: i64,
 }
 
-/// What became of a history. `Display` tells it in a few lines.
+/// The result of checking a history. `Display` prints a short summary.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Verdict {
     /// Events that were committed.
@@ -37,24 +37,24 @@ pub struct Verdict {
     pub delivered: usize,
     /// Committed events that never arrived.
     pub lost: usize,
-    /// Distinct events that arrived although nobody committed them: rolled back, or never heard of.
+    /// Distinct events that arrived but were rolled back or never recorded.
     pub invented: usize,
-    /// Arrivals of committed events beyond the first of each.
+    /// Duplicate deliveries of committed events.
     pub duplicates: usize,
-    /// First arrivals that came after one of a later place of the same aggregate.
+    /// First deliveries that arrived after a later event of the same aggregate.
     pub order_violations: usize,
-    /// Events that were told twice or as both committed and rolled back: the record itself is wrong.
+    /// Events recorded twice, or as both committed and rolled back. Indicates a bug in the test.
     pub contradictory: usize,
-    /// Some of the events that were lost.
+    /// Examples of lost events.
     pub lost_examples: Vec<EventId>,
-    /// Some of the events that were invented.
+    /// Examples of events that arrived without being committed.
     pub invented_examples: Vec<EventId>,
-    /// Some of the events that came too late, with their aggregates.
+    /// Examples of reordered events, with their aggregates.
     pub order_examples: Vec<(String, EventId)>,
 }
 
 impl History {
-    /// Tells of an event whose transaction was committed, with its place among the events of its aggregate.
+    /// Records a committed event and its place in its aggregate.
     pub fn committed(&mut self, event: EventId, aggregate: &str, place: i64) {
         let next = self.aggregates.len();
         let aggregate = *self.aggregates.entry(aggregate.to_owned()).or_insert(next);
@@ -67,14 +67,14 @@ impl History {
         }
     }
 
-    /// Tells of an event whose transaction was rolled back.
+    /// Records a rolled-back event.
     pub fn rolled_back(&mut self, event: EventId) {
         if self.committed.contains_key(&event) || !self.rolled_back.insert(event) {
             self.contradictory.insert(event);
         }
     }
 
-    /// Judges what arrived, in the order of arrival, copies included.
+    /// Checks the deliveries, given in arrival order and including duplicates.
     #[must_use]
     pub fn judge(&self, arrivals: impl IntoIterator<Item = EventId>) -> Verdict {
         let mut verdict =
@@ -119,15 +119,15 @@ impl History {
 }
 
 impl Verdict {
-    /// Whether the promises held: nothing lost, nothing invented, order kept. Copies are no breach by themselves: how
-    /// many there may be depends on what happened; [`holds_with`](Self::holds_with) bounds them too.
+    /// Whether no event was lost, delivered without a commit or reordered. Duplicates are allowed; use
+    /// [`holds_with`](Self::holds_with) to limit them.
     #[must_use]
     pub const fn holds(&self) -> bool {
         self.lost == 0 && self.invented == 0 && self.order_violations == 0 && self.contradictory == 0
     }
 
-    /// Whether the promises held with at most so many copies: none without a fault, a relay's window for each relay that
-    /// a fault left in doubt about what had arrived.
+    /// Like [`holds`](Self::holds), with a limit on duplicates. Expect none without faults, and one window for each
+    /// relay that lost acknowledgements.
     #[must_use]
     pub const fn holds_with(&self, max_copies: usize) -> bool {
         self.holds() && self.duplicates <= max_copies

@@ -1,4 +1,4 @@
-//! A TCP proxy between a client and its server that fails on command.
+//! A TCP proxy that injects network faults between a client and its server.
 //!
 //! ```no_run
 //! # async fn example() -> std::io::Result<()> {
@@ -28,32 +28,31 @@ const CHUNK: usize = 16 * 1024;
 /// Connections that wait to be accepted; what tokio's own listeners have.
 const BACKLOG: u32 = 1024;
 
-/// What the proxy does to connections. A change applies to live connections as well.
+/// How the proxy treats connections. A change also applies to open connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Mode {
-    /// Hands everything through.
+    /// Forwards all traffic.
     #[default]
     Pass,
-    /// Resets live connections, and new ones as soon as they are made.
+    /// Resets open connections, and new ones immediately after accepting them.
     Refuse,
-    /// Resets live connections, and nobody listens: connecting fails. For protocols in which the client speaks first,
-    /// where a connection that is made and then reset leaves open what the server has seen. See
-    /// [`FaultProxy::apply`].
+    /// Resets open connections and closes the port, so connecting fails. Use this for client-first protocols, where a
+    /// reset after connecting leaves delivery ambiguous. See [`FaultProxy::apply`].
     Closed,
-    /// Hands this many bytes of requests through (each connection, counted from the change of mode or from its start),
-    /// then resets it.
+    /// Forwards this many request bytes per connection, then resets it. Counting starts at the mode change or when the
+    /// connection opens.
     ResetAfter(usize),
-    /// Accepts and keeps connections, hands nothing through in either direction. What the client sends stays in
-    /// buffers and arrives should the mode change back.
+    /// Keeps connections open but forwards nothing in either direction. Client data is buffered and delivered if the
+    /// mode changes back.
     Blackhole,
-    /// Requests arrive, answers are thrown away: the outcome is unknown to the client. A connection that lost an
-    /// answer is spoilt: cut it before passing again.
+    /// Forwards requests and drops responses, so the client cannot know the outcome. A connection that lost a response
+    /// is unusable; cut it before forwarding again.
     CutReplies,
-    /// Holds each chunk back for this long in each direction.
+    /// Delays each chunk by this much in each direction.
     Latency(Duration),
 }
 
-/// A proxy on a free loopback port. Ends with all its connections when dropped.
+/// A proxy on a free loopback port. Dropping it closes all connections.
 #[derive(Debug)]
 pub struct FaultProxy {
     addr: SocketAddr,
@@ -69,11 +68,11 @@ pub struct FaultProxy {
 }
 
 impl FaultProxy {
-    /// Listens on a free loopback port and connects each client to `upstream` (`host:port`), in [`Mode::Pass`]. The
-    /// upstream need not run yet: a client whose server is away is reset.
+    /// Listens on a free loopback port and forwards each client to `upstream` (`host:port`), in [`Mode::Pass`]. Clients
+    /// are reset while the upstream is unavailable.
     ///
     /// # Errors
-    /// When no port can be listened on.
+    /// Fails if no port can be bound.
     #[allow(clippy::unused_async, reason = "it starts a task: an async function is called within a runtime")]
     pub async fn start(upstream: impl Into<String>) -> io::Result<Self> {
         let upstream = watch::Sender::new(upstream.into());
@@ -91,7 +90,7 @@ impl FaultProxy {
         Ok(Self { addr, upstream, mode, cuts, accepted, open, tasks, _port: port })
     }
 
-    /// Where clients connect.
+    /// Returns the address that clients connect to.
     #[must_use]
     pub fn addr(&self) -> SocketAddr {
         self.addr
@@ -110,8 +109,8 @@ impl FaultProxy {
         format!("{scheme}://{user}{}{path}", self.addr)
     }
 
-    /// Leads new connections to another server (`host:port`), as an address does that moves at a fail-over. Live ones
-    /// stay where they are; see [`FaultProxy::cut`].
+    /// Sends new connections to another server (`host:port`), simulating a failover. Open connections are unaffected;
+    /// see [`FaultProxy::cut`].
     pub fn set_upstream(&self, upstream: impl Into<String>) {
         self.upstream.send_replace(upstream.into());
     }
@@ -121,7 +120,7 @@ impl FaultProxy {
         self.mode.send_replace(mode);
     }
 
-    /// Changes the mode and waits until the port is closed, or open again, as the mode says.
+    /// Changes the mode and waits until the port is closed or open, as the mode requires.
     pub async fn apply(&self, mode: Mode) {
         self.set_mode(mode);
         let mut open = self.open.clone();
@@ -131,7 +130,7 @@ impl FaultProxy {
         }
     }
 
-    /// Resets all live connections; the mode stays.
+    /// Resets all open connections without changing the mode.
     pub fn cut(&self) {
         self.cuts.send_modify(|cuts| *cuts += 1);
     }
@@ -142,7 +141,7 @@ impl FaultProxy {
         *self.accepted.borrow()
     }
 
-    /// Waits until at least `count` connections have been accepted in all (for the moment when a client reconnects).
+    /// Waits until at least `count` connections in total have been accepted, for example to detect a reconnect.
     pub async fn wait_accepted(&self, count: u64) {
         let mut accepted = self.accepted.clone();
         // The sender lives in the accept loop, which ends with `self` only.

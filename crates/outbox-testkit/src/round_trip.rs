@@ -1,5 +1,5 @@
-//! Whether consumers read what an adapter writes: random events through its encoder and back, and messages of nobody
-//! knows whom. Each adapter calls both checks with its own message type between.
+//! Property tests for an adapter's encoder and decoder: round trips of random events, and decoding of arbitrary
+//! messages. Each adapter runs both with its own message type.
 
 use std::time::{Duration, SystemTime};
 
@@ -131,11 +131,11 @@ fn is_same(sent: &Payload, received: &Bytes) -> bool {
         || matches!(sent, Payload::Json(data) if json(data).is_some() && json(data) == json(received))
 }
 
-/// Random events, in each format that can be read, come back as they were. `pass` writes one and reads it; `None` when the
-/// adapter rejects it.
+/// Checks that random events survive a round trip in every decodable format. `pass` encodes and decodes one event, and
+/// returns `None` if the adapter rejects it.
 ///
 /// # Panics
-/// With the smallest event for which it does not hold.
+/// With the smallest failing event.
 pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Received, Unreadable>>) {
     for format in formats() {
         let mut runner = TestRunner::new(config());
@@ -166,10 +166,11 @@ pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Recei
     }
 }
 
-/// Messages of any headers and any body are read or refused, in each format. `read` makes a message of them and reads it.
+/// Checks that arbitrary headers and bodies are decoded or rejected in every format. `read` builds a message from them
+/// and decodes it.
 ///
 /// # Panics
-/// When `read` does.
+/// If `read` panics.
 pub fn foreign_messages_do_no_harm(read: impl Fn(&Format, Vec<(String, Vec<u8>)>, Bytes)) {
     let value = || {
         let known = select(KNOWN_VALUES.to_vec()).prop_map(|value| value.as_bytes().to_vec());

@@ -61,7 +61,7 @@ impl PublisherView<'_> {
         &self.state.delivered
     }
 
-    /// First deliveries that came after a later event of their aggregate: each pair is (arrived before, too late).
+    /// First deliveries that followed a later event of their aggregate, as pairs of (overtaking, overtaken).
     #[must_use]
     pub fn inversions(&self) -> Vec<(i64, i64)> {
         let (mut seen, mut highest) = (HashSet::new(), HashMap::<_, i64>::new());

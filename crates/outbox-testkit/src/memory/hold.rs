@@ -45,7 +45,7 @@ impl Hold {
         Self { state: Arc::new(watch::Sender::new(State { arrivals: 0, released: false })) }
     }
 
-    /// Waits until a call has come to the barrier; returns at once if one ever has.
+    /// Waits until a call has reached the barrier. Returns immediately if one already has.
     ///
     /// # Panics
     /// After [`PATIENCE`].
@@ -53,7 +53,7 @@ impl Hold {
         self.reached_times(1).await;
     }
 
-    /// Waits until this many calls have come to the barrier since it was made.
+    /// Waits until this many calls in total have reached the barrier.
     ///
     /// # Panics
     /// After [`PATIENCE`].

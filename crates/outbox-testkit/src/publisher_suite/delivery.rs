@@ -1,4 +1,4 @@
-//! What arrives, and what is reported about it.
+//! Checks of delivered messages and their reported outcomes.
 
 use std::collections::HashMap;
 
@@ -9,7 +9,7 @@ use super::{
     publish_all, sorted,
 };
 
-/// Every event arrives once, its bytes and headers as they were, under its id.
+/// Every event arrives once, with its ID, payload and headers unchanged.
 pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn PublisherHarness) {
     let mut batch = events(4);
     batch[0].payload = Payload::raw_json("{ \"a\" : 1.10, \"a\":\t12345678901234567890 }");
@@ -43,7 +43,7 @@ pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn Publ
     }
 }
 
-/// An event that fails has its outcome in its own place, wherever it stands.
+/// A failure is reported at the event's own index, wherever it is in the batch.
 pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else {
         return not_claimed("a largest event, so none that surely fails");
@@ -58,7 +58,7 @@ pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarne
     }
 }
 
-/// With the broker away an empty batch is still answered, empty.
+/// An empty batch returns an empty report, even while the broker is unavailable.
 pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     if !harness.set_fault(Fault::Refuse).await {
@@ -67,7 +67,7 @@ pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
     assert!(publish(&*publisher, &[]).await.is_empty());
 }
 
-/// More events, and more bytes, than any broker takes at once.
+/// A batch that exceeds the broker's count and byte limits is split and delivered.
 pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut batch = events(2500);
@@ -92,7 +92,7 @@ pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHar
     assert_eq!(sorted(arrived_ids(&arrived)), sorted(ids(&batch)));
 }
 
-/// Events of one aggregate, each published when the one before it was confirmed, arrive in that order.
+/// An aggregate's events arrive in order if each is published after the previous one is acknowledged.
 pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch: Vec<_> = (1..=50).map(|number| event("one", number)).collect();
@@ -102,8 +102,8 @@ pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
     assert_eq!(arrived_ids(&harness.arrived(batch.len()).await), ids(&batch));
 }
 
-/// Declared, events of one aggregate in one call arrive in order, and none is sent after one that failed. Not
-/// declared, nothing is promised: the relay then never puts two of one aggregate into a call.
+/// If batch order is declared, an aggregate's events in one call arrive in order, and none is sent after a failure.
+/// Otherwise the relay never puts two events of an aggregate in one call.
 pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness) {
     if !harness.claims().keeps_order_in_batch {
         return not_claimed("order within a batch");
@@ -133,8 +133,8 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
     assert!(!arrived.contains(&batch[2].event_id.to_string()), "sent after an earlier one of its aggregate failed");
 }
 
-/// Declared, the second copy of an event id does not arrive, and is reported as a duplicate where that is declared too.
-/// Not declared, it arrives. What is not declared is never called a duplicate.
+/// If deduplication is declared, a repeated event ID is dropped; otherwise it is delivered. It is reported as a
+/// duplicate only if reporting is declared.
 pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch = [event("one", 1)];
@@ -150,7 +150,7 @@ pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness
     assert_eq!(again, if told { Receipt::duplicate() } else { Receipt::confirmed() });
 }
 
-/// Many calls at once, small and large, each with its own outcomes.
+/// Concurrent calls of different sizes each return their own outcomes.
 pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batches: Vec<_> = (0..40).map(|call| events(if call % 10 == 0 { 120 } else { 3 })).collect();

@@ -1,4 +1,4 @@
-//! A broker that is away, hangs, or whose answers are lost.
+//! Checks against a broker that is unavailable, hangs or loses acknowledgements.
 
 use outbox_core::ErrorKind;
 
@@ -7,7 +7,7 @@ use super::{
     publish_until_confirmed, publish_within, sorted,
 };
 
-/// With the broker away from the start nothing is sent, each event says so in time, and so does the check.
+/// If the broker is unavailable from the start, nothing is sent, and both `publish` and `check` fail in time.
 pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Refuse).await {
         return not_claimed("faults");
@@ -24,8 +24,8 @@ pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness
     assert_eq!(arrived, ids(&batch), "nothing was sent while the broker was away");
 }
 
-/// When the broker goes away the first call may not know yet whether it sent anything; once the check has failed
-/// nothing is sent any more.
+/// When the broker becomes unavailable, the first call may be unconfirmed. After `check` has failed, nothing more is
+/// sent.
 pub async fn a_broker_that_goes_away_is_never_a_success(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     for event in &events(3) {
@@ -42,7 +42,7 @@ pub async fn a_broker_that_goes_away_is_never_a_success(harness: &dyn PublisherH
     assert_all(&publish_within(IMPATIENCE, &*publisher, &events(20)).await, ErrorKind::Unavailable);
 }
 
-/// Events that arrive while their answers are lost are unconfirmed, each of them.
+/// Every event whose acknowledgement is lost is unconfirmed.
 pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     let first = event("one", 1);
@@ -59,7 +59,7 @@ pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     assert_eq!(sorted(arrived), sorted(ids(&batch)), "they did arrive");
 }
 
-/// A broker that hangs with its connections open: unconfirmed, and in time.
+/// If the broker hangs with open connections, events are reported as unconfirmed in time.
 pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     publish_until_confirmed(&*publisher, &event("one", 1)).await;
@@ -71,8 +71,7 @@ pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherH
     assert_eq!(check.expect_err("the broker hangs").kind(), ErrorKind::Unavailable);
 }
 
-/// A broker that is far away is not in trouble: with the usual time-outs everything is confirmed, and nothing is sent
-/// twice for want of an answer.
+/// With high latency and default timeouts, every event is acknowledged and none is sent twice.
 pub async fn a_slow_broker_still_confirms(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Latency(FAR)).await {
         return not_claimed("faults");
@@ -87,7 +86,7 @@ pub async fn a_slow_broker_still_confirms(harness: &dyn PublisherHarness) {
     assert_eq!(sorted(arrived_ids(&harness.arrived(sent.len()).await)), sorted(ids(&sent)), "each once");
 }
 
-/// After each fault the same publisher goes on, and what was sent before is not confused with what comes after.
+/// The publisher recovers from each fault, and does not attribute earlier responses to later events.
 pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     let mut confirmed = events(1);

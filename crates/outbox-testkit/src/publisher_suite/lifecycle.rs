@@ -1,4 +1,4 @@
-//! What a publisher says about itself, dropped calls, and its end.
+//! Checks of capabilities, cancellation, closing and redaction.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::{
     publish_all, publish_within,
 };
 
-/// The publisher declares what its documentation claims, and its check agrees that the broker is there.
+/// The publisher declares its documented capabilities, and `check` succeeds against a healthy broker.
 pub async fn capabilities_are_as_claimed(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     assert_eq!(publisher.capabilities(), harness.claims());
@@ -17,7 +17,7 @@ pub async fn capabilities_are_as_claimed(harness: &dyn PublisherHarness) {
     assert!(harness.arrived(0).await.is_empty(), "a check sends no event");
 }
 
-/// Calls that are dropped in the middle, as a time-out does, leave a publisher whose later outcomes are right.
+/// Cancelling a call, as a timeout does, does not affect later outcomes.
 pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     for polls in 0..8 {
@@ -43,7 +43,7 @@ async fn is_ready_at_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool 
     std::future::poll_fn(|cx| std::task::Poll::Ready(future.as_mut().poll(cx).is_ready())).await
 }
 
-/// Closing twice is fine; after it nothing is sent and the check says why.
+/// `close` is idempotent. Afterwards nothing is sent, and `check` gives the reason.
 pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let sent = events(3);
@@ -60,7 +60,7 @@ pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
     assert_all(&publish(&*unused, &events(1)).await, ErrorKind::Unavailable);
 }
 
-/// Calls that are under way when the publisher is closed still get their outcomes: a success has arrived.
+/// Calls in flight during `close` still return outcomes, and every reported success was delivered.
 pub async fn close_flushes(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     publish_all(&*publisher, &events(1)).await;

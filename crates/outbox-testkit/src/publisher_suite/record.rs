@@ -17,8 +17,8 @@ tokio::task_local! {
     static REMARKS: RefCell<Vec<Remark>>;
 }
 
-/// Runs a check and notes its result; for the tests that [`publisher_suite!`](crate::publisher_suite!) makes. The
-/// variant is the last part of `module`. A check that fails panics, and nothing is noted.
+/// Runs a check and records its result, for the tests that [`publisher_suite!`](crate::publisher_suite!) generates. The
+/// last segment of `module` names the variant. A failing check panics and records nothing.
 #[doc(hidden)]
 pub async fn recorded(package: &str, module: &str, check: &str, run: impl Future<Output = ()>) {
     let checked = async {

@@ -1,11 +1,10 @@
-//! What can't be published, and who is to blame.
+//! Checks of how unpublishable events are classified.
 
 use outbox_core::ErrorKind;
 
 use super::{PublisherHarness, arrived_ids, assert_all, event, events, fill, ids, kinds, not_claimed, publish, sorted};
 
-/// The event that is too large is rejected with a reason, all others of the batch arrive; the largest allowed one
-/// passes.
+/// An oversized event is rejected with a reason. The rest of its batch, and an event at the size limit, are delivered.
 pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else { return not_claimed("a largest event") };
     let publisher = harness.publisher().await;
@@ -25,7 +24,7 @@ pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: 
     assert!(!arrived.contains(&too_large.event_id.to_string()));
 }
 
-/// A destination that does not exist is no fault of the events, and no outage.
+/// A missing destination is reported as neither an event failure nor an outage.
 pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarness) {
     let Some(publisher) = harness.lost().await else { return not_claimed("a destination that does not exist") };
     for _ in 0..2 {
@@ -40,7 +39,7 @@ pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarn
     }
 }
 
-/// An event's own header can't replace one of the wire format.
+/// An event's own header cannot override a header of the message format.
 pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut forged = event("one", 1);

@@ -1,4 +1,4 @@
-//! Leases, tokens, take-over and release.
+//! Checks of leases, fencing tokens, takeover and release.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,8 +15,8 @@ use super::{
     LEASE, ROUTE, StoreHarness, event, forward, identities, open, own, read, read_all, reader, settle, try_own,
 };
 
-/// Eight relays ask at once, give back what is too much and take what is free until each has its share: no bucket ever
-/// has two owners, in the end none is without one, and tokens grow with each change of owner.
+/// Eight relays rebalance concurrently. No bucket ever has two owners, every bucket ends up owned, and tokens increase
+/// with each change of owner.
 pub async fn each_bucket_has_one_owner_among_many_relays(harness: &dyn StoreHarness) {
     let barrier = Arc::new(Barrier::new(8));
     let mut asking = JoinSet::new();
@@ -88,8 +88,7 @@ async fn to_share(store: &dyn Store, ownership: Ownership) -> Ownership {
     }
 }
 
-/// Whoever joins gets its share from those who have too much, and those who stay get what a leaver had; each relay is
-/// told how many there are and how much is its own.
+/// Buckets are rebalanced when a relay joins or leaves, and each relay learns the member count and its share.
 pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
     let (first, second, third) = (harness.relay().await, harness.relay().await, harness.relay().await);
     let mut a = join(&*first).await;
@@ -112,8 +111,8 @@ pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
     assert_eq!(a.buckets().union(c.buckets()), Buckets::ALL);
 }
 
-/// Relays that end soon after their start cost those that work nothing: who is new neither counts nor takes what another
-/// would, until there is nobody else.
+/// A crash-looping relay takes nothing from healthy ones: a new relay neither counts towards shares nor takes their
+/// buckets, unless it is the only one.
 pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let mut a = join(&*first).await;
@@ -138,8 +137,8 @@ pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     assert_eq!(standing(&*second, &b).await.share, 64);
 }
 
-/// What was given back is free for another with a newer token; its giver may not write about it any more, may about
-/// the rest, and can't free it again by a call that comes late, not even for itself.
+/// A released bucket can be acquired with a newer token. The former owner is fenced for that bucket only, and its
+/// delayed release has no effect, even after it reacquires the bucket.
 pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHarness) {
     harness.insert((0..200).map(|number| event(&number.to_string(), 1)).collect()).await;
     let (first, before, mut lane) = reader(harness).await;
@@ -169,8 +168,8 @@ pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHar
     assert_eq!(second.write_back(&again, &changes[..1]).await.expect("write_back failed"), [done]);
 }
 
-/// A reader returns the events of its buckets only. When it gains some it returns what it does not know of them, from
-/// the first on and in order, and nothing that it knows.
+/// A lane returns only the events of its buckets. After gaining buckets, it returns their unknown events in order from
+/// the start, and no known events.
 pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..300).map(|number| event(&(number % 100).to_string(), number)).collect()).await;
     let store = harness.relay().await;
@@ -211,7 +210,7 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     }
 }
 
-/// Buckets that a relay owns without its knowledge, since the answer was lost, are free to it and to nobody else.
+/// Buckets acquired by a call whose response was lost are available only to that relay.
 pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let a = join(&*first).await;
@@ -240,7 +239,7 @@ fn assert_newer(now: &Ownership, before: &Ownership) {
     assert!(grown, "every token grows with a change of owner: {before:?}, then {now:?}");
 }
 
-/// A second relay waits while the lease lasts, then takes over, and its lane has all that is unsettled, from zero.
+/// A second relay waits for the lease to expire, takes over, and reads all unsettled events from ID zero.
 pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..10).map(|number| event("a", number)).collect()).await;
     let (first, before, mut lane) = reader(harness).await;
@@ -264,7 +263,7 @@ pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarnes
     assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
 }
 
-/// A renewal of an ended lease either holds the route again or says that it is lost; never half of both.
+/// Renewing an expired lease atomically either restores the ownership or reports it as lost.
 pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let ownership = own(&*first).await;
@@ -282,7 +281,7 @@ pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
     }
 }
 
-/// After a release another relay need not wait, finds everything, and no event has been charged.
+/// After a release, another relay takes over immediately and finds every event, with no attempts counted.
 pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("b", 1), event("a", 2)]).await;
     let (first, before, mut lane) = reader(harness).await;
@@ -303,7 +302,7 @@ pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn 
     );
 }
 
-/// What an owner of the past writes back is fenced: no retry row, no dead letter, the event stays.
+/// A former owner's write-backs are fenced: they create no retry row or dead letter, and the event remains.
 pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (first, stale, mut lane) = reader(harness).await;
@@ -323,7 +322,7 @@ pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
     assert_eq!(statuses, [WriteBackStatus::Done; 2]);
 }
 
-/// A confirm that comes after the take-over still deletes its event: it did arrive.
+/// An acknowledgement after a takeover still deletes its event, which was delivered.
 pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (first, _, mut lane) = reader(harness).await;
@@ -336,7 +335,7 @@ pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
     assert_eq!(identities(&read_all(&mut *lane).await), inserted[1..]);
 }
 
-/// A release that comes after the take-over does not take the route from its new owner.
+/// A release after a takeover does not affect the new owner.
 pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
     let stale = own(&*first).await;
@@ -348,7 +347,7 @@ pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
     assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
 }
 
-/// An owner that ends without a release is a death; they add up until one is released, or outlives what it took over.
+/// Unclean exits accumulate until an owner releases the route or survives the events that it took over.
 pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn StoreHarness) {
     let relay = harness.relay().await;
     let mut owned = own(&*relay).await;
@@ -385,7 +384,7 @@ fn deaths(ownership: &Ownership) -> Vec<u32> {
     ownership.tokens.keys().map(|bucket| ownership.deaths.get(bucket).copied().unwrap_or(0)).collect()
 }
 
-/// An owner of the past says nothing about what became of the events under the owner of now.
+/// A former owner cannot reset the current owner's count of unclean exits.
 pub async fn a_stale_owner_can_not_forget_deaths(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
     let stale = own(&*first).await;

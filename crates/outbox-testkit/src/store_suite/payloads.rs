@@ -1,4 +1,4 @@
-//! What was written is what is read.
+//! Checks that events are read back unchanged.
 
 use outbox_core::{Claimed, Event as _, Headers, MAX_NAME_BYTES, NewEvent, Payload};
 
@@ -13,7 +13,8 @@ async fn round_trip(harness: &dyn StoreHarness, events: &[NewEvent]) -> Vec<Clai
     claimed
 }
 
-/// JSON keeps its spaces, digits, key order and duplicates; bytes may be empty or any; content types come back.
+/// JSON keeps its whitespace, digits, key order and duplicate keys. Empty and arbitrary bytes and content types are
+/// preserved.
 pub async fn payloads_come_back_byte_for_byte(harness: &dyn StoreHarness) {
     let all_bytes: Vec<u8> = (0..=255).collect();
     let payloads = [
@@ -35,7 +36,7 @@ pub async fn payloads_come_back_byte_for_byte(harness: &dyn StoreHarness) {
     }
 }
 
-/// One megabyte of JSON and of bytes comes back whole.
+/// JSON and binary payloads of one megabyte are preserved.
 pub async fn a_large_payload_comes_back(harness: &dyn StoreHarness) {
     const BYTES: usize = 1024 * 1024;
     // No pattern that compression would make small.
@@ -55,7 +56,7 @@ pub async fn a_large_payload_comes_back(harness: &dyn StoreHarness) {
     }
 }
 
-/// Names of full length and any script, and headers with any text, come back as they were.
+/// Maximum-length Unicode names and arbitrary header text are preserved.
 pub async fn names_and_headers_come_back(harness: &dyn StoreHarness) {
     let long = "é".repeat(MAX_NAME_BYTES / 2);
     let payload = || Payload::raw_json("{}");

@@ -1,4 +1,4 @@
-//! Limits, order, what a lane knows, reads by key, and sweeps.
+//! Checks of read limits, order, tracked IDs, reads by key and sweeps.
 
 use std::future::Future;
 use std::pin::pin;
@@ -8,7 +8,7 @@ use outbox_core::{EventId, Lane, NewEvent, Payload, ReadBatch, ReadRequest, Read
 
 use super::{ROUTE, StoreHarness, event, forward, identities, read, read_all, reader, settle};
 
-/// Pages of a backlog are never larger than asked for, and together they are the backlog in id order.
+/// Pages respect the requested size, and together contain the backlog in ID order.
 pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     let inserted = harness.insert((0..25).map(|number| event(names[number % 3], number)).collect()).await;
@@ -24,7 +24,7 @@ pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHar
     assert_eq!(seen, inserted);
 }
 
-/// Bytes bound a batch; an event larger than the bound comes alone instead of never.
+/// Batches respect the byte limit, and a larger event is returned alone.
 pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHarness) {
     let of_size = |bytes: usize| NewEvent::new("order", "a", "order.changed", json_of(bytes));
     let mut events: Vec<_> = (0..10).map(|_| of_size(10_000)).collect();
@@ -53,7 +53,7 @@ fn json_of(bytes: usize) -> Payload {
     Payload::raw_json(format!("\"{}\"", "x".repeat(bytes - 2)))
 }
 
-/// No event, no error, and the read says that nothing more is there.
+/// Reading an empty outbox succeeds and reports a complete read.
 pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let batch = read(&mut *lane, forward(10)).await;
@@ -64,7 +64,7 @@ pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
     assert!(store.retry_states(ROUTE, &[]).await.expect("asking for nothing failed").is_empty());
 }
 
-/// An event that a lane has returned is not returned again, also where the look-back passes over it.
+/// A lane does not return an event twice, even when the look-back covers it.
 pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let mut open_below = harness.begin().await;
@@ -88,7 +88,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     assert_eq!(identities(&read_all(&mut *second).await), inserted[1..]);
 }
 
-/// What the relay had no room for stays away from forward reads and comes back by its key, once.
+/// An evicted event is omitted from forward reads, and returned once by a read of its key.
 pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     // An open transaction keeps `low` down, so that the look-back comes across the dropped event.
@@ -111,8 +111,8 @@ pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHa
     assert!(read_all(&mut *lane).await.is_empty());
 }
 
-/// Forward reads may pass over what is unwanted, and nothing else: other events come, and so do earlier ones of the same key
-/// that commit late. A read by the key brings what was passed over. Nothing comes twice.
+/// Forward reads may skip only unwanted events, not other keys or earlier late commits of the same key. A read by key
+/// returns the skipped events. No event is returned twice.
 pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
@@ -144,7 +144,7 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
     assert!(read_all(&mut *lane).await.is_empty());
 }
 
-/// A read by keys returns the unknown events of these keys in the range, in id order, in pages, and nothing else.
+/// A read by key returns only those keys' unknown events in the range, paged in ID order.
 pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     harness.insert((0..12).map(|number| event(names[number % 3], number)).collect()).await;
@@ -183,7 +183,7 @@ pub(super) async fn read_keys(
     read(lane, ReadRequest { scope: ReadScope::Keys { keys, after, through }, ..forward(max_events) }).await
 }
 
-/// A read whose future is dropped half-way has returned nothing: its events come with a later read.
+/// The events of a cancelled read are returned by a later read.
 pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (_, _, mut lane) = reader(harness).await;
@@ -203,7 +203,7 @@ pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
     assert_eq!(seen, inserted);
 }
 
-/// After reads that passed everything, known events are no finding, nor are settled ones.
+/// After complete reads, a sweep reports neither tracked nor settled events.
 pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;
     harness.insert((0..30).map(|number| event("a", number)).collect()).await;
@@ -215,7 +215,7 @@ pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) 
     assert_eq!(sweep_all(&mut *lane).await, []);
 }
 
-/// An event that appears where no event can, below `low`, is found by the sweep with its key.
+/// A sweep finds an event inserted below the low watermark, and reports its key.
 pub async fn a_sweep_finds_what_reads_can_not(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut gap = harness.begin().await;

@@ -1,4 +1,4 @@
-//! Several routes over one outbox: which events each one's reader sees, and who may own them.
+//! Checks of event selection and ownership with several routes.
 
 use std::sync::Arc;
 
@@ -44,8 +44,8 @@ async fn reader(harness: &dyn StoreHarness, routes: &Routes, name: &str) -> (Arc
     (store, lane)
 }
 
-/// Of filters of every shape and names of every kind, each event is read by the first route that matches it, once, and
-/// by the reader of what is left over when none does.
+/// Each event is read once, by the first matching route or otherwise by the unrouted lane, for a range of filters and
+/// names.
 pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarness) {
     let routes = Routes::new([
         ("exact", filter(&["order"], &["placed", "paid"])),
@@ -97,8 +97,7 @@ pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarn
     assert_eq!(identities(&read_all(&mut *left_over).await), expected(None));
 }
 
-/// Commits that come late are read next, with their successors, by the route that takes them; no other route sees them,
-/// however far it has read.
+/// The matching route's next read returns a late commit and its successors. No other route returns them.
 pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
@@ -120,8 +119,7 @@ pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn Store
     }
 }
 
-/// A reader crosses what other routes have waiting in a few reads, none of which returns it, and is past it then: its
-/// next read begins behind it.
+/// A lane skips other routes' backlog in a few reads, and does not scan it again.
 pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let first = harness.insert(vec![of("cart", "a", "filled")]).await;
@@ -157,7 +155,7 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     assert_eq!((batch.events.len(), batch.complete), (1000, false));
 }
 
-/// Where a filter divides an aggregate, a read of its key returns what is the route's own.
+/// If a filter splits an aggregate, a read by key returns only the route's own events.
 pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut orders) = reader(harness, &routes, "orders").await;
@@ -175,7 +173,7 @@ pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
     assert_eq!((identities(&second.events), second.complete), (own[2..].to_vec(), true));
 }
 
-/// A sweep finds what its own route's reads can not, and takes another route's events for no finding.
+/// A sweep finds the events that its route's reads missed, and ignores other routes' events.
 pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
@@ -199,7 +197,7 @@ pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
     assert_eq!(sweep_all(&mut *carts).await, [(hidden, events[0].key)]);
 }
 
-/// The reader of what is left over finds it, late commits included, and can tell whether it is still there.
+/// The unrouted lane finds unmatched events, including late commits, and detects their removal.
 pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let store = harness.relay().await;
@@ -222,7 +220,7 @@ pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
     assert!(read(&mut *lane, again()).await.events.is_empty());
 }
 
-/// Relays with the same routes share them: each route has one owner, whoever owns the others.
+/// Relays with the same routes share them, and each route is owned independently.
 pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
@@ -242,8 +240,8 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
     own(&*second, &routes, "carts").await;
 }
 
-/// A relay with other routes, or the same in another order, owns nothing as long as one of these is owned, not even a
-/// route that is free or new; it is told which routes are in force.
+/// A relay with different or reordered routes acquires nothing, not even a free or new route, while an active route is
+/// owned. It is given the active routes.
 pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
@@ -273,7 +271,7 @@ pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     assert_eq!(try_own(&*first, &routes, "carts").await, in_force, "and the other way round");
 }
 
-/// Owners that are gone without a word are waited for until their leases have ended, all of them.
+/// A relay with different routes waits until all leases of crashed owners have expired.
 pub async fn other_routes_wait_for_the_end_of_leases(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);

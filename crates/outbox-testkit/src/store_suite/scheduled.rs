@@ -1,4 +1,4 @@
-//! Scheduled events: when they get their place in the order, and which.
+//! Checks of when and in what order scheduled events are promoted.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -13,7 +13,7 @@ async fn promote(store: &dyn Store) -> u64 {
     store.promote(ROUTE).await.expect("promote failed").events
 }
 
-/// An event has no place before it is due; then it has that of its time, whatever the order of writing.
+/// Events are promoted only when due, in due-time order regardless of insertion order.
 pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;
     let now = SystemTime::now();
@@ -29,7 +29,7 @@ pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dy
     assert_eq!(created, [ago(30), ago(20), ago(20)].map(rfc3339_micros), "an event is created when it is due");
 }
 
-/// Whoever promotes when: each event gets one place, and no aggregate is disordered.
+/// With concurrent promoters, each event is promoted once and every aggregate stays in order.
 pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn StoreHarness) {
     const EVENTS: usize = 1_500;
     const RELAYS: usize = 4;

@@ -1,4 +1,4 @@
-//! Random schedules of producers and readers: nothing lost, nothing twice, order kept.
+//! Checks for loss, duplicates and reordering under random interleavings of producers and readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,14 +12,13 @@ const STEPS: usize = 150;
 const AGGREGATES: usize = 3;
 const WRITERS: usize = 4;
 
-/// Producers lock an aggregate, insert, and commit or roll back much later, in any interleaving with reads of any
-/// size and with settles. In the end every committed event was read once, no other was read, and each aggregate's
-/// events were read in the order of their inserts.
+/// Producers lock an aggregate, insert, and commit or roll back much later, interleaved with reads of any size and with
+/// settles. Exactly the committed events are read, once each and in insertion order per aggregate.
 pub async fn random_schedules_lose_nothing_and_keep_order(harness: &dyn StoreHarness) {
     run(harness, &Routes::everything(ROUTE)).await;
 }
 
-/// The same with two routes, each with a reader of its own: each event is read by its own route, and by no other.
+/// The same with two routes and a lane for each. Every event is read only by its own route.
 pub async fn random_schedules_of_two_routes_lose_nothing_and_keep_order(harness: &dyn StoreHarness) {
     run(harness, &Routes::new([("carts", filter(&["cart"], &[])), ("rest", filter(&[], &[]))]).expect("sound")).await;
 }

@@ -1,10 +1,10 @@
-//! What is read and when: commits, rollbacks, and commits that come late.
+//! Checks of event visibility after commits, rollbacks and late commits.
 
 use outbox_core::Lane;
 
 use super::{StoreHarness, event, forward, identities, read, read_all, reader, settle};
 
-/// An event of an open transaction is invisible, and no read that happens meanwhile makes it lost.
+/// An uncommitted event is invisible, and concurrent reads do not cause it to be missed.
 pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut transaction = harness.begin().await;
@@ -29,7 +29,7 @@ pub async fn nothing_is_visible_after_a_rollback(harness: &dyn StoreHarness) {
     assert_eq!(harness.remaining().await.len(), 1);
 }
 
-/// A transaction takes an id, reads pass it, it commits, its aggregate goes on: the next read has both in order.
+/// If reads pass an uncommitted ID, the next read after the commit returns that event and its successor in order.
 pub async fn a_late_commit_is_read_next_in_order_with_its_successor(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
@@ -70,7 +70,7 @@ pub async fn a_transaction_open_for_long_is_read_after_its_commit(harness: &dyn 
     assert_quiet(&mut *lane).await;
 }
 
-/// Events that one late transaction wrote before and after others passed are all read, each once, in order.
+/// A long transaction's events, interleaved with others, are each read once and in order.
 pub async fn a_late_transaction_of_several_events_is_read_whole(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;

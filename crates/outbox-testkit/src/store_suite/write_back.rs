@@ -1,4 +1,4 @@
-//! What becomes of events: settled, waiting, dead, gone.
+//! Checks of settling, retries, blocking and dead letters.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ async fn state(store: &dyn Store, event: &Claimed) -> RetryState {
     store.retry_states(ROUTE, &asked).await.expect("retry_states failed")[0]
 }
 
-/// Settled events are deleted, their neighbours stay.
+/// Settling deletes only the given events.
 pub async fn a_settled_event_is_gone(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..5).map(|number| event("a", number)).collect()).await;
     let (store, _, mut lane) = reader(harness).await;
@@ -43,7 +43,7 @@ pub async fn a_settled_event_is_gone(harness: &dyn StoreHarness) {
     assert_eq!(remaining, [inserted[0], inserted[2], inserted[4]]);
 }
 
-/// Ids can come back after a restore: a confirm of another event under the same id deletes nothing.
+/// Settling a different event with the same row ID, as after a restore, deletes nothing.
 pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -60,7 +60,7 @@ pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
     assert_eq!(harness.retries().await.len(), 1, "the retry row belongs to the event that is still there");
 }
 
-/// The answer to a settle can be lost, so it is made again; also without a copy for the history.
+/// Settling is idempotent, with or without history, because its response can be lost.
 pub async fn settling_twice_is_no_error(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("a", 2), event("a", 3)]).await;
     let (store, _, mut lane) = reader(harness).await;
@@ -76,8 +76,8 @@ pub async fn settling_twice_is_no_error(harness: &dyn StoreHarness) {
     }
 }
 
-/// Somebody has locked the row of a confirmed event, and perhaps forgotten it: the others are deleted, and it is when he is
-/// done. One that has failed before keeps its retry row for as long.
+/// A locked row does not prevent other deletions, and is deleted once the lock is released. It keeps its retry row
+/// until then.
 pub async fn a_locked_event_is_told_and_holds_up_no_other(harness: &dyn StoreHarness) {
     harness.insert((0..5).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -106,7 +106,7 @@ pub async fn a_locked_event_is_told_and_holds_up_no_other(harness: &dyn StoreHar
     assert_eq!(harness.remaining().await, []);
 }
 
-/// A retry is due after its delay by the database's clock, and a new lane is told how long that is and what it cost.
+/// A retry is due after its delay on the database clock. A new lane returns the remaining delay and the attempts used.
 pub async fn a_retry_waits_for_its_delay(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1), event("c", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -137,7 +137,7 @@ fn assert_waits(retrying: Option<Retrying>, attempts: u32) {
     assert!(due_in <= DELAY && due_in > DELAY - Duration::from_secs(300), "due in {due_in:?}");
 }
 
-/// The answer to a write-back can be lost: the same attempt written twice counts once, a later one replaces it.
+/// Write-backs are idempotent: a repeated attempt counts once, and a later attempt replaces it.
 pub async fn a_repeated_retry_is_counted_once(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -166,7 +166,7 @@ pub async fn settling_removes_the_retry_row(harness: &dyn StoreHarness) {
     assert_eq!(state(&*store, &events[0]).await, RetryState::Gone);
 }
 
-/// An operator makes an event due, clears its retry row, or deletes it: the relay is told.
+/// The relay detects that an operator made an event due, cleared its retry row or deleted it.
 pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
     harness.insert((0..4).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -191,8 +191,8 @@ pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
     assert_eq!(states[4], RetryState::Gone, "an id with another identity is another event");
 }
 
-/// A charged crash is written before an event is sent. The next owner is told of it and waits for the delay; taken back,
-/// it leaves what attempts have cost, or nothing.
+/// A crash count recorded before sending is visible to the next owner, with its delay. Resetting it keeps any attempts
+/// used.
 pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1), event("c", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -224,7 +224,7 @@ pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness)
     }
 }
 
-/// A blocked event stays in its place, with its error, over a take-over; the relay is told when an operator lets it go.
+/// A blocked event keeps its position and error across a takeover. The relay detects that an operator unblocked it.
 pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -257,7 +257,8 @@ pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn St
     assert_eq!(harness.retries().await, []);
 }
 
-/// A dead letter leaves `events` and `retries` and keeps its payload, attempts and reason; done again, it is gone.
+/// A dead letter leaves `events` and `retries`, and keeps its payload, attempts and reason. A repeated write-back
+/// reports it as gone.
 pub async fn a_dead_letter_is_moved_with_its_reason(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 7), event("a", 8)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -279,7 +280,7 @@ pub async fn a_dead_letter_is_moved_with_its_reason(harness: &dyn StoreHarness) 
     assert_eq!(state(&*store, &events[0]).await, RetryState::Gone);
 }
 
-/// An event that somebody deleted meanwhile is reported gone, and its retry row does not stay for ever.
+/// An event deleted concurrently is reported as gone, and its retry row is removed.
 pub async fn a_change_of_what_is_gone_removes_the_left_over_retry_row(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -296,7 +297,7 @@ pub async fn a_change_of_what_is_gone_removes_the_left_over_retry_row(harness: &
     assert_eq!(harness.dead_letters().await, []);
 }
 
-/// A change for another event under the same id touches nothing of the event that is there.
+/// A write-back for a different event with the same row ID changes nothing.
 pub async fn a_change_is_by_id_and_identity(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -338,7 +339,7 @@ pub async fn many_changes_have_one_status_each(harness: &dyn StoreHarness) {
     assert_eq!(harness.dead_letters().await.len(), EVENTS / 3);
 }
 
-/// Somebody has locked the event, or its retry row: that change waits, the others are written.
+/// If an event or its retry row is locked, that change is deferred and the others are written.
 pub async fn a_change_of_what_is_locked_is_told_and_holds_up_no_other(harness: &dyn StoreHarness) {
     harness.insert((0..4).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
