@@ -212,7 +212,7 @@ impl Facts {
         if major < *low {
             add(error, format!("PostgreSQL {major} is too old: {low} to {high} are supported"));
         } else if major > *high {
-            add(warning, format!("PostgreSQL {major} is newer than this program was tested with ({low} to {high})"));
+            add(warning, format!("PostgreSQL {major} is newer than the tested versions ({low} to {high})"));
         }
         if self.in_recovery {
             add(error, "the server is a replica: connect to the primary".to_owned());
@@ -228,7 +228,7 @@ impl Facts {
             }
             Some(status) if !status.unknown.is_empty() => {
                 let unknown = &status.unknown;
-                add(warning, format!("schema {} has migrations {unknown:?} of a newer program", self.schema));
+                add(warning, format!("schema {} has migrations {unknown:?} from a newer release", self.schema));
             }
             _ => {}
         }
@@ -252,8 +252,8 @@ impl Facts {
             }
         }
         if self.synchronous_commit == "off" {
-            let text = "synchronous_commit is off: a crash of the server loses commits that were already acknowledged \
-                        and, when they were delivered, events without their data";
+            let text = "synchronous_commit is off: a server crash can lose acknowledged commits, including ones \
+                        whose events were already delivered";
             add(warning, text.to_owned());
         }
         if self.encoding != "UTF8" {
@@ -280,8 +280,8 @@ impl Facts {
             (Some(increment), Some(cache)) => {
                 let cycle = if table.sequence_cycles { "CYCLE" } else { "NO CYCLE" };
                 let text = format!(
-                    "the sequence of {schema}.events has INCREMENT {increment}, CACHE {cache} and {cycle}, so ids are not \
-                     in the order of the inserts: ALTER SEQUENCE {schema}.events_id_seq INCREMENT 1 CACHE 1 NO CYCLE;"
+                    "the sequence of {schema}.events has INCREMENT {increment}, CACHE {cache} and {cycle}, so ids do not \
+                     follow insert order: ALTER SEQUENCE {schema}.events_id_seq INCREMENT 1 CACHE 1 NO CYCLE;"
                 );
                 add(Severity::Error, text);
             }
@@ -318,13 +318,13 @@ impl Facts {
         }
         for name in &table.unlogged {
             let text = format!(
-                "{schema}.{name} is unlogged, so a crash of the server empties it: ALTER TABLE {schema}.{name} SET LOGGED;"
+                "{schema}.{name} is unlogged, so a server crash empties it: ALTER TABLE {schema}.{name} SET LOGGED;"
             );
             add(Severity::Warning, text);
         }
         if table.is_subscriber {
             let text = format!(
-                "{schema}.events is filled by a logical subscription, which does not write in the order of the ids: \
+                "{schema}.events is filled by a logical subscription, which does not insert in id order: \
                  run the relay at the publisher"
             );
             add(Severity::Error, text);

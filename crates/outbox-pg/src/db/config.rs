@@ -110,7 +110,7 @@ impl PgConfig {
     pub fn check_routes(&self, routes: &Routes) -> Result<(), ConfigError> {
         let (least, count) = (least_connections(routes), routes.len());
         let too_few = self.max_connections.filter(|connections| *connections < least);
-        let left_over = if routes.match_all() { "" } else { ", one to look for events that no route takes" };
+        let left_over = if routes.match_all() { "" } else { ", one for unrouted events" };
         too_few.map_or(Ok(()), |connections| {
             let plural = if count == 1 { "route" } else { "routes" };
             let problem =
@@ -274,8 +274,7 @@ mod tests {
         config.clone().with_max_connections(3).check_routes(&one).unwrap();
         config.clone().with_max_connections(7).check_routes(&some).unwrap();
         let error = config.with_max_connections(6).check_routes(&some).unwrap_err();
-        let expected =
-            "must be at least 7 for 2 routes (three for each, one to look for events that no route takes), got 6";
+        let expected = "must be at least 7 for 2 routes (three for each, one for unrouted events), got 6";
         assert_eq!((&*error.field, error.problem.as_str()), ("max_connections", expected));
     }
 }

@@ -77,7 +77,7 @@ impl Pool {
         for rested in idle {
             // The server notices the closed socket if the goodbye does not arrive.
             if let Err(error) = rested.connection.close().await {
-                tracing::debug!(%error, "a database connection did not close in order");
+                tracing::debug!(%error, "a database connection did not close cleanly");
             }
         }
     }

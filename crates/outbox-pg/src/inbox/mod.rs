@@ -100,7 +100,7 @@ pub enum InboxError {
         source: sqlx::Error,
     },
     /// The inbox table does not exist.
-    #[error("schema \"{schema}\" holds no inbox: call Inbox::create once, or run the text of Inbox::sql")]
+    #[error("schema \"{schema}\" has no inbox table: call Inbox::create, or run the SQL from Inbox::sql")]
     Missing {
         /// The schema.
         schema: String,
@@ -121,7 +121,7 @@ pub enum InboxError {
         source: sqlx::Error,
     },
     /// Any other failure, such as a lost connection or a serialization failure. Roll back and wait for redelivery.
-    #[error("the inbox could not be used")]
+    #[error("the inbox query failed")]
     Database(#[from] sqlx::Error),
 }
 

@@ -76,15 +76,15 @@ impl MigrationStatus {
 #[non_exhaustive]
 pub enum MigrateError {
     /// The schema is newer than this release.
-    #[error("the schema has migration {version}, which this program does not know: use a newer program")]
+    #[error("the schema has unknown migration {version}: use a newer release")]
     Unknown {
         /// The version.
         version: i64,
     },
     /// Another program keeps its own migrations in this schema.
     #[error(
-        "the table _sqlx_migrations in schema {schema} holds migrations of another program: give the outbox a schema of its \
-         own (database.schema)"
+        "the table _sqlx_migrations in schema {schema} belongs to another application: use a separate schema for the \
+         outbox (database.schema)"
     )]
     Foreign {
         /// The schema, quoted.
@@ -117,7 +117,7 @@ pub enum MigrateError {
         source: sqlx::Error,
     },
     /// A table lock timed out after two seconds. Retry when the blocking transactions have ended.
-    #[error("the outbox is in use, and writers would wait behind this; run it again later: {holders}")]
+    #[error("timed out waiting for a table lock, to avoid blocking producers; retry later: {holders}")]
     InUse {
         /// The process, user and age of the oldest transactions that use the outbox tables.
         holders: String,

@@ -79,11 +79,11 @@ impl Identity {
         }
         let told = !self.processes.is_empty() && !later.processes.is_empty();
         if told && !self.processes.iter().any(|pid| later.processes.contains(pid)) {
-            return Some("the database server has restarted itself after a crash of one of its processes".to_owned());
+            return Some("the database server restarted after a crash of one of its processes".to_owned());
         }
         if self.sequence_file != later.sequence_file || later.value < self.value {
             let (before, after) = (self.value, later.value);
-            return Some(format!("the ids of events were reset: the sequence went from {before} to {after}"));
+            return Some(format!("the event id sequence was reset: it went from {before} to {after}"));
         }
         None
     }

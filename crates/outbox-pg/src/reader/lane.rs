@@ -307,7 +307,7 @@ impl PgLane {
         let end = through.min(after.saturating_add(self.keys_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
-            sessions.within("reading events again", BASE_TIMEOUT, self.begin(session.connection())).await?;
+            sessions.within("rereading events", BASE_TIMEOUT, self.begin(session.connection())).await?;
             self.read_limit.responded();
             let start = self.memory.keys(after);
             let sql = &self.reads().keys;
@@ -338,7 +338,7 @@ impl PgLane {
             session.commit().await?;
             Ok((page.events, covered))
         };
-        let read = sessions.within("reading events again", timeout, read).await;
+        let read = sessions.within("rereading events", timeout, read).await;
         match &read {
             Ok((_, covered)) => self.keys_range.looked(*covered, end, through, begun.elapsed()),
             Err(_) => self.keys_range.reset(),
@@ -429,9 +429,7 @@ fn ids(events: &[Claimed]) -> Vec<i64> {
 }
 
 fn expected(row: Option<PgRow>) -> Result<PgRow, StoreError> {
-    row.ok_or_else(|| {
-        StoreError::new(StoreErrorKind::Failed, "a note and a snapshot were expected, and rows are missing")
-    })
+    row.ok_or_else(|| StoreError::new(StoreErrorKind::Failed, "the read returned no watermark or snapshot row"))
 }
 
 fn parsed(snapshot: &PgRow) -> Result<Snapshot, CallError> {

@@ -179,7 +179,7 @@ impl PgStore {
                 None => refuse("the sequence events_id_seq is missing; run `outbox-relay migrate up`"),
             }
         };
-        sessions.within("opening a lane", OPEN_DEADLINE, ready).await?;
+        sessions.within("opening a reader", OPEN_DEADLINE, ready).await?;
         Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.read), matching, buckets)))
     }
 }

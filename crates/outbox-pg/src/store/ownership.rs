@@ -141,7 +141,7 @@ pub(crate) async fn take_more(
         let session = sessions.open().await?;
         take(session, sql, ownership.clone(), None).await
     };
-    sessions.within("taking more of the route", DEADLINE, work).await
+    sessions.within("acquiring buckets", DEADLINE, work).await
 }
 
 /// `joins` is a relay that is no member yet.
@@ -345,7 +345,7 @@ pub(crate) async fn give_back(
         session.connection().execute(give_back).await?;
         session.commit().await
     };
-    sessions.within("giving a share of the route back", DEADLINE, give_back).await
+    sessions.within("releasing buckets", DEADLINE, give_back).await
 }
 
 pub(crate) async fn release(sessions: &Sessions, sql: &OwnershipSql, ownership: &Ownership) -> Result<(), StoreError> {
@@ -357,7 +357,7 @@ pub(crate) async fn release(sessions: &Sessions, sql: &OwnershipSql, ownership: 
         session.connection().execute(release).await?;
         session.commit().await
     };
-    sessions.within("giving the route back", DEADLINE, release).await
+    sessions.within("releasing the route", DEADLINE, release).await
 }
 
 pub(crate) async fn forget_deaths(
@@ -378,5 +378,5 @@ pub(crate) async fn forget_deaths(
         session.connection().execute(forget).await?;
         session.commit().await
     };
-    sessions.within("forgetting the deaths of earlier owners", DEADLINE, forget).await
+    sessions.within("resetting crash counts", DEADLINE, forget).await
 }

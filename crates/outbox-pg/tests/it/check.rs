@@ -68,7 +68,7 @@ async fn a_fit_database_and_what_makes_it_unfit() {
 
     let newer = "INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
     run(&mut conn, newer).await.unwrap();
-    only(&findings(&mut conn).await, Severity::Warning, "newer program");
+    only(&findings(&mut conn).await, Severity::Warning, "newer release");
     run(&mut conn, "DELETE FROM outbox._sqlx_migrations WHERE version = 99990101000000").await.unwrap();
 
     for table in ["dead_letters", "events"] {

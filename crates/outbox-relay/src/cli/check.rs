@@ -92,8 +92,8 @@ impl Report {
                 others.push(format!("{more} more"));
             }
             let text = format!(
-                "routes `{}` and {} may divide the events of one aggregate by their types: those are not ordered \
-                 against each other; match by aggregate_type alone to keep them in order",
+                "routes `{}` and {} may split an aggregate's events by type, and order is not preserved across \
+                 routes; match only by aggregate_type to preserve it",
                 name(*first),
                 joined(&others)
             );

@@ -213,7 +213,7 @@ fn read(from: impl Read, name: &str) -> Result<Vec<u8>, Failure> {
     let read = from.take(MAX_INPUT_BYTES + 1).read_to_end(&mut data);
     read.map_err(|error| Failure::Failed(format!("{name} can't be read: {error}")))?;
     if data.len() as u64 > MAX_INPUT_BYTES {
-        return Err(Failure::Usage(format!("{name} holds more than {MAX_INPUT_BYTES} bytes: send it in parts")));
+        return Err(Failure::Usage(format!("{name} exceeds {MAX_INPUT_BYTES} bytes; split the input")));
     }
     Ok(data)
 }

@@ -210,8 +210,8 @@ fn parse_address(text: &str) -> Result<Option<SocketAddr>, String> {
 
 /// Reserved keys, each with its error message.
 const LATER_KEYS: &[(&str, &str)] = &[
-    ("route.unroutable", "this version always pauses an unroutable topic; the choice comes in a later version"),
-    ("route.unroutable_after", "this version always pauses an unroutable topic; the choice comes in a later version"),
+    ("route.unroutable", "this version always pauses an unroutable topic; remove the key"),
+    ("route.unroutable_after", "this version always pauses an unroutable topic; remove the key"),
 ];
 
 /// The error for a path at or below a reserved key.

@@ -150,7 +150,7 @@ impl Layers {
             }
             if matches!(self.registry.find(&path.key), Some((key, false)) if key.is_secret()) {
                 let problem =
-                    Problem::new(path.to_string(), "may hold a secret, which all users of this machine would see");
+                    Problem::new(path.to_string(), "may contain a secret, and other users can see command lines");
                 self.problems.push(problem.at(&Origin::Flag).remedy(format!("set `{path}_file` or a variable")));
                 continue;
             }
@@ -169,7 +169,8 @@ impl Layers {
                 origin.or_else(|| self.brokers.iter().find(|((place, _), _)| *place == next).map(|(_, at)| at));
             let problem = Problem::new(format!("route[{next}]"), format!("is set, but there is no route[{missing}]"));
             let problem = origin.map_or(problem.clone(), |origin| problem.at(origin));
-            self.problems.push(problem.remedy("routes are numbered from 0, without gaps, those of the file first"));
+            self.problems
+                .push(problem.remedy("routes are numbered from 0, without gaps, starting with those in the file"));
         }
     }
 

@@ -216,7 +216,7 @@ fn read_file(explicit: Option<&std::path::Path>) -> Result<Option<(String, Strin
     let mut text = String::new();
     file.take(MAX_FILE_BYTES + 1).read_to_string(&mut text).map_err(|error| unreadable(&error))?;
     if text.len() as u64 > MAX_FILE_BYTES {
-        return Err(unreadable(&format!("it holds more than {MAX_FILE_BYTES} bytes")));
+        return Err(unreadable(&format!("it exceeds {MAX_FILE_BYTES} bytes")));
     }
     Ok(Some((name, text)))
 }

@@ -60,7 +60,7 @@ fn variables_and_flags_name_routes_by_number() {
     assert_eq!(found, ["route.window (--set): needs a route index; write `route[0].window`, counted from 0"]);
     let found = problems(&format!("{DATABASE}{CARTS}"), &[("OUTBOX__ROUTE__2__NAME", "x")], &[]);
     let gap = "route[2] (OUTBOX__ROUTE__2__NAME): is set, but there is no route[1]; routes are numbered from 0, without \
-               gaps, those of the file first";
+               gaps, starting with those in the file";
     assert_eq!(
         found,
         [gap, "route[2]: names no broker; add one of the tables `[route.stdout]` and `[route.rabbitmq]`"]
@@ -182,7 +182,7 @@ fn connections_are_counted_by_routes() {
     let expected = "database.max_connections (outbox.toml:3): must be at least 6 for 2 routes (three for each), got 5";
     assert_eq!(problems(&all, &[], &[]), [expected]);
     let left_over = all.replace("name = 'rest'", "name = 'rest'\nmatch = { event_type = ['x'] }");
-    let expected = "database.max_connections (outbox.toml:3): must be at least 7 for 2 routes (three for each, one to look for events that no route takes), got 5";
+    let expected = "database.max_connections (outbox.toml:3): must be at least 7 for 2 routes (three for each, one for unrouted events), got 5";
     assert_eq!(problems(&left_over, &[], &[]), [expected]);
     assert_eq!(problems(&left_over, &[], &["database.max_connections=7"]), [""; 0]);
     assert_eq!(

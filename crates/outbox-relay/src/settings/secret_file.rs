@@ -13,7 +13,7 @@ pub(super) fn read(path: &str) -> Result<String, String> {
     let read = std::fs::File::open(path).and_then(|file| file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes));
     read.map_err(|error| format!("can't be read: {error}"))?;
     if bytes.len() as u64 > MAX_SECRET_BYTES {
-        return Err(format!("holds more than {MAX_SECRET_BYTES} bytes"));
+        return Err(format!("exceeds {MAX_SECRET_BYTES} bytes"));
     }
     let text = String::from_utf8(bytes).map_err(|_| "is not valid UTF-8")?;
     let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);

@@ -198,7 +198,7 @@ fn what_comes_later_is_refused_with_a_sentence() {
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].starts_with(&format!("{key} (outbox.toml:")) && found[0].contains(sentence), "{found:?}");
     };
-    in_route("unroutable = 'dead-letter'", "route[0].unroutable", "the choice comes in a later version");
+    in_route("unroutable = 'dead-letter'", "route[0].unroutable", "remove the key");
     in_route("format = 'avro'", "route[0].format", "`avro` is not one of `plain`, `cloudevents`");
     in_route("format = 'cloudevents'", "route[0].format", "stdout supports only `plain`");
     in_route("cloudevents_source = '/x'", "route[0].cloudevents_source", "requires a CloudEvents format");
@@ -311,7 +311,7 @@ fn secrets_come_from_files_and_never_show() {
     let both = VALID.replace("url =", &format!("url_file = '{path}'\nurl ="));
     let contradiction = "database.url_file (outbox.toml:2): contradicts `database.url`, which is set in the same place; keep one of them";
     assert_eq!(problems(&both, &[], &[]), [contradiction]);
-    let in_the_open = "database.url (--set): may hold a secret, which all users of this machine would see; set `database.url_file` or a variable";
+    let in_the_open = "database.url (--set): may contain a secret, and other users can see command lines; set `database.url_file` or a variable";
     assert_eq!(problems(VALID, &[], &["database.url=postgres://u:geheim@h"]), [in_the_open]);
 
     let check = |content: Option<&str>, expected: &str| {

@@ -26,7 +26,7 @@ fn a_schema_with_migrations_of_an_application_is_refused_everywhere_for_the_same
         let done = relay(directory.path(), args, &env, "");
         assert_eq!(done.code, Some(1), "{args:?}");
         let told = [done.stdout, done.stderr].concat();
-        let why = "the table _sqlx_migrations in schema \"public\" holds migrations of another program";
+        let why = "the table _sqlx_migrations in schema \"public\" belongs to another application";
         assert!(told.contains(why) && !told.contains("migrate up"), "{args:?}: {told}");
     }
 }

@@ -131,7 +131,7 @@ fn a_match_that_divides_an_aggregate_is_warned_of() {
     let rest = "[[route]]\nname = 'rest'\n[route.rabbitmq]\nurl = 'amqp://h'\nexchange = 'x'\n";
     if cfg!(feature = "rabbitmq") {
         check(&format!("{}{rest}", of("{ aggregate_type = ['order'] }")), None);
-        let divided = "routes `placed` and `rest` may divide the events of one aggregate by their types";
+        let divided = "routes `placed` and `rest` may split an aggregate's events by type";
         check(&format!("{}{rest}", of("{ event_type = ['order.placed'] }")), Some(divided));
     }
 }
@@ -153,11 +153,11 @@ fn routes_that_divide_aggregates_are_warned_of_once_each() {
     let warnings: Vec<_> = done.stdout.lines().filter(|line| line.contains("warning: routes")).collect();
     assert_eq!(warnings.len(), 11, "{warnings:#?}");
     assert!(
-        warnings[0].contains("routes `r0` and `r1`, `r2`, `r3`, `r4`, `r5` and 6 more may divide"),
+        warnings[0].contains("routes `r0` and `r1`, `r2`, `r3`, `r4`, `r5` and 6 more may split"),
         "{}",
         warnings[0]
     );
-    assert!(warnings[10].contains("routes `r10` and `r11` may divide"), "{}", warnings[10]);
+    assert!(warnings[10].contains("routes `r10` and `r11` may split"), "{}", warnings[10]);
 }
 
 /// What clap refuses, too.

@@ -121,7 +121,7 @@ async fn a_flood_of_dead_letters_is_counted() {
     elapse(30 * SECOND).await;
     let told = lines.take();
     let of = |text: &str| told.iter().filter(|line| line.contains(text)).count();
-    assert_eq!((of("becomes a dead letter"), of("suppressed log messages")), (20, 1), "{told:?}");
+    assert_eq!((of("dead-lettering it"), of("suppressed log messages")), (20, 1), "{told:?}");
     running.stop().await;
 }
 

@@ -274,7 +274,7 @@ fn count_attempt(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) 
 
 fn give_up(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: String) -> WriteBack {
     let (change, message) = match cx.config.on_dead {
-        OnDead::Continue => (Change::Dead, "the event becomes a dead letter"),
+        OnDead::Continue => (Change::Dead, "event failed permanently; dead-lettering it"),
         OnDead::Block => {
             (Change::Block, "event failed permanently; its aggregate is blocked until an operator retries or skips it")
         }

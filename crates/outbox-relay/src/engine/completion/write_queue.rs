@@ -14,7 +14,7 @@ const MAX_WRITES: usize = 500;
 const REFUSED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
 /// Replaces the error text, in case that is what the database rejects.
-const PLAIN_REASON: &str = "the error's own text could not be stored; see the relay's log";
+const PLAIN_REASON: &str = "the error text could not be stored; see the relay's log";
 
 #[derive(Debug)]
 pub(super) struct WriteQueue {
