@@ -88,7 +88,7 @@ enum Body {
 
 /// An expected event. Unspecified fields match any value.
 #[derive(Debug, Clone)]
-#[must_use = "it says nothing before `is_among` or `is_not_among`"]
+#[must_use = "nothing is asserted until `is_among` or `is_not_among` is called"]
 pub struct Expected {
     event_type: String,
     aggregate: Option<(String, String)>,
@@ -149,17 +149,17 @@ impl Expected {
     #[track_caller]
     pub fn is_not_among<E: Observed>(&self, events: &[E]) {
         if let Some(event) = events.iter().find(|event| self.differs(&event.observed()).is_none()) {
-            panic!("there should be no {self}, but there is: {}", event.observed());
+            panic!("expected no {self}, but found: {}", event.observed());
         }
     }
 
     fn missing<E: Observed>(&self, events: &[E]) -> String {
-        let mut text = format!("there is no {self}; ");
+        let mut text = format!("expected {self}; ");
         // Writing to a string can't fail.
         let _ = match events.len() {
-            0 => write!(text, "there is no event at all"),
-            1 => write!(text, "there is one event:"),
-            count => write!(text, "there are {count} events:"),
+            0 => write!(text, "found no events"),
+            1 => write!(text, "found 1 event:"),
+            count => write!(text, "found {count} events:"),
         };
         for event in events.iter().take(MAX_SHOWN) {
             let observed = event.observed();
@@ -172,29 +172,29 @@ impl Expected {
     /// The first thing that is not as expected.
     fn differs(&self, event: &Observation<'_>) -> Option<String> {
         if event.event_type != self.event_type {
-            return Some("another type".to_owned());
+            return Some("event type differs".to_owned());
         }
         if self
             .aggregate
             .as_ref()
             .is_some_and(|(kind, id)| (&**kind, &**id) != (event.aggregate_type, event.aggregate_id))
         {
-            return Some("another aggregate".to_owned());
+            return Some("aggregate differs".to_owned());
         }
         let other = self.headers.iter().find(|(name, value)| event.headers.get(*name) != Some(*value));
         if let Some((name, _)) = other {
-            return Some(format!("another header {name}, or none"));
+            return Some(format!("header {name} differs or is missing"));
         }
-        let json = || serde_json::from_slice::<Value>(event.body).map_err(|_| "the payload is no JSON".to_owned());
+        let json = || serde_json::from_slice::<Value>(event.body).map_err(|_| "the payload is not JSON".to_owned());
         match &self.body {
             None => None,
-            Some(Body::Bytes(bytes)) => (event.body != bytes).then(|| "another payload".to_owned()),
+            Some(Body::Bytes(bytes)) => (event.body != bytes).then(|| "payload differs".to_owned()),
             Some(Body::Json(wanted)) => match json() {
-                Ok(found) => (found != *wanted).then(|| "another payload".to_owned()),
+                Ok(found) => (found != *wanted).then(|| "payload differs".to_owned()),
                 Err(problem) => Some(problem),
             },
             Some(Body::Fields(wanted)) => match json() {
-                Ok(found) => other_field(wanted, &found, "").map(|path| format!("another {path}, or none")),
+                Ok(found) => other_field(wanted, &found, "").map(|path| format!("{path} differs or is missing")),
                 Err(problem) => Some(problem),
             },
         }
@@ -224,9 +224,9 @@ impl fmt::Display for Expected {
         }
         match &self.body {
             None => {}
-            Some(Body::Json(json)) => write!(f, " that is {json}")?,
-            Some(Body::Fields(fields)) => write!(f, " that has {fields}")?,
-            Some(Body::Bytes(bytes)) => write!(f, " of these {} bytes", bytes.len())?,
+            Some(Body::Json(json)) => write!(f, " equal to {json}")?,
+            Some(Body::Fields(fields)) => write!(f, " containing {fields}")?,
+            Some(Body::Bytes(bytes)) => write!(f, " with the given {} bytes", bytes.len())?,
         }
         if self.headers.is_empty() { Ok(()) } else { write!(f, " with {:?}", self.headers) }
     }
@@ -260,21 +260,21 @@ mod tests {
         };
         let placed = || Expected::event("placed");
         check(placed(), None);
-        check(Expected::event("place"), Some("another type"));
+        check(Expected::event("place"), Some("event type differs"));
         check(placed().about("order", 7), None);
-        check(placed().about("order", "8"), Some("another aggregate"));
-        check(placed().about("cart", 7), Some("another aggregate"));
+        check(placed().about("order", "8"), Some("aggregate differs"));
+        check(placed().about("cart", 7), Some("aggregate differs"));
         check(placed().with_header("tenant", "blue"), None);
-        check(placed().with_header("tenant", "red"), Some("another header tenant, or none"));
+        check(placed().with_header("tenant", "red"), Some("header tenant differs or is missing"));
         check(placed().with_json(json!({"to": {"zip": "90", "city": "Łódź"}, "lines": [1, 2], "total": 1.5})), None);
-        check(placed().with_json(json!({"total": 1.5})), Some("another payload"));
+        check(placed().with_json(json!({"total": 1.5})), Some("payload differs"));
         check(placed().with_fields(json!({"total": 1.5, "to": {"zip": "90"}})), None);
-        check(placed().with_fields(json!({"to": {"zip": "91"}})), Some("another to.zip, or none"));
-        check(placed().with_fields(json!({"lines": [1]})), Some("another lines, or none"));
-        check(placed().with_fields(json!({"paid": true})), Some("another paid, or none"));
-        check(placed().with_fields(json!([])), Some("another payload, or none"));
+        check(placed().with_fields(json!({"to": {"zip": "91"}})), Some("to.zip differs or is missing"));
+        check(placed().with_fields(json!({"lines": [1]})), Some("lines differs or is missing"));
+        check(placed().with_fields(json!({"paid": true})), Some("paid differs or is missing"));
+        check(placed().with_fields(json!([])), Some("payload differs or is missing"));
         check(placed().with_bytes(json), None);
-        check(placed().with_bytes("{}"), Some("another payload"));
+        check(placed().with_bytes("{}"), Some("payload differs"));
     }
 
     #[test]
@@ -290,13 +290,13 @@ mod tests {
         };
         assert_eq!(
             said(events.to_vec()),
-            r#"there is no order.placed about order 7 that has {"total":2}; there are 2 events:
-  order.placed about order 7: {"total":1} with {"tenant": "blue"} (another total, or none)
-  order.scanned about order 8: 1 bytes with {"tenant": "blue"} (another type)"#
+            r#"expected order.placed about order 7 containing {"total":2}; found 2 events:
+  order.placed about order 7: {"total":1} with {"tenant": "blue"} (total differs or is missing)
+  order.scanned about order 8: 1 bytes with {"tenant": "blue"} (event type differs)"#
         );
-        assert!(said(Vec::new()).ends_with("; there is no event at all"));
+        assert!(said(Vec::new()).ends_with("; found no events"));
         let expected = Expected::event("order.placed");
         let there = catch_unwind(AssertUnwindSafe(|| expected.is_not_among(&events))).unwrap_err();
-        assert!(there.downcast::<String>().unwrap().contains("but there is: order.placed about order 7"));
+        assert!(there.downcast::<String>().unwrap().contains("but found: order.placed about order 7"));
     }
 }
