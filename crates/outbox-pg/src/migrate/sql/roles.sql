@@ -2,8 +2,8 @@
 -- {producer} and so on: the roles' names. {roles}: what they begin with.
 
 -- Five group roles; grant them to login roles: GRANT {producer} TO my_service;
--- Roles belong to the whole cluster, so they are named by the schema: another outbox has others.
--- A setting, since a name may hold what ends a block.
+-- Roles are cluster-wide, so their names start with the schema name.
+-- The prefix is passed as a setting, because it could contain the delimiter of a DO block.
 SET outbox.roles TO {roles};
 DO $roles$
 DECLARE
@@ -16,7 +16,7 @@ BEGIN
       BEGIN
         EXECUTE pg_catalog.format('CREATE ROLE %I NOLOGIN', role_name);
       EXCEPTION WHEN duplicate_object OR unique_violation THEN
-        NULL; -- somebody else has just made it
+        NULL; -- created concurrently
       END;
     END IF;
   END LOOP;
@@ -26,35 +26,35 @@ $roles$;
 GRANT USAGE ON SCHEMA {schema} TO {producer}, {relay}, {operator}, {reader};
 GRANT USAGE, CREATE ON SCHEMA {schema} TO {migrator};
 
--- A producer writes events and can neither read them nor choose their place in the order: id, bucket and created_at
--- are not granted, nor is the sequence. What the functions do is bound by the rights of their caller.
+-- Producers can write events, but cannot read them or choose their position: id, bucket, created_at and the
+-- sequence are not granted. The enqueue functions run with the privileges of their caller.
 GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)
   ON {schema}.events TO {producer};
--- It says when a scheduled event is due, and cancels one whose event id it knows. Before, it could cancel all of them.
+-- Producers can schedule events and cancel them by event id. The REVOKE removes wider privileges of earlier versions.
 REVOKE SELECT (event_id), DELETE ON {schema}.scheduled FROM {producer};
 GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, due_at)
   ON {schema}.scheduled TO {producer};
--- By default everybody may call functions, but not where somebody has changed that (ALTER DEFAULT PRIVILEGES).
+-- PUBLIC can execute functions by default, unless ALTER DEFAULT PRIVILEGES has changed that.
 GRANT EXECUTE ON FUNCTION {schema}.cancel(uuid), {schema}.enqueue_jsonb(text, text, text, jsonb, jsonb, uuid),
   {schema}.enqueue(text, text, text, json, json, uuid, bytea, text) TO {producer};
 
--- A relay never updates events and never reads bodies that were given up or published.
+-- Relays cannot modify events, or read the payloads of dead letters and history.
 GRANT SELECT, INSERT, DELETE ON {schema}.events, {schema}.scheduled TO {relay};
--- Who locks rows needs the right to update a column. Of this one nobody can choose the value.
+-- Locking rows requires UPDATE on some column. This one is generated, so its value cannot be chosen.
 GRANT UPDATE (id) ON {schema}.scheduled TO {relay}, {operator};
 GRANT UPDATE (id) ON {schema}.events TO {relay};
 GRANT SELECT ON SEQUENCE {schema}.events_id_seq TO {relay};
 GRANT SELECT, INSERT, UPDATE, DELETE
   ON {schema}.retries, {schema}.buckets, {schema}.relays, {schema}.config_in_force TO {relay};
 GRANT INSERT ON {schema}.dead_letters, {schema}.history TO {relay};
--- To make partitions of the history and to drop old ones, without owning any.
+-- Relays create and drop history partitions without owning them.
 GRANT EXECUTE ON FUNCTION {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint) TO {relay};
 GRANT SELECT, UPDATE ON {schema}.capture_position TO {relay};
--- To count dead letters, and to see that the tables are of the right version.
+-- Relays count dead letters and check the schema version.
 GRANT SELECT (id) ON {schema}.dead_letters TO {relay};
 GRANT SELECT ON {schema}._sqlx_migrations TO {relay};
 
--- An operator sees everything, decides about events that were given up, and can add to the audit but not change it.
+-- Operators can read all tables, manage failed events and append to the audit log.
 GRANT INSERT, DELETE ON {schema}.events TO {operator};
 GRANT DELETE ON {schema}.scheduled TO {operator};
 GRANT UPDATE, DELETE ON {schema}.retries TO {operator};
@@ -64,11 +64,11 @@ GRANT INSERT, UPDATE ON {schema}.capture_position TO {operator};
 GRANT UPDATE (paused_routes) ON {schema}.config_in_force TO {operator};
 GRANT EXECUTE
   ON FUNCTION {schema}.redrive(uuid), {schema}.history_partitions(), {schema}.purge_history(timestamptz, bigint) TO {operator};
--- When and who are not granted: they are the database's word.
+-- The time and login columns are not granted, so the database always sets them.
 REVOKE INSERT ON {schema}.audit FROM {relay}, {operator};
 GRANT INSERT (os_user, action, filter, affected, reason) ON {schema}.audit TO {relay}, {operator};
 
--- A reader sees everything and changes nothing.
+-- Readers have read-only access to all tables.
 GRANT SELECT
   ON {schema}.events, {schema}.retries, {schema}.dead_letters, {schema}.history, {schema}.scheduled, {schema}.buckets,
      {schema}.relays, {schema}.config_in_force, {schema}.audit, {schema}.all_events, {schema}._sqlx_migrations,
@@ -76,8 +76,8 @@ GRANT SELECT
   TO {reader}, {operator};
 GRANT SELECT ON SEQUENCE {schema}.events_id_seq TO {reader}, {operator};
 
--- A migrator changes the outbox's tables, which only their owner may: so it becomes their owner. Who was it before, and is no
--- superuser, becomes a member and keeps the rights. Its logins act in its name: ALTER ROLE my_login SET role = {migrator};
+-- Migrations require ownership, so the migrator role becomes the owner. A previous non-superuser owner becomes a member
+-- and keeps its privileges. Migration logins should assume the role: ALTER ROLE my_login SET role = {migrator};
 SET search_path TO {schema};
 DO $owner$
 DECLARE
