@@ -1,10 +1,10 @@
-# From the root of the repository (BuildKit):
+# Build from the repository root, with BuildKit:
 #   docker build -f deploy/docker/Dockerfile -t outbox-relay --build-arg OUTBOX_COMMIT="$(git rev-parse --short=12 HEAD)" .
 
 FROM rust:1.95-bookworm AS build
 WORKDIR /outbox
 COPY . .
-# The brokers that the relay can reach; fewer build faster.
+# Brokers to compile in. Fewer brokers build faster.
 ARG BROKERS=rabbitmq,nats,sqs,kafka,webhook
 ARG OUTBOX_COMMIT
 RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,target=/outbox/target \
@@ -12,14 +12,14 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry --mount=type=cache,targe
     && cp target/dist/outbox-relay /usr/local/bin/
 
 FROM debian:bookworm-slim
-# The authorities of TLS.
+# CA certificates for TLS.
 RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -rf /var/lib/apt/lists/*
 COPY --from=build /usr/local/bin/outbox-relay /usr/local/bin/
-# It writes no file, so the root file system can be read-only. Its outbox.toml is mounted here.
+# Mount outbox.toml here. The relay writes no files, so the root file system can be read-only.
 WORKDIR /etc/outbox-relay
 USER 65532:65532
 EXPOSE 9464
-# The image has no HTTP client, but a bash. Not /readyz: a relay whose broker is away heals by itself.
+# Uses bash because the image has no HTTP client, and /livez because a relay recovers from outages without a restart.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=10s CMD ["bash", "-c", "exec 3<>/dev/tcp/127.0.0.1/9464 && printf 'GET /livez HTTP/1.0\\r\\n\\r\\n' >&3 && grep -q '^HTTP/1.. 200' <&3"]
 ENTRYPOINT ["outbox-relay"]
 CMD ["run"]

@@ -1,5 +1,4 @@
-# PostgreSQL, RabbitMQ and a relay between them, to try it out; docs/installing.md tells how. Ports are open on the
-# loopback address only.
+# PostgreSQL, RabbitMQ and a relay, for evaluation; see docs/installing.md. Ports are published only on loopback.
 name: outbox
 
 x-relay: &relay
@@ -23,14 +22,14 @@ services:
     ports: ["127.0.0.1:5432:5432"]
     volumes: ["postgres:/var/lib/postgresql"]
     healthcheck:
-      # Over TCP, for the server that sets up the database answers on its socket only.
+      # Checks over TCP, because the temporary server that initializes the database listens only on its socket.
       test: [CMD, pg_isready, --host=127.0.0.1, --username=postgres]
       interval: 2s
       retries: 30
 
   rabbitmq:
     image: rabbitmq:4-management
-    # Its data belongs to a node of this name.
+    # RabbitMQ stores its data under the node name, so the hostname must be stable.
     hostname: rabbitmq
     configs:
       - source: definitions
@@ -46,11 +45,11 @@ services:
     depends_on:
       postgres: { condition: service_healthy }
 
-  # It needs no broker to start: it waits for one.
+  # The relay can start before the broker.
   relay:
     <<: *relay
     restart: unless-stopped
-    # relay.shutdown_grace, 20 s, and 12 s more.
+    # At least relay.shutdown_grace (20 s) plus 12 s.
     stop_grace_period: 35s
     ports: ["127.0.0.1:9464:9464"]
     depends_on:

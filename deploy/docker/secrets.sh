@@ -1,8 +1,8 @@
 #!/bin/sh
-# Makes the passwords of compose.yaml, in the directory `secrets` beside this file, once.
+# Generates the passwords for compose.yaml in the `secrets` directory beside this file, unless they exist.
 set -eu
 cd "$(dirname "$0")"
-# Containers read the files as other users; the directory keeps the users of this machine out.
+# The files must be readable by container users, so the directory's permissions exclude other host users.
 umask 022
 mkdir -m 700 secrets
 cd secrets
@@ -12,7 +12,7 @@ rabbitmq=$(password)
 printf %s "$postgres" >postgres_password
 printf %s "postgres://postgres:$postgres@postgres/app" >database_url
 printf %s "amqp://relay:$rabbitmq@rabbitmq" >amqp_url
-# The user of the relay, its exchange, and a queue that gets everything.
+# The relay's user, its exchange and a queue that receives every event.
 cat >rabbitmq.json <<END
 {
   "vhosts": [{ "name": "/" }],

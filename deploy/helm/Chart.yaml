@@ -1,8 +1,8 @@
 apiVersion: v2
 name: outbox-relay
-description: Brings the events of a PostgreSQL outbox to a message broker.
+description: Publishes events from a PostgreSQL outbox to a message broker.
 type: application
 version: 0.1.0
 appVersion: 0.1.0
-# The oldest for which the tests check what is rendered.
+# The oldest version that the manifests are validated against.
 kubeVersion: ">=1.27.0-0"

@@ -1,26 +1,26 @@
-# The configuration file: helm install … --set-file config=outbox.toml
-# Empty: you keep a ConfigMap with the file outbox.toml yourself, named as the release.
+# The relay's configuration file: helm install … --set-file config=outbox.toml
+# If empty, supply a ConfigMap that has the release's name and contains outbox.toml.
 config: ""
 
-# A Secret. Each of its entries is a file in /run/secrets/outbox, for `url_file` and the like in the configuration.
+# Name of a Secret whose entries are mounted in /run/secrets/outbox, for `url_file` and other `*_file` keys.
 secret: outbox-relay
 
-# Runs `outbox-relay migrate up` before each install and upgrade. The relays of before work on meanwhile.
+# Runs `outbox-relay migrate up` before each install and upgrade. Existing relays keep running.
 migrate:
   enabled: true
-  # A Secret with the entry database_url: a login with the role outbox_migrator, which the relays' own need not have.
+  # Name of a Secret whose database_url entry is a login with the outbox_migrator role. Relays do not need that role.
   secret: outbox-migrate
 
 image:
-  # None is published: deploy/docker/Dockerfile builds it.
+  # No image is published. Build one with deploy/docker/Dockerfile.
   repository: outbox-relay
-  # The chart's appVersion where it is empty.
+  # Defaults to the chart's appVersion.
   tag: ""
 
-# They share each route, and take over from each other.
+# Replicas share each route and take over from a failed replica.
 replicas: 2
 
-# Variables of relays and migrations. Those that begin with OUTBOX__ go before the configuration file:
+# Environment variables for relays and migrations. OUTBOX__ variables override the configuration file:
 # OUTBOX__DATABASE__SCHEMA: orders
 env: {}
 
@@ -29,18 +29,18 @@ resources:
   # A route holds up to 150 MiB of events: window_bytes, queue_bytes and a batch.
   limits: { memory: 512Mi }
 
-# How long a stop may take: `relay.shutdown_grace`, 20 s, and 12 s more.
+# Must be at least `relay.shutdown_grace` (20 s) plus 12 s.
 terminationGracePeriodSeconds: 35
 
-# Where the pods run: affinity, imagePullSecrets, nodeSelector, priorityClassName, tolerations.
+# Additional pod settings: affinity, imagePullSecrets, nodeSelector, priorityClassName, tolerations.
 pod: {}
 
 serviceAccount:
-  # With SQS, the role at AWS: eks.amazonaws.com/role-arn
+  # For SQS on EKS, set the IAM role: eks.amazonaws.com/role-arn
   annotations: {}
 
-# For clusters with the Prometheus operator.
+# Requires the Prometheus Operator.
 podMonitor:
   enabled: false
-  # What your Prometheus selects by, often `release`.
+  # Labels that your Prometheus instance selects, often `release`.
   labels: {}

@@ -1,5 +1,5 @@
-# kubectl apply -k deploy/kubernetes; docs/installing.md tells what comes before.
-# The manifests are what the Helm chart renders by default: change them there, or patch them here.
+# kubectl apply -k deploy/kubernetes; see docs/installing.md for the prerequisites.
+# The manifests are the Helm chart's default output. Change them in the chart, or patch them here.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: outbox
@@ -8,12 +8,12 @@ resources:
   - serviceaccount.yaml
   - deployment.yaml
   - poddisruptionbudget.yaml
-  # For clusters with the Prometheus operator:
+  # Requires the Prometheus Operator:
   # - podmonitor.yaml
-# Its name has a hash of the content: a change restarts the relays, one after the other.
+# The generated name includes a hash of the content, so a change triggers a rolling restart.
 configMapGenerator:
   - name: outbox-relay
     files: [outbox.toml]
 images:
-  # Where yours is.
+  # Replace with your image.
   - { name: outbox-relay, newName: outbox-relay }

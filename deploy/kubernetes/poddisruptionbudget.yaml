@@ -13,5 +13,5 @@ spec:
       app.kubernetes.io/name: outbox-relay
       app.kubernetes.io/instance: outbox-relay
       app.kubernetes.io/component: relay
-  # A relay whose broker is away is not ready, and no reason to keep a node.
+  # Relays are unready during a broker outage, which must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow

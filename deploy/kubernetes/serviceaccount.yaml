@@ -1,4 +1,4 @@
-# The relay asks nothing of the cluster.
+# The relay does not use the Kubernetes API.
 apiVersion: v1
 kind: ServiceAccount
 metadata:

@@ -1,6 +1,5 @@
-# Alerts for outbox-relay. Names and labels are those of docs/metrics.md; what to do is in docs/operations,
-# a page for each alert.
-# Counts that several relays see alike (route="*") are taken by max, not by sum.
+# Alerts for outbox-relay. docs/metrics.md describes the metrics, and docs/operations has a runbook per alert.
+# Every relay reports the same outbox-wide gauges (route="*"), so they are aggregated with max.
 groups:
   - name: outbox
     rules:
@@ -14,7 +13,7 @@ groups:
           description: The backlog has exceeded 1,000 events for two minutes. Check outbox-relay status and broker throughput.
 
       - alert: OutboxPendingGrowing
-        # Above 1000, so that the ups and downs of an outbox at work don't count.
+        # The threshold of 1,000 excludes normal fluctuation.
         expr: max by (job) (deriv(outbox_events_pending[10m])) > 0 and max by (job) (outbox_events_pending) > 1000
         for: 10m
         labels: { severity: warning }
@@ -76,7 +75,7 @@ groups:
           description: A permanently failed event is blocking its successors. Run outbox-relay blocked list, then retry or skip it.
 
       - alert: OutboxLookBackMissed
-        # Not increase(): it needs two samples, and one event found this way is a defect already.
+        # Not increase(): it needs two samples, and a single missed event already indicates a bug.
         expr: sum by (job, route) (outbox_late_events_total{found_by="full_sweep"}) > 0
         labels: { severity: critical }
         annotations:

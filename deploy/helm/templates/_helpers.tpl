@@ -1,11 +1,11 @@
-{{- /* What relays are selected by; migrations are another component. */}}
+{{- /* Selector labels for relays. Migrations are a separate component. */}}
 {{- define "outbox-relay.labels" -}}
 app.kubernetes.io/name: outbox-relay
 app.kubernetes.io/instance: {{ .Release.Name }}
 app.kubernetes.io/component: relay
 {{- end }}
 
-{{- /* What the pods of relays and migrations have in common. */}}
+{{- /* Pod settings shared by relays and migrations. */}}
 {{- define "outbox-relay.pod" -}}
 automountServiceAccountToken: false
 securityContext:
@@ -19,7 +19,7 @@ securityContext:
 {{- end }}
 {{- end }}
 
-{{- /* The same for their containers. */}}
+{{- /* Container settings shared by relays and migrations. */}}
 {{- define "outbox-relay.container" -}}
 image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 securityContext:
@@ -28,7 +28,7 @@ securityContext:
   capabilities: { drop: [ALL] }
 {{- end }}
 
-{{- /* The name has a hash of the content: a change restarts the relays, one after the other. */}}
+{{- /* The name includes a hash of the content, so a change triggers a rolling restart. */}}
 {{- define "outbox-relay.configMap" -}}
 {{ .Release.Name }}{{ with .Values.config }}-{{ sha256sum . | trunc 10 }}{{ end }}
 {{- end }}

@@ -9,10 +9,10 @@ spec:
   selector:
     matchLabels:
       {{- include "outbox-relay.labels" . | nindent 6 }}
-  # A new relay has its share of the events, and has met the broker, after some seconds: until then it is ready as any that waits.
+  # A new relay reports ready before it owns buckets. It takes a few seconds to acquire them and check the broker.
   minReadySeconds: 30
   strategy:
-    # A relay goes when a new one is ready: a mistake in the configuration stops the update, not the events.
+    # An old relay stops only when its replacement is ready, so a configuration error halts the rollout but not delivery.
     rollingUpdate: { maxUnavailable: 0, maxSurge: 1 }
   template:
     metadata:
@@ -41,7 +41,7 @@ spec:
             {{- end }}
           ports:
             - { name: admin, containerPort: 9464 }
-          # A relay that is not ready heals by itself: only one that is stuck is started anew.
+          # An unready relay recovers automatically. Only a stalled relay is restarted.
           livenessProbe:
             httpGet: { path: /livez, port: admin }
             periodSeconds: 10

@@ -9,5 +9,5 @@ spec:
   selector:
     matchLabels:
       {{- include "outbox-relay.labels" . | nindent 6 }}
-  # A relay whose broker is away is not ready, and no reason to keep a node.
+  # Relays are unready during a broker outage, which must not block a node drain.
   unhealthyPodEvictionPolicy: AlwaysAllow

@@ -1,5 +1,5 @@
 {{- if .Values.podMonitor.enabled }}
-# Scrapes each relay itself: a Service would be of no other use.
+# Scrapes the pods directly, so no Service is needed.
 apiVersion: monitoring.coreos.com/v1
 kind: PodMonitor
 metadata:

@@ -1,14 +1,14 @@
-# Relays of the version before work on meanwhile.
+# Relays of the previous version keep running during the migration.
 apiVersion: batch/v1
 kind: Job
 metadata:
-  # A job can't be changed: each version has its own.
+  # Jobs are immutable, so the name includes the version.
   name: outbox-relay-migrate-0.1.0
   labels: &labels
     app.kubernetes.io/name: outbox-relay
     app.kubernetes.io/instance: outbox-relay
     app.kubernetes.io/component: migrate
-  # Helm runs it before everything else, and replaces the one of before.
+  # Helm runs this job before installing or upgrading, and replaces the previous one.
   annotations: { helm.sh/hook: "pre-install,pre-upgrade" }
 spec:
   backoffLimit: 5

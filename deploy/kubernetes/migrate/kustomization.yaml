@@ -1,8 +1,8 @@
-# kubectl apply -k deploy/kubernetes/migrate, before the relays: once, and at each upgrade.
+# kubectl apply -k deploy/kubernetes/migrate, before installing or upgrading the relays.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: outbox
 resources: [job.yaml]
 images:
-  # Where yours is.
+  # Replace with your image.
   - { name: outbox-relay, newName: outbox-relay }
