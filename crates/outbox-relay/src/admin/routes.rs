@@ -104,7 +104,9 @@ impl Route {
             .or_else(|| members().find_map(|member| Diagnosis::of_outage(&member.condition)))
             // A paused route does not probe its topics, so their errors may be out of date.
             .or_else(|| {
-                members().filter(|_| pause.is_none()).find_map(|member| Diagnosis::of_topic(&member.condition))
+                members()
+                    .filter(|member| pause.is_none() || !member.supports_pause)
+                    .find_map(|member| Diagnosis::of_topic(&member.condition))
             });
         let warnings = if pause.is_some() { outdated_relays(routing, name) } else { Vec::new() };
         Self { name: name.to_owned(), filter, pending, relays: members().count(), pause, problem, warnings }

@@ -109,6 +109,7 @@ fn show_names_the_cause_of_each_wait() {
     assert_eq!(cause(&other), "no_relay");
 
     for (command, code, message) in [
+        ("events list --aggregate-id absent", 0, "may have been delivered"),
         ("events show 00000000-0000-4000-8000-000000000001", 1, "may have been delivered"),
         ("events list --state stuck", 2, "--state: `stuck` is not a state"),
         ("events list --cursor 5", 2, "--cursor: not a cursor"),
