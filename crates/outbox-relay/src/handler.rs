@@ -167,5 +167,4 @@ impl Publisher for HandlerPublisher {
 }
 
 #[cfg(test)]
-#[path = "handler_tests.rs"]
 mod tests;

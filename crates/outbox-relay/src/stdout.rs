@@ -366,5 +366,4 @@ fn encode(event: &Envelope, line: &mut Vec<u8>) -> Result<(), PublishError> {
 }
 
 #[cfg(test)]
-#[path = "stdout_tests.rs"]
 mod tests;

@@ -106,5 +106,4 @@ fn start(text: &str) -> String {
 }
 
 #[cfg(test)]
-#[path = "publisher_tests.rs"]
 mod tests;

@@ -139,7 +139,6 @@ async fn nothing_of_an_aggregate_is_written_after_its_event_that_is_rejected() {
     assert_eq!(kinds(publisher.publish(&[json("1")]).await, 1), ["ok"], "decided meanwhile");
 }
 
-#[path = "stdout_contract_tests.rs"]
 mod contract;
 
 #[tokio::test]
