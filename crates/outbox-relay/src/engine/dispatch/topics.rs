@@ -19,7 +19,7 @@ const MAX_CALLS: usize = 4;
 
 /// The minimum interval between probes of unresponsive topics while events await isolation, and for this long
 /// afterwards. Such a probe runs to its timeout, and isolation waits for all in-flight calls.
-const BESIDE_LONE: Duration = Duration::from_secs(60);
+const SILENT_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Why a topic is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,27 +41,35 @@ struct Paused {
 }
 
 /// Topics not being probed, ordered by next probe time. Each loop iteration checks the first.
-type Line = BTreeSet<(Instant, Arc<str>)>;
+type Schedule = BTreeSet<(Instant, Arc<str>)>;
 
 /// The paused topics. A paused topic is probed with one event at a time.
 #[derive(Debug)]
 pub(super) struct Topics {
     paused: BTreeMap<Arc<str>, Paused>,
-    refused: Line,
-    silent: Line,
+    refused: Schedule,
+    silent: Schedule,
     /// Probe calls in flight.
     calls: usize,
     /// When the last probe of unresponsive topics started.
-    asked_silent: Option<Instant>,
+    silent_probed: Option<Instant>,
     /// When an event last awaited isolation.
-    lone_waited: Option<Instant>,
+    isolation_waited: Option<Instant>,
     probe_max: Duration,
 }
 
 impl Topics {
     pub(super) fn new(probe_max: Duration) -> Self {
-        let (refused, silent) = (Line::new(), Line::new());
-        Self { paused: BTreeMap::new(), refused, silent, calls: 0, asked_silent: None, lone_waited: None, probe_max }
+        let (refused, silent) = (Schedule::new(), Schedule::new());
+        Self {
+            paused: BTreeMap::new(),
+            refused,
+            silent,
+            calls: 0,
+            silent_probed: None,
+            isolation_waited: None,
+            probe_max,
+        }
     }
 
     /// Pauses a topic or prolongs its pause after a probe. Returns `true` if the pause is new or has changed its kind.
@@ -88,11 +96,11 @@ impl Topics {
     fn wait(&mut self, name: Arc<str>, mut paused: Paused, now: Instant, random: f64) {
         paused.probing = false;
         paused.until = now + Backoff::new(INITIAL_PAUSE, self.probe_max).jittered(paused.streak, random);
-        self.line(paused.why).insert((paused.until, Arc::clone(&name)));
+        self.schedule(paused.why).insert((paused.until, Arc::clone(&name)));
         self.paused.insert(name, paused);
     }
 
-    fn line(&mut self, why: Pause) -> &mut Line {
+    fn schedule(&mut self, why: Pause) -> &mut Schedule {
         match why {
             Pause::Refused => &mut self.refused,
             Pause::Silent => &mut self.silent,
@@ -102,7 +110,7 @@ impl Topics {
     fn remove(&mut self, topic: &str) -> Option<(Arc<str>, Paused)> {
         let (name, paused) = self.paused.remove_entry(topic)?;
         if !paused.probing {
-            self.line(paused.why).remove(&(paused.until, Arc::clone(&name)));
+            self.schedule(paused.why).remove(&(paused.until, Arc::clone(&name)));
         }
         Some((name, paused))
     }
@@ -132,14 +140,14 @@ impl Topics {
 
     /// Records that an event awaits isolation.
     pub(super) fn isolation_waits(&mut self, now: Instant) {
-        self.lone_waited = Some(now);
+        self.isolation_waited = Some(now);
     }
 
     /// Returns the kind of topic for which a probe call may start.
     pub(super) fn due(&self, now: Instant) -> Option<Pause> {
-        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < BESIDE_LONE);
-        let is_early = is_recent(self.lone_waited) && is_recent(self.asked_silent);
-        let first = |line: &Line| line.first().map(|(until, _)| *until).filter(|until| *until <= now);
+        let is_recent = |at: Option<Instant>| at.is_some_and(|at| now - at < SILENT_PROBE_INTERVAL);
+        let is_early = is_recent(self.isolation_waited) && is_recent(self.silent_probed);
+        let first = |schedule: &Schedule| schedule.first().map(|(until, _)| *until).filter(|until| *until <= now);
         let refused = first(&self.refused).map(|until| (until, Pause::Refused));
         let silent = first(&self.silent).filter(|_| !is_early).map(|until| (until, Pause::Silent));
         let due = refused.into_iter().chain(silent).min_by_key(|(until, _)| *until);
@@ -150,7 +158,7 @@ impl Topics {
     pub(super) fn calling(&mut self, why: Pause, now: Instant) {
         self.calls += 1;
         if why == Pause::Silent {
-            self.asked_silent = Some(now);
+            self.silent_probed = Some(now);
         }
     }
 
@@ -159,7 +167,7 @@ impl Topics {
         self.calls = self.calls.saturating_sub(1);
         if !topics.iter().any(|topic| self.paused.contains_key(topic)) {
             // All topics recovered, so the call delayed nothing and the next needs no throttling.
-            self.asked_silent = None;
+            self.silent_probed = None;
         }
         for topic in topics {
             if self.paused.get(topic).is_some_and(|paused| paused.probing)
@@ -172,9 +180,9 @@ impl Topics {
 
     /// Returns a topic whose probe is due and marks it as being probed.
     pub(super) fn begin_probe(&mut self, why: Pause, now: Instant) -> Option<Arc<str>> {
-        let line = self.line(why);
-        line.first().filter(|(until, _)| *until <= now)?;
-        let (_, name) = line.pop_first()?;
+        let schedule = self.schedule(why);
+        schedule.first().filter(|(until, _)| *until <= now)?;
+        let (_, name) = schedule.pop_first()?;
         if let Some(paused) = self.paused.get_mut(&name) {
             paused.probing = true;
         }
@@ -183,7 +191,8 @@ impl Topics {
 
     /// When the next probe is due. One that was due before `now` waits for something else.
     pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
-        let due = [&self.refused, &self.silent].into_iter().filter_map(|line| line.first()).map(|(until, _)| *until);
+        let due =
+            [&self.refused, &self.silent].into_iter().filter_map(|schedule| schedule.first()).map(|(until, _)| *until);
         due.filter(|until| *until > now).min()
     }
 
@@ -241,11 +250,11 @@ mod tests {
         topics.probe_ended(&["a".into()], due, || 1.0);
         assert_eq!(topics.due(due), Some(Pause::Silent));
         topics.isolation_waits(due);
-        assert_eq!(topics.due(due + BESIDE_LONE / 2), None, "one has gone alone, and there may be more");
+        assert_eq!(topics.due(due + SILENT_PROBE_INTERVAL / 2), None, "one has gone alone, and there may be more");
         topics.pause("missing", Pause::Refused, "no route", due, 1.0);
         assert_eq!(topics.due(due + INITIAL_PAUSE), Some(Pause::Refused), "its answer comes at once");
         assert!(topics.resume("missing"));
-        assert_eq!(topics.due(due + BESIDE_LONE), Some(Pause::Silent));
+        assert_eq!(topics.due(due + SILENT_PROBE_INTERVAL), Some(Pause::Silent));
         assert!(topics.resume("b"));
         topics.probe_ended(&["b".into()], due, || 1.0);
         assert_eq!(topics.due(due + 2 * INITIAL_PAUSE), Some(Pause::Silent), "that call was answered at once");
