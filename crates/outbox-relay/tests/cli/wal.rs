@@ -132,6 +132,25 @@ fn blocked_events_do_not_hold_the_slot_back_and_any_relay_monitors_it() {
     assert_eq!(server.psql("SELECT count(*) FROM pg_replication_slots").unwrap(), "0");
 }
 
+#[cfg(feature = "webhook")]
+#[test]
+fn broker_outage_does_not_hold_the_slot_back() {
+    let Some((server, directory)) = prepared("") else { return };
+    let unresponsive = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let webhook = format!("[route.webhook]\nsigning = 'none'\nurl = 'http://{}'", unresponsive.local_addr().unwrap());
+    let path = directory.path().join("outbox.toml");
+    std::fs::write(&path, std::fs::read_to_string(&path).unwrap().replace("[route.stdout]", &webhook)).unwrap();
+    call(&directory, "wal init", 0);
+    let _running = start(&directory);
+    // One transaction that spans several batches.
+    server
+        .psql("INSERT INTO outboxevent (aggregateid, type) SELECT n, 'e' FROM generate_series(1, 2500) AS n")
+        .unwrap();
+    let end = server.psql("SELECT pg_current_wal_flush_lsn()").unwrap();
+    until(&server, &format!("pg_replication_slots WHERE confirmed_flush_lsn >= '{end}'"));
+    assert_eq!(server.psql("SELECT count(*) FROM outbox.events").unwrap(), "2500");
+}
+
 #[test]
 fn invalid_capture_settings_are_named() {
     let directory = tempfile::tempdir().unwrap();
