@@ -19,7 +19,7 @@ fn unit(family: &Family) -> &'static str {
     match name {
         _ if name.ends_with("_seconds") => "seconds",
         _ if name.ends_with("_bytes") => "bytes",
-        "outbox_capture_halted" | "outbox_wal_slot_active" => "0, 1",
+        "outbox_capture_halted" | "outbox_wal_slot_active" | "outbox_route_paused" => "0, 1",
         _ if name.ends_with("_transactions") => "transactions",
         "outbox_breaker_state" => "0, 1, 2",
         "outbox_events_pending_estimated" | "outbox_listener_up" | "outbox_config_standby" => "0, 1",
