@@ -192,6 +192,7 @@ async fn paused_route_is_idle_and_keeps_its_events() {
     assert_eq!(relay(&store, &publisher).run_until_idle(elapse(60 * SECOND)).await.unwrap(), Rest::Idle);
     assert!(publisher.delivered_ids().is_empty());
     store.set_paused(ROUTE, false);
+    let publisher = Arc::new(MemoryPublisher::new());
     assert_eq!(drain(&store, &publisher).await, Rest::Idle);
     assert_once_in_order(&store, &publisher, 5_000);
 }
