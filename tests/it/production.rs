@@ -13,6 +13,13 @@ use crate::deadline::{seconds, until};
 use crate::load;
 use crate::relay::{PATIENCE, RelayConfig};
 
+/// SCRAM verifiers of `s3cret-pg-1` and `s3cret-pg-2` with one iteration. With the usual 4,096, the concurrent logins of an
+/// unoptimized relay can exceed its connect timeout on a busy machine.
+const VERIFIERS: [&str; 2] = [
+    "SCRAM-SHA-256$1:c2FsdA==$wQRXUIZdfxF7nB9XhVrb9rvsC9NbC24q75eYqaj+8kY=:8iFALxTrAJ/SfBJ1VtmjQcEGbKQCGcx1QIcbtElOsgc=",
+    "SCRAM-SHA-256$1:c2FsdA==$/oAYv7E3Ip48dk0yfYE5O6G3AoEFB/w5RAqivNOCwno=:ZgCRqb0H+ybhH8lkuE3ZintTfqi+QMbw2dNGi3lp5i0=",
+];
+
 fn stream(name: &str, max_messages: i64) -> Config {
     let subjects = vec![format!("{name}.>")];
     Config { name: name.to_owned(), subjects, max_messages, discard: DiscardPolicy::New, ..Config::default() }
@@ -43,7 +50,7 @@ async fn delivers_through_a_host_list_a_full_stream_and_rotated_secrets() {
     let hba = db.psql("SHOW hba_file");
     fs::write(&hba, format!("host all relay 127.0.0.1/32 scram-sha-256\n{}", fs::read_to_string(&hba).unwrap()))
         .unwrap();
-    db.psql("CREATE ROLE relay LOGIN SUPERUSER PASSWORD 's3cret-pg-1'; SELECT pg_reload_conf()");
+    db.psql(&format!("CREATE ROLE relay LOGIN SUPERUSER PASSWORD '{}'; SELECT pg_reload_conf()", VERIFIERS[0]));
     db.psql(r#"ALTER TABLE outbox.events ALTER headers SET DEFAULT '{"version":2,"traceparent":null,"flags":[true]}'"#);
     let primary = db.authority();
     let standby = db.server().start_standby(&primary).unwrap();
@@ -68,7 +75,7 @@ async fn delivers_through_a_host_list_a_full_stream_and_rotated_secrets() {
     until(PATIENCE, "the healthy stream has its events", async || stored(&healthy).await == 200).await;
 
     nats.reload(&nats_users(2)).unwrap();
-    db.psql("ALTER ROLE relay PASSWORD 's3cret-pg-2'");
+    db.psql(&format!("ALTER ROLE relay PASSWORD '{}'", VERIFIERS[1]));
     load::fill_types(&db, 400, &["full", "ok"]).await;
     let mut output = String::new();
     until(PATIENCE, "the old password is refused", async || {
