@@ -22,12 +22,20 @@ pub struct Capabilities {
     pub reports_duplicates: bool,
     /// The maximum message size in bytes: the body plus any overhead that the broker counts. Default `None`: unknown.
     pub max_event_bytes: Option<usize>,
+    /// Two concurrent calls cost no more than one with the same events. The relay then splits ready events between two
+    /// calls, so it can prepare one while the broker handles the other. Default `false`.
+    pub pipelines_batches: bool,
 }
 
 impl Capabilities {
     /// The conservative default: no order within a batch, no deduplication, no known limit.
-    pub const CAUTIOUS: Self =
-        Self { keeps_order_in_batch: false, deduplicates: false, reports_duplicates: false, max_event_bytes: None };
+    pub const CAUTIOUS: Self = Self {
+        keeps_order_in_batch: false,
+        deduplicates: false,
+        reports_duplicates: false,
+        max_event_bytes: None,
+        pipelines_batches: false,
+    };
 
     /// Declares that order within a batch is kept, also through failures.
     #[must_use]
@@ -49,6 +57,13 @@ impl Capabilities {
     pub const fn deduplicating_silently(mut self) -> Self {
         self.deduplicates = true;
         self.reports_duplicates = false;
+        self
+    }
+
+    /// Declares that a call has no fixed cost at the broker, such as a request or a disk flush.
+    #[must_use]
+    pub const fn pipelining_batches(mut self) -> Self {
+        self.pipelines_batches = true;
         self
     }
 

@@ -221,7 +221,7 @@ impl NatsPublisher {
 #[async_trait]
 impl Publisher for NatsPublisher {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.deduplicating().with_max_event_bytes(self.config.max_message_bytes)
+        Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(self.config.max_message_bytes)
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {

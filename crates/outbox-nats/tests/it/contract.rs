@@ -69,7 +69,7 @@ fn connect(config: NatsConfig) -> Arc<dyn Publisher> {
 #[async_trait]
 impl PublisherHarness for Proxied {
     fn claims(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.deduplicating().with_max_event_bytes(MAX_MESSAGE_BYTES)
+        Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(MAX_MESSAGE_BYTES)
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
-use outbox_core::{ErrorKind, Payload, PublishError};
+use outbox_core::{Capabilities, ErrorKind, Payload, PublishError};
 use outbox_relay::Ordering;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
@@ -179,4 +179,17 @@ async fn stuck_aggregate_does_not_make_the_others_spill() {
     let spilled = running.health.counters().spilled.load(Relaxed);
     assert!(spilled <= 400, "{spilled} events were spilled, but the stuck aggregate has only 400");
     running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn ready_aggregates_are_split_only_for_a_pipelining_publisher() {
+    for (capabilities, calls) in [(Capabilities::CAUTIOUS, 1), (Capabilities::CAUTIOUS.pipelining_batches(), 2)] {
+        let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_capabilities(capabilities)));
+        insert(&store, 0..50);
+        let running = run(config(), &store, &publisher);
+        settled(&store).await;
+        assert_once_in_order(&store, &publisher, 50);
+        assert_eq!(publisher.view(|view| view.publishes()), calls);
+        running.stop().await;
+    }
 }

@@ -34,6 +34,9 @@ use crate::telemetry::{Counters, DestinationState, Gauges, Lines};
 /// Concurrent publish calls: enough to keep a broker busy while acknowledgements are in transit.
 const MAX_PUBLISHES: usize = 16;
 
+/// Splitting off a smaller batch gains less than the extra call costs.
+const MIN_SPLIT_BATCH: usize = 8;
+
 /// One probe call takes at most an eighth of the window, so all of them together leave half of it free.
 const PROBE_WINDOW_DIVISOR: usize = 8;
 
@@ -135,11 +138,17 @@ impl<'a> Dispatch<'a> {
         } else if let Some(pause) = self.topics.due(cx.now) {
             self.probe_topics(cx, grant, pause);
         } else {
+            let capabilities = self.publisher.capabilities();
+            let mut events = cx.window.free_events().min(cx.config.batch_size);
+            // One call with every ready aggregate would make the relay and the broker take turns.
+            if capabilities.pipelines_batches && self.publishing == 0 {
+                events = events.min(cx.queue.ready_keys().div_ceil(2).max(MIN_SPLIT_BATCH));
+            }
             let room = Room {
-                events: cx.window.free_events().min(cx.config.batch_size),
+                events,
                 bytes: cx.window.free_bytes().min(cx.config.max_batch_bytes),
                 first_may_exceed: cx.window.unlocked() == 0,
-                several_per_key: self.publisher.capabilities().keeps_order_in_batch,
+                several_per_key: capabilities.keeps_order_in_batch,
             };
             let batch = cx.queue.take(room, cx.now, |head| self.paused_topic(head));
             if batch.is_empty() {

@@ -63,6 +63,7 @@ impl World {
         };
         let mut capabilities = Capabilities::CAUTIOUS;
         capabilities.keeps_order_in_batch = rng.bool();
+        capabilities.pipelines_batches = seed.is_multiple_of(2);
         let publisher = MemoryPublisher::new().with_capabilities(capabilities).with_script(move |event, attempt| {
             let on_topic = |kind| Scripted::Fail(PublishError::new(kind, "injected").with_topic(&event.aggregate_type));
             // An event that has failed tends to fail again, which reaches the isolation paths.

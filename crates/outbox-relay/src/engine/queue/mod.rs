@@ -126,8 +126,12 @@ impl Queue {
         self.spill.len() >= MAX_SPILLED_KEYS
     }
 
+    pub(super) fn ready_keys(&self) -> usize {
+        self.keys.waiting(&State::Ready)
+    }
+
     pub(super) fn has_ready(&self) -> bool {
-        self.keys.waiting(&State::Ready) > 0
+        self.ready_keys() > 0
     }
 
     pub(super) fn has_suspect(&self) -> bool {
