@@ -103,6 +103,11 @@ impl Steps {
                 test::run(&words(&format!("--pg {major} {filter}")))
             })?;
         }
+        if full {
+            self.step(&format!("long capture tests on PostgreSQL {oldest}"), || {
+                test::run(&words(&format!("--pg {oldest} --full -E binary_id(outbox-pg::wal)")))
+            })?;
+        }
         self.step("documentation", || {
             let mut doc = cargo(&["doc", "--workspace", "--all-features", "--no-deps"]);
             must(doc.args((!full).then_some("--lib")).env("RUSTDOCFLAGS", "-D warnings"))
