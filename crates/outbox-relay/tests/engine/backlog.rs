@@ -193,3 +193,17 @@ async fn ready_aggregates_are_split_only_for_a_pipelining_publisher() {
         running.stop().await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn ordered_batch_is_shared_between_aggregates() {
+    let capabilities = Capabilities::CAUTIOUS.keeping_order_in_batch();
+    let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_capabilities(capabilities)));
+    insert(&store, (0..10_000).map(|n| n % 50));
+    let running = run(config(), &store, &publisher);
+    settled(&store).await;
+    assert_once_in_order(&store, &publisher, 10_000);
+    for batch in publisher.delivered_ids().chunks(1_000) {
+        assert_eq!(batch.iter().max().unwrap() - batch.iter().min().unwrap(), 999);
+    }
+    running.stop().await;
+}

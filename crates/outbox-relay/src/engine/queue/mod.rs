@@ -41,6 +41,9 @@ const REFRESHED_PER_TOPIC: usize = 100;
 /// only once. Prefetching stops once as many keys are spilled.
 const PREFETCH_KEYS: usize = 32;
 
+/// Events that one key may add to an order-preserving batch, however many other keys are ready.
+const MIN_BATCH_SHARE: usize = 16;
+
 /// The limits of one batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
@@ -219,6 +222,8 @@ impl Queue {
         paused: impl Fn(&Event) -> Option<Arc<str>>,
     ) -> Vec<Pending> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
+        // Equal shares keep a batch's IDs close together, so the store can delete them as a range.
+        let per_key = room.events.div_ceil(self.ready_keys().max(1)).max(MIN_BATCH_SHARE);
         while batch.len() < room.events
             && let Some(key) = self.pop_unpaused(&State::Ready, now, &paused)
         {
@@ -233,7 +238,7 @@ impl Queue {
             let mut count = 1;
             // The successors of a defective event wait until it has been given up.
             if room.several_per_key && !alone && head.defect.is_none() {
-                for next in rest.iter().take(room.events - batch.len() - 1) {
+                for next in rest.iter().take(per_key.min(room.events - batch.len()) - 1) {
                     if !next.may_follow() || bytes + next.bytes > room.bytes {
                         break;
                     }
