@@ -73,12 +73,11 @@ fn id_and_headers_survive_generics_wrappers_and_pointers() {
     struct Wrapper<E>(E);
     #[derive(Event)]
     #[event(transparent)]
-    struct Boxed<'a, E>(Box<Arc<&'a E>>);
+    struct Boxed<'a, E>(&'a Arc<E>);
 
     let noted = Noted { key: &17, note: [1], id: ID.into(), headers: [("a".into(), "b".into())].into() };
     let nested = Box::new(Arc::new(&noted));
     assert_eq!(outbox_core::AsEvent::as_event(&nested).aggregate_id(), "17");
     let expected = expected("order", "noted", r#"{"key":17,"note":[1]}"#).with_event_id(ID).with_header("a", "b");
-    assert_eq!(copy(Boxed(nested)), expected);
-    assert_eq!(copy(Wrapper(noted)), expected);
+    assert_eq!(copy(Boxed(&Arc::new(Wrapper(noted)))), expected);
 }

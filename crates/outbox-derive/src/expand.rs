@@ -24,7 +24,7 @@ pub(crate) fn event(item: &DeriveInput) -> Result<TokenStream> {
         let from = |Field { member, .. }: &Field, value| quote!(#path { #member: __field, .. } => #value);
         match case {
             Case::Transparent(field) => {
-                let event = pointee(&field.ty);
+                let event = pointee(field.ty);
                 signatures.each_ref().map(|(method, _)| from(field, quote!(<#event as #core::Event>::#method(__field))))
             }
             Case::Declared { aggregate_type, event_type, aggregate_id, event_id, headers } => {
@@ -67,7 +67,7 @@ fn bounds(item: &DeriveInput, case: &Case, core: &Path) -> Vec<WherePredicate> {
     let into = |target| quote!(::std::clone::Clone + ::std::convert::Into<#core::#target>);
     match case {
         Case::Transparent(field) => {
-            let event = pointee(&field.ty);
+            let event = pointee(field.ty);
             vec![parse_quote_spanned!(event.span()=> #event: #core::Event)]
         }
         Case::Declared { aggregate_id, event_id, headers, .. } => {
