@@ -9,4 +9,5 @@ mod faults;
 mod fixture;
 mod gaps;
 mod mapping;
+mod parsers;
 mod starting;
