@@ -116,7 +116,7 @@ fn server_table() -> outbox_services::Result<String> {
     let kafka = version(kafka::VERSION, &[kafka::URL_VARIABLE, kafka::HOME_VARIABLE]);
     let new_nats = version(&nats::Binary::find(nats::Version::New)?.version, &[nats::URL_VARIABLE]);
     let old_nats = nats::Binary::find(nats::Version::Old)?.version;
-    let rabbitmq = version(&rabbitmq::Binaries::find()?.version, &[rabbitmq::URL_VARIABLE]);
+    let rabbitmq = version(&rabbitmq::Binaries::find()?.version(), &[rabbitmq::URL_VARIABLE]);
     let fauxqs = version(Emulator::Fauxqs.version(), &[sqs::URL_VARIABLE]);
     Ok(aligned(&[
         vec!["Server", "Version", "Used for"],

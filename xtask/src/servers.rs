@@ -203,7 +203,7 @@ fn download_postgres(major: u32) -> Outcome<PathBuf> {
 /// Starts RabbitMQ, after downloading it where it is absent.
 pub(crate) fn start_rabbitmq() -> Outcome<RabbitMq> {
     let binaries = install::rabbitmq(&progress).and_then(|_| rabbitmq::Binaries::find()).map_err(text)?;
-    println!("RabbitMQ: starting version {} (4 to 20 s)", binaries.version);
+    println!("RabbitMQ: starting version {} (4 to 20 s)", binaries.version());
     RabbitMq::start().map_err(text)
 }
 

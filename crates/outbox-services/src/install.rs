@@ -135,7 +135,7 @@ pub fn rabbitmq(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 fn rabbitmq_binaries(progress: &dyn Fn(&str)) -> Result<rabbitmq::Binaries> {
     let installed = rabbitmq::Binaries::find();
     let is_explicit = std::env::var_os(rabbitmq::ROOT_VARIABLE).is_some();
-    if installed.as_ref().is_ok_and(|found| is_explicit || found.version.starts_with("4.")) {
+    if installed.as_ref().is_ok_and(|found| is_explicit || found.version().starts_with("4.")) {
         return installed;
     }
     let base = make_base_dir()?;

@@ -22,3 +22,19 @@ pub use shared::{URL_VARIABLE, shared, shared_or_skip};
 /// Has no effect: Apache Kafka is a directory of archives, not one program.
 #[deprecated(note = "use `HOME_VARIABLE`")]
 pub const BIN_VARIABLE: &str = "OUTBOX_TEST_TANSU_BIN";
+
+/// Has no effect: Apache Kafka stores its data on disk and needs no object store.
+#[deprecated(note = "remove it; every `Kafka` keeps its data across restarts")]
+#[derive(Debug)]
+pub struct Objects(());
+
+#[expect(deprecated, reason = "this is the deprecated type's own constructor")]
+impl Objects {
+    /// Starts nothing.
+    ///
+    /// # Errors
+    /// Never fails.
+    pub fn start() -> crate::Result<Self> {
+        Ok(Self(()))
+    }
+}

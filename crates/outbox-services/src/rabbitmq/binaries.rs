@@ -21,8 +21,6 @@ pub struct Binaries {
     pub erlang_bin: PathBuf,
     /// Holds `epmd`.
     pub epmd: PathBuf,
-    /// The server version, for example `4.2.5`.
-    pub version: String,
 }
 
 impl Binaries {
@@ -45,19 +43,25 @@ impl Binaries {
         })
     }
 
+    /// Returns the server version, for example `4.2.5`, or `unknown` if the release has no `plugins` directory.
+    #[must_use]
+    pub fn version(&self) -> String {
+        let version = children(&self.sbin.with_file_name("plugins")).find_map(|plugin| {
+            let version = plugin.file_name()?.to_str()?.strip_prefix("rabbit_common-")?;
+            Some(version.trim_end_matches(".ez").to_owned())
+        });
+        version.unwrap_or_else(|| "unknown".to_owned())
+    }
+
     fn in_root(root: &Path) -> Option<Self> {
         let lib = ["usr/lib", "lib"].into_iter().map(|lib| root.join(lib)).find(|lib| lib.join("rabbitmq").is_dir())?;
         // Debian nests the release in a versioned directory; conda-forge does not.
         let mut releases = children(&lib.join("rabbitmq/lib")).chain([lib.join("rabbitmq")]);
         let release = releases.find(|release| release.join("sbin/rabbitmq-server").is_file())?;
-        let version = children(&release.join("plugins")).find_map(|plugin| {
-            let version = plugin.file_name()?.to_str()?.strip_prefix("rabbit_common-")?;
-            Some(version.trim_end_matches(".ez").to_owned())
-        })?;
         let erlang = lib.join("erlang");
         let erlang_bin = Some(erlang.join("bin")).filter(|bin| bin.join("erl").is_file())?;
         let epmd = children(&erlang).map(|dir| dir.join("bin/epmd")).find(|epmd| epmd.is_file())?;
-        Some(Self { sbin: release.join("sbin"), erlang_bin, epmd, version })
+        Some(Self { sbin: release.join("sbin"), erlang_bin, epmd })
     }
 }
 

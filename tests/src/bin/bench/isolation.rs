@@ -32,7 +32,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let (mut report, database) = (Report::new("Failure isolation", ABOUT), servers.postgres()?);
     note_postgres(&mut report, &database).await?;
     report.note("NATS", servers.nats()?.version());
-    report.note("RabbitMQ", outbox_services::rabbitmq::Binaries::find()?.version);
+    report.note("RabbitMQ", outbox_services::rabbitmq::Binaries::find()?.version());
     let backlog = Backlog { events: settings.events(100_000), aggregates: 10_000, payload: settings.payload(300) };
     backlog.note(&mut report);
     let contestants = vec![

@@ -38,7 +38,7 @@ pub(crate) async fn rabbitmq(settings: &Settings, servers: &Servers) -> Outcome<
     let mut report = Report::new("Few aggregates to RabbitMQ", ABOUT);
     note_postgres(&mut report, &servers.postgres()?).await?;
     let broker = servers.rabbitmq()?;
-    report.note("RabbitMQ", outbox_services::rabbitmq::Binaries::find()?.version);
+    report.note("RabbitMQ", outbox_services::rabbitmq::Binaries::find()?.version());
     let backlog = drain::backlog(settings, 40_000);
     backlog.note(&mut report);
     let contestants = vec![
