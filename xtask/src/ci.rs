@@ -74,6 +74,7 @@ impl Steps {
         self.step("format", || must(&mut cargo(&["fmt", "--all", "--check"])))?;
         self.step("tidy", || tidy::run(&[]))?;
         self.step("console scripts", scripts::lint)?;
+        self.step("Java source", || outbox_services::debezium::lint().map_err(|error| error.to_string()))?;
         self.step("clippy, all features", || clippy(&["--workspace", "--all-features"]))?;
         let (oldest, newest) = (*POSTGRES_MAJORS.start(), *POSTGRES_MAJORS.end());
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });

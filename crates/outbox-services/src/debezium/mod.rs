@@ -7,4 +7,4 @@ mod connector;
 mod worker;
 
 pub use connector::Connector;
-pub use worker::{Debezium, VERSION};
+pub use worker::{Debezium, VERSION, lint};

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
 use super::connector::Connector;
-use crate::install::base_dir;
+use crate::install::{base_dir, remove};
 use crate::java::{self, Profile};
 use crate::process::{Guard, Identity, free_port, log_tail, private_dir, run, spawn_server};
 use crate::{Result, ServiceError};
@@ -56,9 +56,7 @@ impl Debezium {
     pub fn start_embedded(connector: Connector) -> Result<(Self, ChildStdout)> {
         let connector = connector.with("offset.storage.file.filename", "offsets");
         let mut debezium = Self::start(|home, dir| {
-            let class_path = format!("{}/libs/*:{}", home.display(), dir.display());
-            let source = write(dir, "PrintEvents.java", include_str!("PrintEvents.java"))?;
-            run(java::tool("javac").args(["-Xlint:all", "-Werror", "-cp", &class_path]).arg(source))?;
+            let class_path = compile_embedded(home, dir)?;
             let mut command = java::tool("java");
             command.args(EMBEDDED_JVM_OPTIONS).args(["-cp", &class_path, "PrintEvents"]).current_dir(dir);
             command.arg(write(dir, "connector.properties", &connector.properties)?);
@@ -112,6 +110,26 @@ impl Drop for Debezium {
             eprintln!("can't kill Debezium: {error}");
         }
     }
+}
+
+/// Compiles the embedded engine's Java program with all lints enabled, without running it.
+///
+/// # Errors
+/// When Debezium cannot be downloaded, no JDK is installed, or `javac` reports a warning.
+pub fn lint() -> Result<()> {
+    let home = install()?;
+    let dir = private_dir("outbox-debezium")?;
+    let compiled = compile_embedded(&home, &dir);
+    remove(&dir)?;
+    compiled.map(drop)
+}
+
+/// Compiles the program into `dir` and returns its class path.
+fn compile_embedded(home: &Path, dir: &Path) -> Result<String> {
+    let class_path = format!("{}/libs/*:{}", home.display(), dir.display());
+    let source = write(dir, "PrintEvents.java", include_str!("PrintEvents.java"))?;
+    run(java::tool("javac").args(["-Xlint:all", "-Werror", "-cp", &class_path]).arg(source))?;
+    Ok(class_path)
 }
 
 fn install() -> Result<PathBuf> {
