@@ -41,12 +41,24 @@ impl Scene {
     }
 
     /// A relay that has its connections and channels: a first event has passed.
-    async fn relay(&self) -> Relay {
-        let relay = self.config.start().await;
+    async fn relay(&self, config: &RelayConfig) -> Relay {
+        let relay = config.start().await;
         relay.wait_owner(seconds(20)).await;
         load::fill(&self.db, 1, 1).await;
         self.consumer.wait_for(1, seconds(20)).await;
         until(seconds(30), "it is settled", || async { self.db.count("events").await == 0 }).await;
+        relay
+    }
+
+    /// Starts a relay and returns once the broker has a full window of events, whose confirms the proxy holds back.
+    async fn relay_awaiting_confirms(&self) -> Relay {
+        // A second channel could not be opened while replies are held.
+        let config = self.config.clone().with("route.0.rabbitmq.channels", "1");
+        let config = config.with("route.0.rabbitmq.confirm_timeout", "1h").with("route.0.publish_timeout", "4h");
+        let relay = self.relay(&config).await;
+        self.to_broker.hold_replies();
+        load::fill(&self.db, EVENTS, EVENTS).await;
+        self.consumer.wait_for(WINDOW + 1, seconds(30)).await;
         relay
     }
 
@@ -63,6 +75,7 @@ impl Scene {
     async fn rest_is_delivered(&self) -> usize {
         for proxy in [&self.to_database, &self.to_broker] {
             proxy.cut();
+            proxy.release_replies();
             proxy.apply(Mode::Pass).await;
         }
         let relay = self.config.start().await;
@@ -79,24 +92,25 @@ impl Scene {
     }
 }
 
+async fn begin_shutdown(relay: &Relay) {
+    relay.signal("TERM");
+    until(seconds(30), "shutdown begins", async || relay.logged("waiting for broker acknowledgements") == 1).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_broker_is_waited_for() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_slow").await else { return };
-        // One channel, which is open when the broker becomes slow: opening more would take longer than it may.
-        let config = scene.config.with("relay.shutdown_grace", "1h").with("route.0.rabbitmq.channels", "1");
-        let scene = Scene { config, ..scene };
-        let relay = scene.relay().await;
-        scene.to_broker.set_mode(Mode::Latency(Duration::from_secs(1)));
-        load::fill(&scene.db, EVENTS, EVENTS).await;
-        // The window is full, and no answer has come: nothing is settled.
-        scene.consumer.wait_for(2, seconds(20)).await;
+        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
+        let mut relay = scene.relay_awaiting_confirms().await;
+        begin_shutdown(&relay).await;
         assert_eq!(scene.db.count("events").await, EVENTS);
-        let (code, _) = scene.stop(relay, "a slow broker").await;
-        assert_eq!(code, Some(0));
+        scene.to_broker.release_replies();
+        assert_eq!(relay.exit_code().await, Some(0));
         let left = usize::try_from(scene.db.count("events").await).unwrap();
         let events = usize::try_from(EVENTS).unwrap();
-        // The one of before is among those that have come.
+        // The consumer's count includes the event that opened the connections.
+        scene.consumer.wait_for(events + 1 - left, seconds(30)).await;
         assert_eq!(scene.consumer.count() + left, events + 1, "what was sent is settled, and nothing else");
         assert!(left >= events - 2 * WINDOW, "it went on sending: {left} left");
         assert_eq!(scene.rest_is_delivered().await, 0, "a stop that is waited for makes no copies");
@@ -109,7 +123,7 @@ async fn a_broker_that_is_away_is_not_waited_for() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_away").await else { return };
         let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
-        let relay = scene.relay().await;
+        let relay = scene.relay(&scene.config).await;
         scene.to_broker.apply(Mode::Closed).await;
         load::fill(&scene.db, EVENTS, EVENTS).await;
         until(seconds(30), "it tells why", || async { relay.reason().await.starts_with("destination: ") }).await;
@@ -125,16 +139,7 @@ async fn a_broker_that_is_away_is_not_waited_for() {
 async fn a_broker_that_is_silent_is_waited_for_until_the_grace_ends() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_silent").await else { return };
-        // One channel, which is open when the answers stop: another one could not be opened any more.
-        let config = scene.config.with("route.0.rabbitmq.channels", "1");
-        let scene = Scene {
-            config: config.with("route.0.rabbitmq.confirm_timeout", "1h").with("route.0.publish_timeout", "4h"),
-            ..scene
-        };
-        let relay = scene.relay().await;
-        scene.to_broker.set_mode(Mode::CutReplies);
-        load::fill(&scene.db, EVENTS, EVENTS).await;
-        scene.consumer.wait_for(WINDOW + 1, seconds(20)).await;
+        let relay = scene.relay_awaiting_confirms().await;
         let (code, took) = scene.stop(relay, "a silent broker").await;
         assert_eq!(code, Some(0));
         assert!(took >= GRACE, "{took:?}");
@@ -150,14 +155,9 @@ async fn a_database_that_is_away_is_waited_for_until_the_grace_ends() {
     within(seconds(150), async {
         for mode in [Mode::Closed, Mode::Blackhole] {
             let Some(scene) = Scene::set("stop_database").await else { return };
-            let scene = Scene { config: scene.config.with_short_lease(), ..scene };
-            let relay = scene.relay().await;
-            // So that answers are on their way when the database goes.
-            scene.to_broker.set_mode(Mode::Latency(Duration::from_millis(500)));
-            load::fill(&scene.db, EVENTS, EVENTS).await;
-            scene.consumer.wait_for(2, seconds(20)).await;
+            let relay = scene.relay_awaiting_confirms().await;
             scene.to_database.apply(mode).await;
-            scene.consumer.wait_for(WINDOW + 1, seconds(20)).await;
+            scene.to_broker.release_replies();
             let (code, took) = scene.stop(relay, &format!("a database in {mode:?}")).await;
             assert_eq!(code, Some(0));
             assert!(took >= GRACE, "{took:?}");
@@ -200,16 +200,11 @@ async fn a_stop_during_connect_ends_soon() {
 async fn a_second_signal_does_not_wait_for_a_silent_database() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_twice").await else { return };
-        let scene = Scene { config: scene.config.with_short_lease().with("relay.shutdown_grace", "1h"), ..scene };
-        let mut relay = scene.relay().await;
-        scene.to_broker.set_mode(Mode::Latency(Duration::from_millis(500)));
-        load::fill(&scene.db, EVENTS, EVENTS).await;
-        scene.consumer.wait_for(2, seconds(20)).await;
+        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
+        let mut relay = scene.relay_awaiting_confirms().await;
         scene.to_database.set_mode(Mode::Blackhole);
-        relay.signal("TERM");
-        until(seconds(20), "it waits", || std::future::ready(relay.logged("waiting for broker acknowledgements") == 1))
-            .await;
-        scene.consumer.wait_for(WINDOW + 1, seconds(20)).await;
+        scene.to_broker.release_replies();
+        begin_shutdown(&relay).await;
         assert!(relay.is_alive());
         until(seconds(20), "a later signal ends it", async || {
             relay.signal("TERM");

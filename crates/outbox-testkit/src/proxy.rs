@@ -59,6 +59,7 @@ pub struct FaultProxy {
     upstream: watch::Sender<String>,
     mode: watch::Sender<Mode>,
     cuts: watch::Sender<u64>,
+    replies_held: watch::Sender<bool>,
     accepted: watch::Receiver<u64>,
     /// Whether the port takes connections.
     open: watch::Receiver<bool>,
@@ -81,13 +82,21 @@ impl FaultProxy {
         let listener = listen(addr)?;
         let mode = watch::Sender::new(Mode::Pass);
         let cuts = watch::Sender::new(0);
+        let replies_held = watch::Sender::new(false);
         let (count, accepted) = watch::channel(0);
         let (opened, open) = watch::channel(true);
         let mut tasks = JoinSet::new();
         let door = Door { addr, listener: Some(listener), opened };
         // Subscribed here: what is set before the task has begun counts too.
-        tasks.spawn(accept(door, upstream.subscribe(), mode.subscribe(), cuts.clone(), count));
-        Ok(Self { addr, upstream, mode, cuts, accepted, open, tasks, _port: port })
+        tasks.spawn(accept(
+            door,
+            upstream.subscribe(),
+            mode.subscribe(),
+            cuts.clone(),
+            replies_held.subscribe(),
+            count,
+        ));
+        Ok(Self { addr, upstream, mode, cuts, replies_held, accepted, open, tasks, _port: port })
     }
 
     /// Returns the address that clients connect to.
@@ -128,6 +137,17 @@ impl FaultProxy {
         if open.wait_for(|open| *open == (mode != Mode::Closed)).await.is_err() {
             std::future::pending::<()>().await;
         }
+    }
+
+    /// Buffers responses until [`FaultProxy::release_replies`], in any mode. Requests are unaffected, so a test can act
+    /// while acknowledgements are in flight without racing a delay.
+    pub fn hold_replies(&self) {
+        self.replies_held.send_replace(true);
+    }
+
+    /// Forwards the buffered responses and stops buffering.
+    pub fn release_replies(&self) {
+        self.replies_held.send_replace(false);
     }
 
     /// Resets all open connections without changing the mode.
@@ -201,6 +221,7 @@ async fn accept(
     upstream: watch::Receiver<String>,
     mut modes: watch::Receiver<Mode>,
     cuts: watch::Sender<u64>,
+    replies_held: watch::Receiver<bool>,
     count: watch::Sender<u64>,
 ) {
     let mut connections = JoinSet::new();
@@ -223,12 +244,18 @@ async fn accept(
             continue;
         }
         let upstream = upstream.borrow().clone();
-        connections.spawn(serve(client, upstream, modes.clone(), cuts.subscribe()));
+        connections.spawn(serve(client, upstream, modes.clone(), cuts.subscribe(), replies_held.clone()));
     }
 }
 
 /// One connection, until both ends have closed it politely, or something resets it.
-async fn serve(mut client: TcpStream, upstream: String, modes: watch::Receiver<Mode>, mut cuts: watch::Receiver<u64>) {
+async fn serve(
+    mut client: TcpStream,
+    upstream: String,
+    modes: watch::Receiver<Mode>,
+    mut cuts: watch::Receiver<u64>,
+    replies_held: watch::Receiver<bool>,
+) {
     let Ok(mut server) = TcpStream::connect(upstream).await else { return reset(&client) };
     // Otherwise a small part of an answer waits up to 40 ms for the other end to acknowledge the one before.
     if client.set_nodelay(true).and(server.set_nodelay(true)).is_err() {
@@ -237,8 +264,8 @@ async fn serve(mut client: TcpStream, upstream: String, modes: watch::Receiver<M
     let (mut refused, requests, replies) = (modes.clone(), modes.clone(), modes);
     let polite = {
         let ((client_reads, client_writes), (server_reads, server_writes)) = (client.split(), server.split());
-        let requests = pump(client_reads, server_writes, Direction::Request, requests);
-        let replies = pump(server_reads, client_writes, Direction::Reply, replies);
+        let requests = pump(client_reads, server_writes, Direction::Request, requests, replies_held.clone());
+        let replies = pump(server_reads, client_writes, Direction::Reply, replies, replies_held);
         tokio::select! {
             biased;
             _ = cuts.changed() => false,
@@ -270,11 +297,15 @@ async fn pump(
     mut to: WriteHalf<'_>,
     direction: Direction,
     mut modes: watch::Receiver<Mode>,
+    mut replies_held: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; CHUNK];
     let mut pending = 0..0;
     let mut passed = 0;
     loop {
+        if direction == Direction::Reply {
+            replies_held.wait_for(|held| !held).await.map_err(io::Error::other)?;
+        }
         if modes.has_changed().map_err(io::Error::other)? {
             passed = 0;
         }

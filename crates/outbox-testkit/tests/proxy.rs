@@ -173,6 +173,23 @@ async fn cut_replies_lets_the_request_arrive_and_loses_the_answer() {
 }
 
 #[tokio::test]
+async fn held_replies_arrive_in_order_after_release() {
+    let (addr, mut reports) = echo().await.unwrap();
+    let proxy = FaultProxy::start(addr).await.unwrap();
+    let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
+    proxy.hold_replies();
+    for request in [b"one", b"two"] {
+        client.write_all(request).await.unwrap();
+        assert_eq!(timeout(LIMIT, reports.recv()).await.unwrap().unwrap(), request);
+    }
+    assert_silent(&mut client).await;
+    proxy.release_replies();
+    let mut replies = [0; 6];
+    timeout(LIMIT, client.read_exact(&mut replies)).await.unwrap().unwrap();
+    assert_eq!(&replies, b"onetwo");
+}
+
+#[tokio::test]
 async fn latency_delays_request_and_answer() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
