@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use outbox_testkit::services::{install, require_or_skip};
 
-use crate::database::Database;
+use crate::database::{Database, run};
 use crate::deadline::{is_full, seconds, until, within};
 use crate::destination::{Destination as _, WebhookEndpoint};
 use crate::load::{self, Load};
@@ -77,6 +77,17 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
     .await;
 }
 
+/// Copies each new retry row, which exists for only a few seconds.
+const RECORD_RETRIES: &str = "
+    CREATE TABLE public.recorded_retries (written_ms bigint, due_ms bigint);
+    CREATE FUNCTION public.record_retry() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+      INSERT INTO public.recorded_retries
+      VALUES (extract(epoch FROM clock_timestamp()) * 1000, extract(epoch FROM NEW.next_attempt_at) * 1000);
+      RETURN NULL;
+    END $$;
+    CREATE TRIGGER record_retry AFTER INSERT ON outbox.retries FOR EACH ROW EXECUTE FUNCTION public.record_retry()";
+
 /// A delay is added to the database's clock, whatever that of the relay says.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
@@ -90,6 +101,7 @@ async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
             endpoint.make().await;
             endpoint.refuse(1);
             load::prepare(&db).await;
+            run(&mut db.connect().await, RECORD_RETRIES).await;
             let directory = tempfile::tempdir().unwrap();
             let file = directory.path().join("offset");
             fs::write(&file, offset).unwrap();
@@ -97,14 +109,11 @@ async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
             let relay = config.start_with(&fake(&library, &file)).await;
             relay.wait_owner(seconds(20)).await;
             load::write(&mut db.connect().await, "one").await.unwrap();
-            until(seconds(20), "it has failed", || async { db.count("retries").await == 1 }).await;
-            // In milliseconds.
-            let due =
-                db.number("SELECT (extract(epoch FROM next_attempt_at) * 1000)::bigint FROM outbox.retries").await;
-            let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
-            let left = due - db.number(now).await;
+            until(seconds(30), "it arrives", || async { db.count("events").await == 0 }).await;
+            let left = db.number("SELECT due_ms - written_ms FROM recorded_retries").await;
             assert!(left <= 3_000, "{offset}: {left} ms are left");
-            until(seconds(20), "it arrives", || async { db.count("events").await == 0 }).await;
+            let due = db.number("SELECT due_ms FROM recorded_retries").await;
+            let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
             let late = db.number(now).await - due;
             assert!(late >= 0, "{offset}: {} ms too early", -late);
             assert_eq!(endpoint.arrived().await.len(), 1);

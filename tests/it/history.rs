@@ -222,6 +222,16 @@ async fn a_long_query_over_the_history_holds_up_no_event() {
     .await;
 }
 
+/// Once the history has a row, further inserts wait until this session releases advisory lock 1.
+const BLOCK_AFTER_FIRST_BATCH: &str = "
+    CREATE FUNCTION public.gate() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+      IF EXISTS (SELECT FROM outbox.history) THEN PERFORM pg_advisory_xact_lock_shared(1); END IF;
+      RETURN NULL;
+    END $$;
+    CREATE TRIGGER gate BEFORE INSERT ON outbox.history FOR EACH STATEMENT EXECUTE FUNCTION public.gate();
+    SELECT pg_advisory_lock(1)";
+
 /// What was confirmed and not deleted when a relay died is sent again by the next one, and copied once.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_relay_that_is_killed_leaves_one_copy_of_each_event() {
@@ -239,10 +249,13 @@ async fn a_relay_that_is_killed_leaves_one_copy_of_each_event() {
             .with("route.0.stdout", "{}")
             .with_short_lease()
             .with("relay.window", "300");
+        let mut gate = db.connect().await;
+        run(&mut gate, BLOCK_AFTER_FIRST_BATCH).await;
         let relay = config.start().await;
         until(seconds(20), "it is in the middle", || async { db.count("history").await > 0 }).await;
         relay.kill9().await;
         assert!(db.count("events").await > 0, "it was done before it was killed");
+        run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
         let next = config.start().await;
         until(seconds(40), "all is published", || async { db.count("events").await == 0 }).await;
         assert_eq!(next.stop().await, Some(0));

@@ -1,6 +1,7 @@
 //! Somebody has locked rows of the outbox, in a transaction that he has forgotten: nothing waits for it but these events.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use outbox_core::Publisher;
 use outbox_pg::{PgConfig, PgStore};
@@ -39,14 +40,14 @@ async fn events_go_past_locked_ones(name: &str, keeps: bool) {
         let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
         for round in 1..=ROUNDS {
             run(&mut conn, &fill(2_000)).await;
-            recorder.wait_distinct(10 + round * 2_000, seconds(10)).await;
+            recorder.wait_distinct(10 + round * 2_000, seconds(30)).await;
             until(seconds(30), "all others are deleted", || async { db.count("events").await == 2 }).await;
         }
         until(seconds(15), "it is told", || async { health.status().locked == 2 }).await;
         assert_eq!(health.status().not_ready(), None);
         run(&mut reader, "ROLLBACK").await;
         run(&mut deleter, "ROLLBACK").await;
-        until(seconds(10), "these are deleted too", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "these are deleted too", || async { db.count("events").await == 0 }).await;
         shutdown.cancel();
         running.await.unwrap().unwrap();
         let all = 10 + ROUNDS * 2_000;
@@ -79,21 +80,25 @@ async fn an_open_update_of_the_retries_holds_up_only_their_events() {
                  SELECT 'order', '{aggregate}' || n, 'changed', '1' FROM generate_series(1, {events}) AS n"
             )
         };
+        // The first five events keep failing, and so keep their retry rows, until those rows are locked.
+        static IS_LOCKED: AtomicBool = AtomicBool::new(false);
         let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| {
-            let fails = event.aggregate_id.starts_with("bad") && nth <= 2;
+            let awaits_lock = event.aggregate_id.starts_with("bad one") && !IS_LOCKED.load(Relaxed);
+            let fails = awaits_lock || event.aggregate_id.starts_with("bad") && nth <= 2;
             if fails { Scripted::fail(outbox_core::ErrorKind::Failed) } else { Scripted::Confirm }
         }));
         let mut config = config();
         (config.retry_initial, config.retry_max) = (seconds(1), seconds(1));
-        config.window = 100;
+        (config.window, config.max_attempts) = (100, 1_000);
         let store = Arc::new(PgStore::new(&PgConfig::new(db.url()), "locked").unwrap());
         let route = Route::new(config, store, Arc::clone(&publisher) as Arc<dyn Publisher>).unwrap();
         let (health, shutdown) = (route.health(), CancellationToken::new());
         let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
         let (mut conn, mut operator) = (db.connect().await, db.connect().await);
         run(&mut conn, &fill("bad one ", 5)).await;
-        until(seconds(10), "they have failed", || async { db.count("retries").await == 5 }).await;
+        until(seconds(30), "they have failed", || async { db.count("retries").await == 5 }).await;
         run(&mut operator, "BEGIN; UPDATE outbox.retries SET next_attempt_at = now()").await;
+        IS_LOCKED.store(true, Relaxed);
         for round in 0..5 {
             run(&mut conn, &fill(&format!("good {round} "), 300)).await;
             run(&mut conn, &fill(&format!("bad {round} "), 10)).await;

@@ -1,11 +1,11 @@
 //! Order, copies and losses under ordinary concurrency, with the engine as a library.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use outbox_core::{EventId, NewEvent, Payload};
 use outbox_pg::Outbox;
 use sqlx::Connection as _;
-use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::database::Database;
@@ -83,20 +83,17 @@ async fn a_hot_aggregate_starves_no_other() {
     let Some(db) = Database::own().await else { return };
     within(limit(), async {
         load::prepare(&db).await;
-        // Several relays take seconds to share the route: the hot aggregate must not be done by then.
-        let recorder = Recorder::new();
-        let relay = Embedded::start(&db.url(), config(), &recorder).await;
         load::fill(&db, hot, 1).await;
         load::finish(load::spawn(&db.url(), &Load::ordinary(500))).await;
-        let others = "SELECT count(*) FROM outbox.events WHERE aggregate_id LIKE 'written%'";
-        let written = Instant::now();
-        until(seconds(30), "the others are delivered", || async { db.number(others).await == 0 }).await;
-        let (left, took) = (db.count("events").await, written.elapsed());
-        println!(
-            "the others were delivered after {took:?}; {left} of {hot} events of the hot aggregate were left then"
-        );
-        assert!(left > hot / 2, "the others have waited for the hot aggregate: {left} of {hot} are left");
+        let others = sqlx::query_scalar("SELECT event_id FROM outbox.events WHERE aggregate_id LIKE 'written%'");
+        let others = others.fetch_all(&mut db.connect().await).await.unwrap();
+        let others: HashSet<EventId> = others.into_iter().map(EventId::from_uuid).collect();
+        let recorder = Recorder::new();
+        let relay = Embedded::start(&db.url(), config(), &recorder).await;
         until(limit(), "all are delivered", || async { db.count("events").await == 0 }).await;
+        let last_other = recorder.arrivals().iter().rposition(|id| others.contains(id)).unwrap();
+        let hot_before = i64::try_from(last_other + 1 - others.len()).unwrap();
+        assert!(hot_before < hot / 2, "the others waited for {hot_before} of {hot} events of the hot aggregate");
         judge(&db, &recorder, relay).await;
     })
     .await;
