@@ -28,28 +28,38 @@ const RECORD_STEPS: &str = "
     CREATE TRIGGER record_step AFTER INSERT OR DELETE ON outbox._sqlx_migrations
       FOR EACH ROW EXECUTE FUNCTION public.record_step()";
 
-/// Sessions that wait for `audit` while holding a lock that blocks writers.
-const AUDIT_IS_AWAITED: &str = "
+/// Counts the sessions that wait for advisory lock 1 while holding a lock that blocks writers.
+const PARKED: &str = "
     SELECT count(DISTINCT pid) FROM pg_locks AS awaited JOIN pg_locks AS held USING (pid)
-     WHERE NOT awaited.granted AND awaited.relation = 'outbox.audit'::regclass
+     WHERE NOT awaited.granted AND awaited.locktype = 'advisory' AND awaited.objid = 1
+       AND awaited.database = (SELECT oid FROM pg_database WHERE datname = current_database())
        AND held.relation = 'outbox.events'::regclass AND held.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock')";
 
-/// Starts a run that gets as far as the table `audit`, which somebody uses: all steps before are done and not committed.
+/// Makes runs wait after applying `version`, without a lock timeout, until the returned session commits.
+async fn park_after(database: &Database, version: i64) -> PgConnection {
+    let trigger = format!(
+        "CREATE FUNCTION public.park() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$
+         BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END $$;
+         CREATE TRIGGER park AFTER INSERT ON outbox._sqlx_migrations
+           FOR EACH ROW WHEN (NEW.version = {version}) EXECUTE FUNCTION public.park()"
+    );
+    let mut gate = database.connect().await;
+    run(&mut gate, &trigger).await.unwrap();
+    run(&mut gate, "BEGIN; SELECT pg_advisory_xact_lock(1)").await.unwrap();
+    gate
+}
+
+/// Starts a run and returns once it is parked, with its steps applied and not committed.
 async fn half_way(conn: &mut PgConnection, url: &str) -> (i64, JoinHandle<Result<Vec<i64>, MigrateError>>) {
-    for _ in 0..10 {
-        let mut runner = PgConnection::connect(url).await.unwrap();
-        let process = number(&mut runner, "SELECT pg_backend_pid()::bigint").await;
-        let runs = tokio::spawn(async move { migrate::up(&mut runner, &SchemaName::default()).await });
-        while !runs.is_finished() {
-            if number(conn, AUDIT_IS_AWAITED).await == 1 {
-                return (process, runs);
-            }
-        }
-        // A machine that was slow over the steps before has left no time for this one.
-        let ended = runs.await.unwrap();
-        assert!(matches!(ended, Err(MigrateError::InUse { .. })), "{ended:?}");
+    let mut runner = PgConnection::connect(url).await.unwrap();
+    let process = number(&mut runner, "SELECT pg_backend_pid()::bigint").await;
+    let runs = tokio::spawn(async move { migrate::up(&mut runner, &SchemaName::default()).await });
+    let mut ticks = interval(Duration::from_millis(20));
+    while number(conn, &format!("{PARKED} AND pid = {process}")).await == 0 {
+        assert!(!runs.is_finished(), "the run ended before it was parked: {:?}", runs.await);
+        ticks.tick().await;
     }
-    panic!("no run was seen to wait");
+    (process, runs)
 }
 
 /// Everything that a schema consists of, in an order of its own: a column that comes back stands at the end.
@@ -173,9 +183,7 @@ async fn a_run_that_is_ended_half_way_is_run_again() {
     let versions = migrate::status(&mut conn, &schema).await.unwrap().applied;
     let first = versions[0];
     migrate::down(&mut conn, &schema, first).await.unwrap();
-    // The last table that the steps need is not to be had: all others are done and wait for the end.
-    let mut open = database.connect().await;
-    run(&mut open, "BEGIN; SELECT FROM outbox.audit").await.unwrap();
+    let mut open = park_after(&database, *versions.last().unwrap()).await;
     let (process, runs) = half_way(&mut conn, database.url()).await;
     assert_eq!(number(&mut conn, &format!("SELECT pg_terminate_backend({process})::int::bigint")).await, 1);
     runs.await.unwrap().unwrap_err();
@@ -205,8 +213,7 @@ async fn a_runner_that_vanishes_holds_up_writers_for_seconds() {
     migrate::down(&mut conn, &SchemaName::default(), versions[0]).await.unwrap();
     let (_, rest) = database.url().split_once('@').unwrap();
     let network = FaultProxy::start(rest.split_once('/').unwrap().0).await.unwrap();
-    let mut open = database.connect().await;
-    run(&mut open, "BEGIN; SELECT FROM outbox.audit").await.unwrap();
+    let mut open = park_after(&database, *versions.last().unwrap()).await;
     let (_, runs) = half_way(&mut conn, &network.url_for(database.url())).await;
     network.set_mode(Mode::Blackhole);
     run(&mut open, "COMMIT").await.unwrap();
