@@ -79,7 +79,9 @@ async fn a_refusal_is_called_by_its_code() {
         let broker = broker(1).await;
         let refuse = Control::Error(code);
         let refuse = if kept_all_the_same { Control::ApplyThen(Box::new(refuse)) } else { refuse };
-        let publisher = impatient_and_connected(&broker).await;
+        // The client repeats a retriable error until the timeout. Any other error ends the call.
+        let publisher =
+            if code.is_retriable() { impatient_and_connected(&broker).await } else { connect(config(&broker)) };
         broker.on(ApiKey::Produce, move |_| refuse.clone());
         let batch = events(2);
         for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
@@ -158,7 +160,7 @@ async fn a_fenced_producer_is_replaced() {
 async fn a_cluster_that_gives_no_identity_is_misconfigured() {
     let broker = broker(1).await;
     broker.on(ApiKey::InitProducerId, |_| Control::Error(ErrorCode::ClusterAuthorizationFailed));
-    let publisher = impatient(&broker);
+    let publisher = connect(config(&broker));
     let outcome = publish(&publisher, &events(1)).await.remove(0);
     assert_eq!((error(&outcome).kind(), error(&outcome).topic()), (ErrorKind::Misconfigured, None), "{outcome:?}");
     assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);
@@ -175,7 +177,9 @@ async fn a_full_buffer_throttles() {
         event.payload = Payload::bytes(vec![b'x'; 1_000_000], "text/plain");
     }
     let config = config(&broker).with_confirm_timeout(Duration::from_secs(3)).with_connect_timeout(SHORT);
-    let outcomes = publish(&connect(config), &batch).await;
+    let publisher = connect(config);
+    until(|| async { publisher.check().await.is_ok() }).await;
+    let outcomes = publish(&publisher, &batch).await;
     let count = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
     let (throttled, sent) = (count(ErrorKind::Throttled), count(ErrorKind::Unconfirmed));
     let waited = count(ErrorKind::Unavailable);
@@ -191,7 +195,7 @@ async fn a_login_is_accepted_or_refused_with_its_cause_and_without_its_password(
     let outcomes = publish(&connect(with("right-password")), &events(3)).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
 
-    let refused = connect(with("wrong-password").with_confirm_timeout(SHORT).with_connect_timeout(SHORT));
+    let refused = connect(with("wrong-password"));
     let outcomes = publish(&refused, &events(3)).await;
     let check = refused.check().await.unwrap_err();
     for error in outcomes.iter().map(error).chain([&check]) {

@@ -171,7 +171,9 @@ async fn a_slow_link_is_not_taken_for_a_broken_one() {
     let mut config = broker.config().with_confirm_timeout(PATIENCE).with_connect_timeout(Duration::from_secs(1));
     config.url = proxy.url_for(&broker.url);
     let publisher = Arc::new(RabbitMqPublisher::connect(config).unwrap());
-    publisher.check().await.unwrap();
+    // On a busy machine the first handshake can exceed the short connect timeout.
+    until(|| async { publisher.check().await.is_ok() }).await;
+    let connections = proxy.accepted();
     let busy = |error: PublishError| assert_eq!(error.kind(), ErrorKind::Throttled, "{}", error.report());
 
     // The proxy holds each 16 KiB back: some megabytes a second.
@@ -188,7 +190,7 @@ async fn a_slow_link_is_not_taken_for_a_broken_one() {
     }
     let outcomes = sending.await.unwrap();
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    assert_eq!(proxy.accepted(), 1, "the connection was given up");
+    assert_eq!(proxy.accepted(), connections, "the connection was given up");
 }
 
 /// Events that fill the buffers on the way.

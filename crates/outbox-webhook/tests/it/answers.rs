@@ -76,9 +76,8 @@ async fn the_reason_is_shown_cleaned_and_short() {
 async fn retry_after_is_honoured() {
     for status in [429, 503] {
         let receiver = Receiver::start().await;
-        receiver.answer_all(Reply::with(status, "retry-after", "2"));
+        receiver.answer_all(Reply::with(status, "retry-after", "3600"));
         let publisher = WebhookPublisher::connect(config(receiver.url("/")).with_max_in_flight(1)).unwrap();
-        let begun = Instant::now();
         let outcomes = publish(&publisher, &events(50)).await;
         assert!(outcomes.iter().all(|outcome| outcome.as_ref().unwrap_err().kind() == ErrorKind::Throttled));
         assert_eq!(receiver.received().len(), 1, "one was sent, the others were held back");
@@ -86,6 +85,12 @@ async fn retry_after_is_honoured() {
         assert!(held.contains("requested a delay (Retry-After)"), "{held}");
         assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Throttled);
 
+        // A short delay shows the resumption.
+        let receiver = Receiver::start().await;
+        receiver.answer_all(Reply::with(status, "retry-after", "2"));
+        let publisher = WebhookPublisher::connect(config(receiver.url("/"))).unwrap();
+        let begun = Instant::now();
+        assert_eq!(publish_one(&publisher, &event(1)).await.unwrap_err().kind(), ErrorKind::Throttled);
         receiver.answer_all(Reply::status(204));
         let kept = event(51);
         let mut tries = tokio::time::interval(Duration::from_millis(20));
