@@ -298,13 +298,31 @@ async fn run(seed: u64) -> (Vec<i64>, Duration) {
     simulation.catch_unwind().await.unwrap_or_else(|_| panic!("replay with OUTBOX_SEED={seed}"))
 }
 
-#[tokio::test(start_paused = true)]
-async fn fault_schedules_keep_order_lose_nothing_and_leak_no_permit() {
+/// Runs a third of the seeds, so that the thirds run in parallel. The first also replays `OUTBOX_SEED`.
+async fn run_third(first: u64) {
     let last = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 10_000 } else { 2_000 };
-    let chosen = std::env::var("OUTBOX_SEED").ok().map(|seed| seed.parse().expect("OUTBOX_SEED is a number"));
-    for seed in chosen.unwrap_or(1)..=chosen.unwrap_or(last) {
+    let seeds: Vec<u64> = match std::env::var("OUTBOX_SEED") {
+        Ok(seed) => (first == 1).then(|| seed.parse().expect("OUTBOX_SEED is a number")).into_iter().collect(),
+        Err(_) => (first..=last).step_by(3).collect(),
+    };
+    for seed in seeds {
         run(seed).await;
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn fault_schedules_keep_order_lose_nothing_and_leak_no_permit() {
+    run_third(1).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fault_schedules_second_third() {
+    run_third(2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn fault_schedules_last_third() {
+    run_third(3).await;
 }
 
 #[tokio::test(start_paused = true)]
