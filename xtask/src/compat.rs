@@ -1,6 +1,8 @@
 //! `cargo xtask compat`: the compatibility checks that need a build of the last release.
 
+use std::path::Path;
 use std::process::Command;
+use std::{fs, io};
 
 use outbox_services::REQUIRE_VARIABLE;
 
@@ -28,16 +30,21 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     servers.lead(&mut test);
     test.env("OUTBOX_RELEASED_BIN", checkout.join("target/debug/outbox-relay")).env(REQUIRE_VARIABLE, "pg");
     must(test.args(["--run-ignored=all", "-E", "test(/^released::/)"]))?;
+    check_api(&checkout)
+}
+
+fn check_api(release: &Path) -> Outcome {
     if !has_subcommand("semver-checks") {
         println!("the Rust API was not checked; run `cargo install cargo-semver-checks --locked`");
         return Ok(());
     }
-    must(&mut cargo(&[
-        "semver-checks",
-        "--workspace",
-        "--all-features",
-        "--release-type=minor",
-        "--baseline-rev",
-        RELEASE,
-    ]))
+    let mut check = cargo(&["semver-checks", "--all-features", "--release-type=minor", "--baseline-root"]);
+    check.arg(release);
+    // Named one by one: `--workspace` skips the unpublished test crates and fails on crates added since the release.
+    let crates = fs::read_dir(release.join("crates")).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+    for entry in crates.map_err(|error| format!("can't list the crates in {}: {error}", release.display()))? {
+        check.arg("--package").arg(entry.file_name());
+    }
+    // By default, each crate and each baseline compiles its dependencies separately.
+    must(check.env("CARGO_BUILD_BUILD_DIR", bin_dir().with_file_name("semver-checks-build")))
 }
