@@ -35,6 +35,8 @@ impl Scene {
         let config = RelayConfig::new(&to_database.url_for(&db.url()))?;
         let config = config.with_rabbitmq(&to_broker.url_for(&url), &queue.name);
         let config = config.with("relay.window", &WINDOW.to_string()).with("relay.shutdown_grace", "3s");
+        // These tests count one relay's window, so they ignore `--relays`: no companions and no short lease.
+        let config = config.with("relay.lease", "15s");
         let consumer = queue.consume().await;
         load::prepare(&db).await;
         Some(Self { db, to_database, to_broker, config, consumer, _queue: queue })
@@ -42,7 +44,7 @@ impl Scene {
 
     /// A relay that has its connections and channels: a first event has passed.
     async fn relay(&self, config: &RelayConfig) -> Relay {
-        let relay = config.start().await;
+        let relay = config.start_with(&[]).await;
         relay.wait_owner(seconds(20)).await;
         load::fill(&self.db, 1, 1).await;
         self.consumer.wait_for(1, seconds(20)).await;
@@ -78,7 +80,7 @@ impl Scene {
             proxy.release_replies();
             proxy.apply(Mode::Pass).await;
         }
-        let relay = self.config.start().await;
+        let relay = self.config.start_with(&[]).await;
         until(seconds(40), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&self.db).await;
@@ -185,7 +187,7 @@ async fn a_stop_during_connect_ends_soon() {
                 .clone()
                 .with("route.0.rabbitmq.connect_timeout", "1h")
                 .with("route.0.publish_timeout", "4h")
-                .start()
+                .start_with(&[])
                 .await;
             hanging.wait_accepted(1).await;
             let (code, _) = scene.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
