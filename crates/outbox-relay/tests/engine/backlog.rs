@@ -168,6 +168,20 @@ async fn prefetch_of_slow_aggregates_does_not_starve_a_later_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn new_event_does_not_wait_for_a_draining_hot_aggregate() {
+    let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(10 * MILLI)));
+    insert(&store, ["hot"].repeat(1_000));
+    let running = run(config(), &store, &publisher);
+    publisher.wait_for(200).await;
+    let new = store.insert(&event("new"));
+    publisher.wait_for(300).await;
+    assert!(publisher.delivered_ids().contains(&new.id));
+    settled(&store).await;
+    assert_once_in_order(&store, &publisher, 1_001);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn stuck_aggregate_does_not_make_the_others_spill() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI).with_script(|event, _| {
