@@ -8,13 +8,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{Promotion, StoreError, StoreErrorKind};
-use sqlx::postgres::{PgConnection, PgRow};
+use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::time::Instant;
 
 use crate::db::error::{is_in_function, server_error};
 use crate::db::schema::{SchemaName, filled};
-use crate::db::session::{CallError, Sessions};
+use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 
 /// The longest time for the question, which the server ends after 5 s, and for moves, of which the last is begun after
@@ -107,7 +107,8 @@ impl PromoteSql {
 
     /// Moves events that are due behind a place, and learns how many there is time for. Nobody can tell a slow trigger from a
     /// lock that was waited for: so a move that ran out of time is tried again, smaller, and passes nothing by.
-    async fn move_behind(&self, session: &mut PgConnection, place: &Place, most: u32) -> Result<PgRow, CallError> {
+    async fn move_behind(&self, sessions: &Sessions, place: &Place, most: u32) -> Result<PgRow, CallError> {
+        let session = sessions.open().await?;
         let begun = Instant::now();
         let moved = ask(session, &self.behind(place, most)).await;
         let took = match &moved {
@@ -129,14 +130,13 @@ impl PromoteSql {
 pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Promotion, StoreError> {
     let work = async {
         let (begun, mut events) = (Instant::now(), 0);
-        let mut session = sessions.open().await?;
         // A move rings the doorbell even when it moves nothing, hence the question.
-        let mut due = ask(session.connection(), &sql.due).await?.try_get(0)?;
+        let mut due = ask(sessions.open().await?, &sql.due).await?.try_get(0)?;
         let mut from = Place::beginning();
         // Each move begins where the one before has ended: what that has left behind can't be vacuumed yet.
         while due && begun.elapsed() < AT_ONCE {
             let most = sql.most();
-            let moved = sql.move_behind(session.connection(), &from, most).await?;
+            let moved = sql.move_behind(sessions, &from, most).await?;
             let count = count(&moved)?;
             events += count;
             from = match moved.try_get(1)? {
@@ -150,7 +150,6 @@ pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Pro
                 }
             };
         }
-        session.keep();
         Ok(Promotion { events, more: due, refusal: None })
     };
     match sessions.within("promoting scheduled events", DEADLINE, work).await {
@@ -230,12 +229,7 @@ impl Pass<'_> {
     }
 
     async fn move_behind(&self, place: &Place, most: u32) -> Result<u64, StoreError> {
-        let work = async {
-            let mut session = self.sessions.open().await?;
-            let moved = count(&self.sql.move_behind(session.connection(), place, most).await?)?;
-            session.keep();
-            Ok(moved)
-        };
+        let work = async { Ok(count(&self.sql.move_behind(self.sessions, place, most).await?)?) };
         self.sessions.within("promoting a scheduled event", DEADLINE, work).await
     }
 }
@@ -273,11 +267,23 @@ fn next_most(limit: u32, tried: u32, took: Option<Duration>) -> u32 {
     }
 }
 
-/// The one row that a message returns.
-async fn ask(connection: &mut PgConnection, message: &str) -> Result<PgRow, CallError> {
+/// Runs a message that is a whole transaction, and returns its one row after the transaction has ended.
+async fn ask(mut session: Session<'_>, message: &str) -> Result<PgRow, CallError> {
     // All rows: the answer to the COMMIT comes behind it.
-    let rows = connection.fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await?;
-    Ok(rows.into_iter().next().ok_or(sqlx::Error::RowNotFound)?)
+    match session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await {
+        Ok(rows) => {
+            session.keep();
+            Ok(rows.into_iter().next().ok_or(sqlx::Error::RowNotFound)?)
+        }
+        Err(error @ sqlx::Error::Database(_)) => {
+            // PostgreSQL reports an error before it releases the transaction's locks. Without this round trip, the next
+            // move could find the advisory lock taken and conclude that nothing is due. If the rollback fails, the
+            // connection is dropped and the original error is the one to report.
+            let _ = session.roll_back().await;
+            Err(error.into())
+        }
+        Err(error) => Err(error.into()),
+    }
 }
 
 fn count(moved: &PgRow) -> Result<u64, sqlx::Error> {

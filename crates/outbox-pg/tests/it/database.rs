@@ -29,6 +29,11 @@ impl Database {
         &self.0.url
     }
 
+    /// The server's host and port.
+    pub(crate) fn authority(&self) -> &str {
+        self.url().rsplit('@').next().unwrap().split('/').next().unwrap()
+    }
+
     /// The name, unique on the server: usable in the names of things that belong to the whole server.
     pub(crate) fn name(&self) -> &str {
         &self.0.name

@@ -6,6 +6,7 @@ use std::time::{Duration, SystemTime};
 use outbox_core::{Store as _, StoreErrorKind};
 use outbox_pg::operator::Selector;
 use outbox_pg::{Cancellation, Outbox, PgConfig, PgStore, SchemaName, scheduled};
+use outbox_testkit::proxy::FaultProxy;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 
 use crate::database::{Database, event, event_types, number, run};
@@ -224,6 +225,21 @@ async fn an_event_behind_many_that_are_refused_comes_too() {
         run(&mut conn, "DELETE FROM outbox.events").await.unwrap();
         Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("good")).await.unwrap();
     }
+}
+
+/// On another connection, the next move could start before the failed one has released the advisory lock.
+#[tokio::test]
+async fn a_failed_move_is_rolled_back_on_its_connection() {
+    let Some(database) = Database::migrated("scheduled_rollback").await else { return };
+    let mut conn = database.connect().await;
+    run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
+    for name in ["bad", "bad", "good"] {
+        Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap();
+    }
+    let proxy = FaultProxy::start(database.authority()).await.unwrap();
+    let store = PgStore::new(&PgConfig::new(proxy.url_for(database.url())), "test").unwrap();
+    assert_eq!(promote(&store).await, 1);
+    assert_eq!(proxy.accepted(), 1);
 }
 
 #[tokio::test]
