@@ -121,6 +121,8 @@ pub struct Purged {
 enum Failure {
     Rejected(String),
     Unavailable(String),
+    /// Another session holds the maintenance lock. It may belong to a relay that has crashed, so the work is not done yet.
+    Busy,
 }
 
 impl Retention {
@@ -190,6 +192,7 @@ impl Retention {
             Failure::Rejected(error) | Failure::Unavailable(error) => {
                 tracing::debug!(error, "retention cleanup failed");
             }
+            Failure::Busy => tracing::debug!("another session is maintaining the history; will retry"),
         }
     }
 
@@ -205,7 +208,7 @@ impl Retention {
             None => Ok(()),
         };
         if let Some((keep, partition)) = self.history {
-            while within(SCAN_TIMEOUT, self.extend(&mut conn, partition)).await? {}
+            while within(SCAN_TIMEOUT, self.extend(&mut conn, partition)).await?.ok_or(Failure::Busy)? {}
             self.published(&mut conn, now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)).await?;
         }
         // The server notices the closed socket if the goodbye does not arrive.
@@ -235,7 +238,7 @@ impl Retention {
     async fn published(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), Failure> {
         let mut next = Some(0);
         while let Some(page) = next {
-            let purged = within(STEP_TIMEOUT, self.purge(conn, before, page)).await?;
+            let purged = within(STEP_TIMEOUT, self.purge(conn, before, page)).await?.ok_or(Failure::Busy)?;
             self.progress.published.fetch_add(purged.events, Relaxed);
             next = purged.next;
             if let Some(partition) = purged.partition {
@@ -247,22 +250,28 @@ impl Retention {
         Ok(())
     }
 
-    /// Whether there may be more to do.
-    async fn extend(&self, conn: &mut PgConnection, partition: Partition) -> Result<bool, sqlx::Error> {
-        let mut more = false;
+    /// Returns whether there may be more to do, or `None` if the maintenance lock is taken.
+    async fn extend(&self, conn: &mut PgConnection, partition: Partition) -> Result<Option<bool>, sqlx::Error> {
+        let mut more = None;
         if self.try_lock(conn, SCAN_TIMEOUT).await? {
             let extend = self.schema.sql(include_str!("sql/history_extend.sql"));
             let extend = sqlx::query_scalar(AssertSqlSafe(extend)).persistent(false);
-            more = extend.bind(partition == Partition::Month).fetch_one(&mut *conn).await?;
+            more = Some(extend.bind(partition == Partition::Month).fetch_one(&mut *conn).await?);
         }
         conn.execute(sqlx::raw_sql("COMMIT")).await?;
         Ok(more)
     }
 
-    async fn purge(&self, conn: &mut PgConnection, before: SystemTime, page: i64) -> Result<Purged, sqlx::Error> {
-        let mut purged = Purged { partition: None, events: 0, next: None };
+    /// Returns `None` if the maintenance lock is taken.
+    async fn purge(
+        &self,
+        conn: &mut PgConnection,
+        before: SystemTime,
+        page: i64,
+    ) -> Result<Option<Purged>, sqlx::Error> {
+        let mut purged = None;
         if self.try_lock(conn, STEP_TIMEOUT).await? {
-            purged = remove(conn, &self.schema, before, page).await?;
+            purged = Some(remove(conn, &self.schema, before, page).await?);
         }
         conn.execute(sqlx::raw_sql("COMMIT")).await?;
         Ok(purged)

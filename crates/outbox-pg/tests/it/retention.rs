@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_pg::{Outbox, Partition, PgConfig, PgStore, Retention};
+use outbox_testkit::proxy::FaultProxy;
 use sqlx::{AssertSqlSafe, PgConnection};
 
 use crate::database::{Database, event, number, run};
@@ -58,6 +59,31 @@ async fn only_final_rows_go() {
     for (table, before) in unfinished.iter().zip(before) {
         assert_eq!(contents(&mut conn, table).await, before, "{table}");
     }
+}
+
+/// The lock's holder may be the backend of a crashed relay, which will never finish the work.
+#[tokio::test]
+async fn retention_retries_while_the_maintenance_lock_is_taken() {
+    let Some(database) = Database::migrated("retention_busy").await else { return };
+    let mut conn = database.connect().await;
+    run(&mut conn, OLD).await.unwrap();
+    run(&mut conn, "BEGIN; SELECT pg_advisory_xact_lock(hashtextextended('outbox history outbox', 0))").await.unwrap();
+    let proxy = FaultProxy::start(database.authority()).await.unwrap();
+    let retention = Retention::new(&PgConfig::new(proxy.url_for(database.url()))).unwrap();
+    let running = tokio::spawn(retention.with_history(Duration::from_secs(1), Partition::Day).run());
+
+    // Each attempt uses a new connection.
+    let second_attempt = async {
+        let mut ticks = tokio::time::interval(Duration::from_millis(20));
+        while proxy.accepted() < 2 {
+            ticks.tick().await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), second_attempt).await.expect("no second attempt");
+    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 1000);
+    run(&mut conn, "ROLLBACK").await.unwrap();
+    until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
+    running.abort();
 }
 
 /// Writes and publishes so many events, each by itself.
