@@ -161,7 +161,7 @@ pub enum MigrateError {
 /// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
 pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
     let done = apply(conn, schema).await;
-    name_holders(conn, schema, done).await
+    finish(conn, schema, done).await
 }
 
 async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
@@ -205,7 +205,7 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
 /// As [`up`].
 pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
     let done = revert(conn, schema, target).await;
-    name_holders(conn, schema, done).await
+    finish(conn, schema, done).await
 }
 
 async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
@@ -238,7 +238,7 @@ async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Re
 /// As [`up`].
 pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
     let changed = set_doorbell(conn, schema, true).await;
-    name_holders(conn, schema, changed).await
+    finish(conn, schema, changed).await
 }
 
 /// Drops the doorbell trigger and returns whether it existed.
@@ -252,7 +252,7 @@ pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Resul
 /// As [`up`].
 pub async fn remove_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
     let changed = set_doorbell(conn, schema, false).await;
-    name_holders(conn, schema, changed).await
+    finish(conn, schema, changed).await
 }
 
 async fn set_doorbell(conn: &mut PgConnection, schema: &SchemaName, wanted: bool) -> Result<bool, MigrateError> {
@@ -328,12 +328,17 @@ fn left(begun: Instant) -> Duration {
     WAIT_FOR_TABLES.saturating_sub(begun.elapsed()).max(WAIT_AT_LEAST)
 }
 
-/// Adds the blocking transactions to a lock timeout error.
-async fn name_holders<T>(
+/// Ends the transaction of a failed run, and adds the blocking transactions to a lock timeout error.
+async fn finish<T>(
     conn: &mut PgConnection,
     schema: &SchemaName,
     done: Result<T, MigrateError>,
 ) -> Result<T, MigrateError> {
+    if done.is_err() {
+        // Dropping a transaction only queues its ROLLBACK. Send it now, or an idle caller keeps the migration lock until
+        // the server ends the session. If this fails too, the original error is the one to report.
+        let _ = conn.ping().await;
+    }
     let source = match done {
         Err(MigrateError::Step { source, .. } | MigrateError::Database(source)) if LOCK_TIMEOUT.matches(&source) => {
             source

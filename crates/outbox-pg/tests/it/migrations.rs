@@ -79,6 +79,18 @@ async fn the_text_for_administrators_does_the_same() {
 }
 
 #[tokio::test]
+async fn a_failed_run_leaves_no_transaction_open() {
+    let Some(database) = Database::migrated("migrations_failed").await else { return };
+    let (mut conn, mut watch) = (database.connect().await, database.connect().await);
+    let later = "INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
+    run(&mut conn, later).await.unwrap();
+    let pid = number(&mut conn, "SELECT pg_backend_pid()::bigint").await;
+    migrate::up(&mut conn, &SchemaName::default()).await.unwrap_err();
+    let idle = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {pid} AND state = 'idle'");
+    assert_eq!(number(&mut watch, &idle).await, 1);
+}
+
+#[tokio::test]
 async fn surprises_are_named_and_change_nothing() {
     let Some(database) = Database::migrated("migrations_surprises").await else { return };
     let schema = SchemaName::default();
