@@ -108,8 +108,12 @@ pub(crate) struct Background {
 impl Background {
     pub(crate) fn start(url: &str, writers: usize) -> Self {
         let load = Load { writers, pause_ms: if is_full() { 0..11 } else { 0..61 }, ..Load::ordinary(usize::MAX) };
+        Self::with_load(url, &load)
+    }
+
+    pub(crate) fn with_load(url: &str, load: &Load) -> Self {
         let left = Arc::new(AtomicUsize::new(load.events));
-        Self { writers: spawn_writers(url, &load, &left), left }
+        Self { writers: spawn_writers(url, load, &left), left }
     }
 
     /// Waits for open transactions to end, after which the ledger is final.
@@ -128,17 +132,19 @@ fn spawn_writers(url: &str, load: &Load, left: &Arc<AtomicUsize>) -> JoinSet<()>
     writers
 }
 
-/// Commits one event each time this much has passed, over so many aggregates, until it is aborted. It goes on through
+/// Commits one event each time this much has passed, over so many aggregates, until it is stopped. It goes on through
 /// outages of the database.
-pub(crate) fn trickle(url: &str, gap: Duration, aggregates: u64) -> JoinSet<()> {
-    let (url, mut trickle) = (url.to_owned(), JoinSet::new());
-    trickle.spawn(async move {
+pub(crate) fn trickle(url: &str, gap: Duration, aggregates: u64) -> Background {
+    let (url, mut writers) = (url.to_owned(), JoinSet::new());
+    let left = Arc::new(AtomicUsize::new(usize::MAX));
+    let remaining = Arc::clone(&left);
+    writers.spawn(async move {
         // What was late is made up for: so many a second on average.
         let mut ticks = interval(gap);
-        loop {
+        while remaining.load(Relaxed) > 0 {
             ticks.tick().await;
             let Ok(mut conn) = PgConnection::connect(&url).await else { continue };
-            loop {
+            while remaining.load(Relaxed) > 0 {
                 ticks.tick().await;
                 let name = format!("trickled-{}", fastrand::u64(0..aggregates));
                 let written = async {
@@ -152,7 +158,7 @@ pub(crate) fn trickle(url: &str, gap: Duration, aggregates: u64) -> JoinSet<()> 
             }
         }
     });
-    trickle
+    Background { left, writers }
 }
 
 /// Writes one event of an aggregate into the caller's transaction, which must not be one of the writers'.

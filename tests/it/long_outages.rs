@@ -46,7 +46,7 @@ async fn stays_away(mut destination: impl Mortal) {
         destination.make().await;
         let relay = destination.lead(config).with("relay.window", &WINDOW.to_string()).start().await;
         relay.wait_owner(seconds(20)).await;
-        let mut writer = load::trickle(&db.url(), GAP, 100);
+        let writer = load::trickle(&db.url(), GAP, 100);
         until(seconds(30), "events are delivered", || async {
             db.number("SELECT (SELECT count(*) FROM ledger) - (SELECT count(*) FROM outbox.events)").await > 100
         })
@@ -81,7 +81,7 @@ async fn stays_away(mut destination: impl Mortal) {
             back.elapsed()
         );
 
-        writer.shutdown().await;
+        writer.stop().await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
@@ -108,7 +108,7 @@ async fn a_database_that_stays_away() {
         // The default: a renewal that fails is tried ten times a lease.
         let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
         relay.wait_owner(seconds(20)).await;
-        let mut writer = load::trickle(&db.url(), GAP, 100);
+        let writer = load::trickle(&db.url(), GAP, 100);
         consumer.wait_for(200, seconds(30)).await;
 
         block_in_place(|| db.server().stop(postgres::Mode::Immediate)).unwrap();
@@ -130,7 +130,7 @@ async fn a_database_that_stays_away() {
         assert!(tried < 3 * took.as_secs(), "{tried} connections tried in {took:?}");
         assert!(told <= 20, "{told} lines");
 
-        writer.shutdown().await;
+        writer.stop().await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         assert_eq!(relay.stop().await, Some(0));

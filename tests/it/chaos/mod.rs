@@ -19,7 +19,7 @@ use self::schedule::{Fault, Schedule, Side};
 use crate::database::{Database, authority, run as run_sql};
 use crate::deadline::{pass, seconds, until, within};
 use crate::destination::{ByUrl, Destination as _, NatsStream, RabbitMqQueue};
-use crate::load::{self, Load};
+use crate::load::{self, Background, Load};
 use crate::relay::{Relay, RelayConfig};
 
 /// What every change is tried with: half a minute that holds every kind of fault.
@@ -166,18 +166,18 @@ async fn a_planted_defect_is_told() {
 }
 
 /// One is steady and small, so that the server is nearly silent whenever the other one is not there.
-struct Loads([JoinSet<()>; 2]);
+struct Loads([Background; 2]);
 
 impl Loads {
     fn start(db: &Database) -> Self {
         let small = Load { events: usize::MAX, writers: 2, aggregates: 20, batch: 1, pause_ms: 0..120 };
         let big = Load { events: usize::MAX, writers: 10, aggregates: 40, batch: 2, pause_ms: 0..25 };
-        Self([small, big].map(|load| load::spawn(&db.url(), &load)))
+        Self([small, big].map(|load| Background::with_load(&db.url(), &load)))
     }
 
-    async fn stop(mut self) {
-        for load in &mut self.0 {
-            load.shutdown().await;
+    async fn stop(self) {
+        for load in self.0 {
+            load.stop().await;
         }
     }
 }

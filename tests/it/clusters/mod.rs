@@ -74,7 +74,7 @@ async fn survives_node_failures<C: Cluster>() {
     load::prepare(&db).await;
     // With one attempt, any failure that counts against an event dead-letters it.
     let relay = cluster.configure(config).with("relay.max_attempts", "1").with("relay.lease", "30s").start().await;
-    let mut writer = load::trickle(&db.url(), Duration::from_millis(20), 20);
+    let writer = load::trickle(&db.url(), Duration::from_millis(20), 20);
 
     let mut scenario = Scenario { cluster, db: &db, started };
     scenario.expect_delivery("on a healthy cluster").await;
@@ -82,7 +82,7 @@ async fn survives_node_failures<C: Cluster>() {
     scenario.restart_each_node().await;
     scenario.lose_majority(&relay).await;
 
-    writer.shutdown().await;
+    writer.stop().await;
     // The aborted writer may still have a commit in flight; the lock waits for it.
     run(&mut db.connect().await, "BEGIN; LOCK TABLE ledger; COMMIT").await;
     scenario.wait_for_replicas().await;
