@@ -216,6 +216,10 @@ async fn a_long_query_over_the_history_holds_up_no_event() {
         assert_eq!((relay.output().lines().count(), relay.stop().await), (300, Some(0)));
         run(&mut of_all, "COMMIT").await;
         run(&mut of_old, "COMMIT").await;
+        // The relay's backends keep their locks until they exit, and `purge` does not wait for a lock.
+        let backends = "SELECT count(*) FROM pg_stat_activity \
+                        WHERE datname = current_database() AND application_name LIKE 'outbox-relay%'";
+        until(seconds(20), "the relay's sessions have ended", || async { db.number(backends).await == 0 }).await;
         assert_eq!(affected(&config, &["purge"]), 1_000);
         assert_eq!(affected(&config, &["purge"]), 0);
     })

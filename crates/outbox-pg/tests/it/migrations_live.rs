@@ -137,7 +137,10 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
 
     let (mut open, process) = forgotten(database).await;
     match migrate::up(conn, &schema).await {
-        Ok(done) => assert_eq!(done, later),
+        Ok(done) => {
+            assert_eq!(done, later);
+            run(&mut open, "ROLLBACK").await.unwrap();
+        }
         // It tells who is in the way, has changed nothing, and works afterwards.
         Err(MigrateError::InUse { holders, .. }) => {
             let told = [&format!("process {process} of user "), "(forgetful, idle in transaction) uses events"];

@@ -63,7 +63,8 @@ async fn a_table_that_is_written_anew_hides_no_event() {
     insert(&mut conn, "cart", 3).await;
     run(&mut conn, "BEGIN; ALTER TABLE outbox.events ADD COLUMN more uuid DEFAULT gen_random_uuid()").await.unwrap();
     let (read, ()) = tokio::join!(carts.read(forward(1000)), async {
-        until(&mut conn, WAITING).await;
+        // `pg_stat_activity` does not change within a transaction, so poll on another connection.
+        until(&mut database.connect().await, WAITING).await;
         run(&mut conn, "COMMIT").await.unwrap();
     });
     assert_eq!(ids(&read.unwrap().events), [1, 2, 3]);

@@ -226,9 +226,10 @@ async fn a_table_that_is_locked_is_no_locked_event() {
         let refused = settle(&sessions, &sql, &event, history).await.unwrap_err();
         assert_eq!(refused.kind(), StoreErrorKind::Unavailable, "{refused}");
     }
+    let mut watch = PgConnection::connect(&database.url).await.unwrap();
+    no_one_waits(&mut watch).await;
     let sql = SettleSql::new(&SchemaName::default());
     let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept), async {
-        let mut watch = PgConnection::connect(&database.url).await.unwrap();
         let end = tokio::time::Instant::now() + Duration::from_secs(10);
         // It has given up the usual statement, and waits for the table.
         let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \
