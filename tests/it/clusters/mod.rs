@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use outbox_core::EventId;
 
-use crate::database::{Database, number, run};
+use crate::database::{Database, number};
 use crate::deadline::{pass, seconds, until, within};
 use crate::load;
 use crate::relay::{Relay, RelayConfig};
@@ -83,8 +83,6 @@ async fn survives_node_failures<C: Cluster>() {
     scenario.lose_majority(&relay).await;
 
     writer.stop().await;
-    // The aborted writer may still have a commit in flight; the lock waits for it.
-    run(&mut db.connect().await, "BEGIN; LOCK TABLE ledger; COMMIT").await;
     scenario.wait_for_replicas().await;
     scenario.expect_delivery("after the writer has stopped").await;
     relay.wait_owner(STEP_LIMIT).await;
