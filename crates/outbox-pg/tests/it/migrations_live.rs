@@ -214,8 +214,7 @@ async fn a_runner_that_vanishes_holds_up_writers_for_seconds() {
     let mut conn = database.connect().await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
     migrate::down(&mut conn, &SchemaName::default(), versions[0]).await.unwrap();
-    let (_, rest) = database.url().split_once('@').unwrap();
-    let network = FaultProxy::start(rest.split_once('/').unwrap().0).await.unwrap();
+    let network = FaultProxy::start(database.authority()).await.unwrap();
     let mut open = park_after(&database, *versions.last().unwrap()).await;
     let (_, runs) = half_way(&mut conn, &network.url_for(database.url())).await;
     network.set_mode(Mode::Blackhole);

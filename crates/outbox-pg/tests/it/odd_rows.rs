@@ -125,8 +125,7 @@ async fn a_backlog_that_takes_longer_than_a_transaction_may_is_read_in_parts() {
     for _ in 0..40 {
         insert_with(&mut conn, "a", text, "NULL").await;
     }
-    let (_, rest) = database.url().split_once('@').unwrap();
-    let proxy = FaultProxy::start(rest.split_once('/').unwrap().0).await.unwrap();
+    let proxy = FaultProxy::start(database.authority()).await.unwrap();
     // 16 kB each 10 ms: 1.3 s for all of them.
     proxy.set_mode(Mode::Latency(Duration::from_millis(10)));
     let url = format!("{}?options[transaction_timeout]=1s", proxy.url_for(database.url()));
