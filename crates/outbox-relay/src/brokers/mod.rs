@@ -24,7 +24,7 @@ use crate::settings::table::{Broker, State};
 pub(crate) const ALL: &[Broker] =
     &[stdout::BROKER, rabbitmq::BROKER, nats::BROKER, sqs::BROKER, kafka::BROKER, webhook::BROKER];
 
-/// Builds one publisher per route, in order.
+/// Builds one publisher per route, in order. Must be called within a Tokio runtime.
 ///
 /// # Errors
 /// All configuration problems, or the first other failure.

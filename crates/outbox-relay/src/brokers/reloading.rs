@@ -1,90 +1,234 @@
 //! Wraps every publisher of the binary to pick up rotated credentials and to keep them out of errors.
+//!
+//! Changed files produce a *candidate* client, which receives events once it passes a health check. A check cannot
+//! verify every credential (a webhook's signature, for example), so the current client remains as a fallback until the
+//! broker has acknowledged an event from the candidate. A new secret may therefore be written before the broker
+//! accepts it.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Redactor};
+use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Redactor};
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::failure::Failure;
 use crate::settings::{RouteSettings, Table};
 
+/// How often the files are read and a refused candidate is checked again. Equal to the default `probe_max`, so a route
+/// whose credentials were revoked recovers as quickly as from any other outage.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
+
 type Connect = fn(&Table, &RouteSettings) -> Result<Arc<dyn Publisher>, Failure>;
 
+/// Must be called within a Tokio runtime.
 pub(super) fn connect(route: &RouteSettings, connect: Connect) -> Result<Arc<dyn Publisher>, Failure> {
+    let build = move |route: &RouteSettings| {
+        connect(&route.broker, route).map(|publisher| Client { publisher, redactor: route.broker.redactor() })
+    };
     // The digest is taken first, so a file that changes during construction causes another reload.
-    let digest = route.broker.files_digest();
-    let first = connect(&route.broker, route)?;
-    let client = Arc::new(Client { publisher: Arc::clone(&first), redactor: route.broker.redactor() });
-    let state = Mutex::new(State { client, digest, failed: false, closed: false });
-    Ok(Arc::new(Reloading { route: route.clone(), connect, first, state }))
+    let mut seen = route.broker.files_digest();
+    let (first, name, route) = (build(route)?, route.config.name.clone(), route.clone());
+    let reload = move || {
+        let digest = route.broker.files_digest();
+        if std::mem::replace(&mut seen, digest) == digest {
+            return None;
+        }
+        let client = build(&route).ok();
+        if client.is_none() {
+            tracing::error!(
+                route = route.config.name,
+                "changed credential files are invalid and were not loaded; run `outbox-relay check`"
+            );
+        }
+        client
+    };
+    Ok(Arc::new(Reloading::start(name, first, reload)))
 }
 
-/// Rereads the files after a failure only, so a new password may be written before the broker accepts it.
-#[derive(Debug)]
-struct Reloading {
-    route: RouteSettings,
-    connect: Connect,
-    /// Names the topics, which must not change while the engine has them paused.
-    first: Arc<dyn Publisher>,
-    state: Mutex<State>,
-}
-
-#[derive(Debug)]
-struct State {
-    client: Arc<Client>,
-    digest: u64,
-    failed: bool,
-    closed: bool,
-}
-
+/// A publisher built from one version of the files.
 #[derive(Debug)]
 struct Client {
     publisher: Arc<dyn Publisher>,
     redactor: Redactor,
 }
 
-impl Reloading {
-    fn state(&self) -> std::sync::MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn client(&self) -> Arc<Client> {
-        let mut state = self.state();
-        if std::mem::take(&mut state.failed) && !state.closed {
-            self.reload(&mut state);
-        }
-        Arc::clone(&state.client)
-    }
-
-    fn reload(&self, state: &mut State) {
-        let (route, table) = (&self.route.config.name, &self.route.broker);
-        let digest = table.files_digest();
-        if std::mem::replace(&mut state.digest, digest) == digest {
-            return;
-        }
-        match (self.connect)(table, &self.route) {
-            Ok(publisher) => {
-                tracing::info!(route, "credential files changed; reconnecting");
-                let old =
-                    std::mem::replace(&mut state.client, Arc::new(Client { publisher, redactor: table.redactor() }));
-                tokio::spawn(async move { old.publisher.close().await });
-            }
-            Err(_) => tracing::error!(
-                route,
-                "changed credential files are invalid and were not loaded; run `outbox-relay check`"
-            ),
-        }
-    }
-
-    fn failed(&self, client: &Client, error: &PublishError, event: Option<&Envelope>) -> PublishError {
-        self.state().failed |= !matches!(error.kind(), ErrorKind::Throttled | ErrorKind::Rejected);
-        let redacted = PublishError::new(error.kind(), client.redactor.redact(&error.report()));
+impl Client {
+    fn redact(&self, error: &PublishError) -> PublishError {
+        let redacted = PublishError::new(error.kind(), self.redactor.redact(&error.report()));
         match error.topic() {
-            Some(topic) => redacted.with_topic(event.map_or(topic.into(), |event| self.topic(event))),
+            Some(topic) => redacted.with_topic(topic),
             None => redacted,
         }
     }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        self.publisher.check().await.map_err(|error| self.redact(&error))
+    }
+}
+
+/// Every call holds its client, so a replaced client is closed only after its last call has returned.
+impl Drop for Client {
+    fn drop(&mut self) {
+        if let Ok(runtime) = Handle::try_current() {
+            let publisher = Arc::clone(&self.publisher);
+            runtime.spawn(async move { publisher.close().await });
+        }
+    }
+}
+
+/// The clients of one route, shared by its calls and the watcher.
+#[derive(Debug)]
+struct Rotation {
+    route: String,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    current: Arc<Client>,
+    candidate: Option<Candidate>,
+}
+
+#[derive(Debug)]
+struct Candidate {
+    client: Arc<Client>,
+    /// It has passed a check and has not failed since.
+    ready: bool,
+    /// The kind of the last failure that was logged.
+    logged: Option<ErrorKind>,
+}
+
+impl State {
+    /// Returns `None` if the client was promoted or superseded while it was in use.
+    fn candidate_of(&mut self, client: &Arc<Client>) -> Option<&mut Candidate> {
+        self.candidate.as_mut().filter(|candidate| Arc::ptr_eq(&candidate.client, client))
+    }
+}
+
+impl Rotation {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn current(&self) -> Arc<Client> {
+        Arc::clone(&self.state().current)
+    }
+
+    fn candidate_if(&self, wanted: impl FnOnce(&Candidate) -> bool) -> Option<Arc<Client>> {
+        let state = self.state();
+        let candidate = state.candidate.as_ref()?;
+        wanted(candidate).then(|| Arc::clone(&candidate.client))
+    }
+
+    fn propose(&self, client: Client) {
+        tracing::info!(route = self.route, "credential files changed; reconnecting");
+        self.state().candidate = Some(Candidate { client: Arc::new(client), ready: false, logged: None });
+    }
+
+    fn admit(&self, client: &Arc<Client>) {
+        if let Some(candidate) = self.state().candidate_of(client) {
+            candidate.ready = true;
+        }
+    }
+
+    fn suspend(&self, client: &Arc<Client>, error: &PublishError) {
+        let mut state = self.state();
+        let Some(candidate) = state.candidate_of(client) else { return };
+        candidate.ready = false;
+        if candidate.logged.replace(error.kind()) != Some(error.kind()) {
+            tracing::warn!(
+                route = self.route,
+                error = error.report(),
+                "new credentials failed; keeping the previous ones and retrying"
+            );
+        }
+    }
+
+    fn promote(&self, client: &Arc<Client>) {
+        let mut state = self.state();
+        if state.candidate_of(client).is_some() {
+            state.candidate = None;
+            state.current = Arc::clone(client);
+            tracing::info!(route = self.route, "new credentials accepted");
+        }
+    }
+}
+
+/// `reload` returns a new client if the files have changed.
+async fn watch(rotation: Arc<Rotation>, mut reload: impl FnMut() -> Option<Client>) {
+    loop {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        if let Some(client) = reload() {
+            rotation.propose(client);
+        }
+        if let Some(client) = rotation.candidate_if(|candidate| !candidate.ready) {
+            match client.check().await {
+                Ok(()) => rotation.admit(&client),
+                Err(error) => rotation.suspend(&client, &error),
+            }
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Reloading {
+    /// Names the topics, which must not change while the engine has them paused.
+    first: Arc<dyn Publisher>,
+    rotation: Arc<Rotation>,
+    watcher: AbortOnDropHandle<()>,
+}
+
+impl Reloading {
+    fn start(route: String, client: Client, reload: impl FnMut() -> Option<Client> + Send + 'static) -> Self {
+        let first = Arc::clone(&client.publisher);
+        let state = Mutex::new(State { current: Arc::new(client), candidate: None });
+        let rotation = Arc::new(Rotation { route, state });
+        let watcher = AbortOnDropHandle::new(tokio::spawn(watch(Arc::clone(&rotation), reload)));
+        Self { first, rotation, watcher }
+    }
+
+    async fn send(&self, client: &Client, events: &[Envelope]) -> Vec<Outcome> {
+        let outcomes = client.publisher.publish(events).await.into_outcomes(events.len());
+        let relabel = |event: &Envelope, error: PublishError| {
+            if error.topic().is_some() { error.with_topic(self.topic(event)) } else { error }
+        };
+        events
+            .iter()
+            .zip(outcomes)
+            .map(|(event, outcome)| outcome.map_err(|error| relabel(event, client.redact(&error))))
+            .collect()
+    }
+
+    /// Publishes with the candidate. Falls back to the current client only if the whole batch was refused, so the
+    /// fallback can neither duplicate nor reorder events.
+    async fn try_candidate(&self, candidate: &Arc<Client>, events: &[Envelope]) -> Vec<Outcome> {
+        use ErrorKind::{Failed, Misconfigured, Rejected, Unavailable};
+        let fallback = self.rotation.current();
+        let tried = self.send(candidate, events).await;
+        if tried.iter().any(Result::is_ok) {
+            self.rotation.promote(candidate);
+            return tried;
+        }
+        let Some(Err(error)) = tried.first() else { return tried };
+        if !all_failed_with(&tried, &[Unavailable, Misconfigured, Failed, Rejected]) {
+            self.rotation.suspend(candidate, error);
+            return tried;
+        }
+        let resent = self.send(&fallback, events).await;
+        // The previous credentials may have been revoked, so their errors must not hide the candidate's.
+        if all_failed_with(&resent, &[Unavailable, Misconfigured]) {
+            return tried;
+        }
+        self.rotation.suspend(candidate, error);
+        resent
+    }
+}
+
+fn all_failed_with(outcomes: &[Outcome], kinds: &[ErrorKind]) -> bool {
+    outcomes.iter().all(|outcome| outcome.as_ref().is_err_and(|error| kinds.contains(&error.kind())))
 }
 
 #[async_trait]
@@ -98,22 +242,29 @@ impl Publisher for Reloading {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let client = self.client();
-        let outcomes = client.publisher.publish(events).await.into_outcomes(events.len());
-        events
-            .iter()
-            .zip(outcomes)
-            .map(|(event, outcome)| outcome.map_err(|error| self.failed(&client, &error, Some(event))))
-            .collect()
+        let outcomes = match self.rotation.candidate_if(|candidate| candidate.ready) {
+            Some(candidate) => self.try_candidate(&candidate, events).await,
+            None => self.send(&self.rotation.current(), events).await,
+        };
+        outcomes.into_iter().collect()
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        let client = self.client();
-        client.publisher.check().await.map_err(|error| self.failed(&client, &error, None))
+        match self.rotation.candidate_if(|candidate| candidate.ready) {
+            Some(candidate) => candidate.check().await.inspect_err(|error| self.rotation.suspend(&candidate, error)),
+            None => self.rotation.current().check().await,
+        }
     }
 
     async fn close(&self) {
-        self.state().closed = true;
-        self.client().publisher.close().await;
+        self.watcher.abort();
+        let candidate = self.rotation.state().candidate.take();
+        if let Some(candidate) = candidate {
+            candidate.client.publisher.close().await;
+        }
+        self.rotation.current().publisher.close().await;
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,189 @@
+//! Credential rotation against an in-memory broker, with paused time.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use outbox_core::{NewEvent, Payload, Receipt};
+use tokio::sync::RwLock;
+
+use super::*;
+
+#[derive(Debug, Default)]
+struct Broker {
+    passwords: Mutex<Vec<&'static str>>,
+    /// As for webhooks, a check does not verify the password.
+    anonymous_checks: bool,
+    /// Fails every publish with a valid password.
+    failure: Mutex<Option<ErrorKind>>,
+    /// Publishes with the password `old` wait while this is write-locked.
+    gate: RwLock<()>,
+    /// The password of each stored event.
+    stored: Mutex<Vec<&'static str>>,
+    closed: Mutex<Vec<&'static str>>,
+}
+
+#[derive(Debug)]
+struct Session {
+    broker: Arc<Broker>,
+    password: &'static str,
+    closed: AtomicBool,
+}
+
+impl Session {
+    fn log_in(&self) -> Result<(), PublishError> {
+        let valid = self.broker.passwords.lock().unwrap().contains(&self.password);
+        if valid && !self.closed.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        Err(PublishError::new(ErrorKind::Unavailable, format!("password {} refused", self.password)))
+    }
+
+    fn store(&self) -> Outcome {
+        self.log_in()?;
+        if let Some(kind) = *self.broker.failure.lock().unwrap() {
+            return Err(PublishError::new(kind, "scripted failure"));
+        }
+        self.broker.stored.lock().unwrap().push(self.password);
+        Ok(Receipt::confirmed())
+    }
+}
+
+#[async_trait]
+impl Publisher for Session {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::CAUTIOUS
+    }
+
+    fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
+        Cow::Borrowed("orders")
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        if self.password == "old" {
+            drop(self.broker.gate.read().await);
+        }
+        events.iter().map(|_| self.store()).collect()
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        if self.broker.anonymous_checks { Ok(()) } else { self.log_in() }
+    }
+
+    async fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+        self.broker.closed.lock().unwrap().push(self.password);
+    }
+}
+
+struct Rig {
+    broker: Arc<Broker>,
+    publisher: Reloading,
+}
+
+impl Rig {
+    /// Starts with the password `old`. The first reload finds `new`.
+    fn new(passwords: &[&'static str], anonymous_checks: bool) -> Self {
+        let passwords = Mutex::new(passwords.to_vec());
+        let broker = Arc::new(Broker { passwords, anonymous_checks, ..Broker::default() });
+        let client = |password: &'static str| {
+            let mut redactor = Redactor::default();
+            redactor.add(password);
+            let session = Session { broker: Arc::clone(&broker), password, closed: AtomicBool::new(false) };
+            Client { publisher: Arc::new(session), redactor }
+        };
+        let mut changed = Some(client("new"));
+        let publisher = Reloading::start("orders".to_owned(), client("old"), move || changed.take());
+        Self { broker, publisher }
+    }
+
+    async fn publish(&self) -> Result<(), ErrorKind> {
+        let event = NewEvent::new("order", "1", "placed", Payload::raw_json("{}"));
+        let report = self.publisher.publish(&[Envelope::new(1, uuid::Uuid::nil().into(), event)]).await;
+        report.into_outcomes(1).remove(0).map(drop).map_err(|error| error.kind())
+    }
+
+    fn stored(&self) -> Vec<&'static str> {
+        self.broker.stored.lock().unwrap().clone()
+    }
+
+    fn closed(&self) -> Vec<&'static str> {
+        self.broker.closed.lock().unwrap().clone()
+    }
+}
+
+/// Advances the paused clock past one reload.
+async fn next_reload() {
+    let interval = RELOAD_INTERVAL + Duration::from_millis(10);
+    tokio::time::timeout(interval, std::future::pending::<()>()).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn changed_secret_is_used_without_a_failure() {
+    let rig = Rig::new(&["old", "new"], false);
+    rig.publish().await.unwrap();
+    next_reload().await;
+    rig.publish().await.unwrap();
+    assert_eq!(rig.stored(), ["old", "new"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn secret_written_before_the_broker_accepts_it_causes_no_failure() {
+    for anonymous_checks in [false, true] {
+        let rig = Rig::new(&["old"], anonymous_checks);
+        for _ in 0..2 {
+            next_reload().await;
+            rig.publisher.check().await.unwrap();
+            rig.publish().await.unwrap();
+        }
+        rig.broker.passwords.lock().unwrap().push("new");
+        next_reload().await;
+        rig.publish().await.unwrap();
+        assert_eq!(rig.stored(), ["old", "old", "new"]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn replaced_client_is_closed_after_its_last_call() {
+    let rig = Rig::new(&["old", "new"], false);
+    let gate = rig.broker.gate.write().await;
+    let rotate = async {
+        next_reload().await;
+        rig.publish().await.unwrap();
+        next_reload().await;
+        assert!(rig.closed().is_empty());
+        drop(gate);
+    };
+    let (in_flight, ()) = tokio::join!(rig.publish(), rotate);
+    assert_eq!(in_flight, Ok(()));
+    next_reload().await;
+    assert_eq!((rig.stored(), rig.closed()), (vec!["new", "old"], vec!["old"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn unconfirmed_event_is_not_resent_with_the_previous_secret() {
+    let rig = Rig::new(&["old", "new"], false);
+    next_reload().await;
+    *rig.broker.failure.lock().unwrap() = Some(ErrorKind::Unconfirmed);
+    let _gate = rig.broker.gate.write().await;
+    let outcome = tokio::time::timeout(RELOAD_INTERVAL, rig.publish()).await;
+    assert_eq!(outcome.unwrap(), Err(ErrorKind::Unconfirmed));
+}
+
+#[tokio::test(start_paused = true)]
+async fn revoked_secret_does_not_hide_a_failing_event() {
+    let rig = Rig::new(&["new"], false);
+    assert_eq!(rig.publisher.check().await.unwrap_err().report(), "password *** refused");
+    next_reload().await;
+    rig.publisher.check().await.unwrap();
+    *rig.broker.failure.lock().unwrap() = Some(ErrorKind::Failed);
+    assert_eq!(rig.publish().await, Err(ErrorKind::Failed));
+    *rig.broker.failure.lock().unwrap() = None;
+    assert_eq!(rig.publish().await, Ok(()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn closed_publisher_does_not_reload() {
+    let rig = Rig::new(&["old", "new"], false);
+    rig.publisher.close().await;
+    next_reload().await;
+    assert_eq!(rig.publish().await, Err(ErrorKind::Unavailable));
+}
