@@ -12,9 +12,13 @@ use outbox_core::{ConfigError, units};
 use outbox_tls::Files;
 use serde::Deserialize;
 
+use crate::connector::{Connector, Network};
 use crate::encode::{Rules, fixed_headers, is_control};
 use crate::endpoint::Endpoint;
+use crate::grant::Grant;
 use crate::guard::{self, Reach};
+use crate::oauth::Tokens;
+use crate::proxy::Proxy;
 use crate::sign::Keys;
 
 /// Standard Webhooks recommends 15 to 30 seconds. With the connection wait, this stays below the relay's 30 s publish
@@ -83,6 +87,18 @@ pub struct WebhookConfig {
     pub signing: Signing,
     /// The header `authorization` of each request, such as `Bearer …`. Default none.
     pub authorization: Option<String>,
+    /// Endpoint that issues bearer tokens with the OAuth 2.0 client credentials grant. Mutually exclusive with
+    /// `authorization`. The proxy, address and TLS settings apply to it as they do to `url`. Default none.
+    pub oauth_token_url: Option<String>,
+    /// OAuth client ID. Required with `oauth_token_url`. Default none.
+    pub oauth_client_id: Option<String>,
+    /// OAuth client secret. Required with `oauth_token_url`. Default none.
+    pub oauth_client_secret: Option<String>,
+    /// Space-separated scopes to request from `oauth_token_url`. Default none.
+    pub oauth_scope: Option<String>,
+    /// HTTP proxy that tunnels every connection with `CONNECT`: `http://` or `https://`, with an optional
+    /// percent-encoded user and password. Cannot be combined with [`PrivateAddresses::Refuse`]. Default none.
+    pub proxy_url: Option<String>,
     /// Additional headers for every request. Values are treated as secrets and override event headers of the same name.
     /// Default none.
     pub headers: BTreeMap<String, String>,
@@ -91,7 +107,8 @@ pub struct WebhookConfig {
     /// Default [`DEFAULT_REQUEST_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub request_timeout: Duration,
-    /// Total timeout for DNS resolution, connecting and the TLS handshake. Default [`DEFAULT_CONNECT_TIMEOUT`].
+    /// Total timeout for DNS resolution, connecting, the proxy tunnel and the TLS handshake. Default
+    /// [`DEFAULT_CONNECT_TIMEOUT`].
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
     /// Maximum concurrent requests, each on its own connection, 1 to 1024. A low value limits throughput; a high value
@@ -122,6 +139,11 @@ impl Default for WebhookConfig {
             secret: String::new(),
             signing: Signing::Standard,
             authorization: None,
+            oauth_token_url: None,
+            oauth_client_id: None,
+            oauth_client_secret: None,
+            oauth_scope: None,
+            proxy_url: None,
             headers: BTreeMap::new(),
             request_timeout: DEFAULT_REQUEST_TIMEOUT,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
@@ -173,6 +195,34 @@ impl WebhookConfig {
     #[must_use]
     pub fn with_authorization(mut self, value: impl Into<String>) -> Self {
         self.authorization = Some(value.into());
+        self
+    }
+
+    /// Authenticates with bearer tokens fetched from `url` with a client ID and secret.
+    #[must_use]
+    pub fn with_oauth_client(
+        mut self,
+        url: impl Into<String>,
+        id: impl Into<String>,
+        secret: impl Into<String>,
+    ) -> Self {
+        self.oauth_token_url = Some(url.into());
+        self.oauth_client_id = Some(id.into());
+        self.oauth_client_secret = Some(secret.into());
+        self
+    }
+
+    /// Sets the scopes to request from the token endpoint.
+    #[must_use]
+    pub fn with_oauth_scope(mut self, scope: impl Into<String>) -> Self {
+        self.oauth_scope = Some(scope.into());
+        self
+    }
+
+    /// Connects through an HTTP proxy.
+    #[must_use]
+    pub fn with_proxy_url(mut self, url: impl Into<String>) -> Self {
+        self.proxy_url = Some(url.into());
         self
     }
 
@@ -277,37 +327,22 @@ impl WebhookConfig {
         }
     }
 
-    /// Checks how to connect.
-    pub(crate) fn check_connecting(&self) -> Result<(Reach, Files), Vec<ConfigError>> {
+    /// Validates the connection settings, including the proxy and the token endpoint.
+    pub(crate) fn check_connecting(&self) -> Result<(Reach, Network, Option<Tokens>), Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let reach = match self.private_addresses {
-            PrivateAddresses::Refuse => Reach::Public,
-            PrivateAddresses::Allow => Reach::Anywhere,
-        };
-        let files = [&self.ca_file, &self.cert_file, &self.key_file];
-        let mut narrowed = reach;
-        // A URL that can't be read is told by `check_requests`.
+        let (proxy, grant) = (self.proxy(&mut errors), self.grant(&mut errors));
+        let mut reach = Reach::Anywhere;
+        // `check_requests` reports an invalid URL.
         if let Ok(endpoint) = Endpoint::parse(&self.url) {
-            if !endpoint.is_https() {
-                if files.iter().any(|file| file.is_some()) {
-                    let problem = "must be https:// when ca_file, cert_file or key_file is set";
-                    refuse(&mut errors, "url", problem.to_owned());
-                }
-                if self.plain_http == PlainHttp::Loopback {
-                    let is_local = endpoint.host().eq_ignore_ascii_case("localhost")
-                        || endpoint.address().is_some_and(guard::is_loopback);
-                    if !is_local {
-                        let problem = "must be https:// unless the host is localhost; plain_http = \"anywhere\" \
-                                       allows it, unencrypted";
-                        refuse(&mut errors, "url", problem.to_owned());
-                    } else if reach == Reach::Anywhere {
-                        narrowed = Reach::Loopback;
-                    }
-                }
+            let has_files = [&self.ca_file, &self.cert_file, &self.key_file].iter().any(|file| file.is_some());
+            let uses_files = endpoint.is_https()
+                || grant.as_ref().is_some_and(|grant| grant.endpoint.is_https())
+                || (self.cert_file.is_none() && proxy.as_ref().is_some_and(|proxy| proxy.endpoint.is_https()));
+            if has_files && !uses_files {
+                let problem = "must be https:// when ca_file, cert_file or key_file is set";
+                refuse(&mut errors, "url", problem.to_owned());
             }
-            if let Some(what) = endpoint.address().and_then(|address| reach.refuses(address)) {
-                refuse(&mut errors, "url", format!("points to {what}, which private_addresses = \"refuse\" excludes"));
-            }
+            reach = self.reach("url", &endpoint, &mut errors);
         }
         let identity = match (&self.cert_file, &self.key_file) {
             (Some(cert), Some(key)) => Some((cert.clone(), key.clone())),
@@ -317,7 +352,88 @@ impl WebhookConfig {
                 None
             }
         };
-        if errors.is_empty() { Ok((narrowed, Files { ca: self.ca_file.clone(), identity })) } else { Err(errors) }
+        let files = Files { ca: self.ca_file.clone(), identity };
+        let network = Network { files, proxy, timeout: self.connect_timeout };
+        let tokens = grant.map(|grant| {
+            let reach = self.reach("oauth_token_url", &grant.endpoint, &mut errors);
+            let connector = Connector::new(&grant.endpoint, reach, &network);
+            Tokens::new(grant, connector, self.request_timeout)
+        });
+        if errors.is_empty() { Ok((reach, network, tokens)) } else { Err(errors) }
+    }
+
+    /// Reports the settings that need the publisher's own connector.
+    pub(crate) fn check_supplied_client(&self) -> Vec<ConfigError> {
+        let mut errors = Vec::new();
+        if self.private_addresses == PrivateAddresses::Refuse {
+            let problem = "cannot be enforced for a supplied client; filter addresses in its connector";
+            refuse(&mut errors, "private_addresses", problem.to_owned());
+        }
+        for (field, value) in [
+            ("proxy_url", &self.proxy_url),
+            ("oauth_token_url", &self.oauth_token_url),
+            ("oauth_client_id", &self.oauth_client_id),
+            ("oauth_client_secret", &self.oauth_client_secret),
+            ("oauth_scope", &self.oauth_scope),
+        ] {
+            if value.is_some() {
+                refuse(&mut errors, field, "is not supported with a supplied client".to_owned());
+            }
+        }
+        errors
+    }
+
+    /// Applies `private_addresses` and `plain_http` to the URL in `field`, and returns the addresses it may resolve to.
+    fn reach(&self, field: &'static str, endpoint: &Endpoint, errors: &mut Vec<ConfigError>) -> Reach {
+        let reach = match self.private_addresses {
+            PrivateAddresses::Refuse => Reach::Public,
+            PrivateAddresses::Allow => Reach::Anywhere,
+        };
+        let needs_loopback = !endpoint.is_https() && self.plain_http == PlainHttp::Loopback;
+        let is_local =
+            endpoint.host().eq_ignore_ascii_case("localhost") || endpoint.address().is_some_and(guard::is_loopback);
+        // Behind a proxy, even `localhost` may be another machine.
+        if needs_loopback && (self.proxy_url.is_some() || !is_local) {
+            let condition = if self.proxy_url.is_some() { "with proxy_url" } else { "unless the host is localhost" };
+            let problem = format!("must be https:// {condition}; plain_http = \"anywhere\" allows it, unencrypted");
+            refuse(errors, field, problem);
+        }
+        if let Some(what) = endpoint.address().and_then(|address| reach.refuses(address)) {
+            refuse(errors, field, format!("points to {what}, which private_addresses = \"refuse\" excludes"));
+        }
+        if needs_loopback && reach == Reach::Anywhere { Reach::Loopback } else { reach }
+    }
+
+    fn proxy(&self, errors: &mut Vec<ConfigError>) -> Option<Proxy> {
+        let url = self.proxy_url.as_ref()?;
+        if self.private_addresses == PrivateAddresses::Refuse {
+            let problem = "cannot be enforced with proxy_url, because the proxy resolves the host; block private \
+                           addresses in the proxy and set \"allow\"";
+            refuse(errors, "private_addresses", problem.to_owned());
+        }
+        Proxy::parse(url).map_err(|problem| refuse(errors, "proxy_url", problem)).ok()
+    }
+
+    fn grant(&self, errors: &mut Vec<ConfigError>) -> Option<Grant> {
+        for (field, value, is_required) in [
+            ("oauth_client_id", &self.oauth_client_id, true),
+            ("oauth_client_secret", &self.oauth_client_secret, true),
+            ("oauth_scope", &self.oauth_scope, false),
+        ] {
+            if self.oauth_token_url.is_none() && value.is_some() {
+                refuse(errors, field, "is not used without oauth_token_url".to_owned());
+            } else if self.oauth_token_url.is_some() && is_required && value.as_deref().is_none_or(str::is_empty) {
+                refuse(errors, field, "is required with oauth_token_url".to_owned());
+            }
+        }
+        let url = self.oauth_token_url.as_ref()?;
+        if self.authorization.is_some() {
+            refuse(errors, "authorization", "cannot be combined with oauth_token_url".to_owned());
+        }
+        let id = self.oauth_client_id.as_deref().unwrap_or_default();
+        let secret = self.oauth_client_secret.as_deref().unwrap_or_default();
+        let grant = Grant::new(url, id, secret, self.oauth_scope.as_deref());
+        grant.map_err(|problem| refuse(errors, "oauth_token_url", problem)).ok()
     }
 
     fn keys(&self) -> Result<Option<Keys>, String> {

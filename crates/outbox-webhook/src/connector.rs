@@ -1,4 +1,4 @@
-//! Connections: resolve, judge the addresses, connect to one that was judged, TLS. Each step says what went wrong.
+//! Opens connections: DNS, the address check, TCP, an optional proxy tunnel and TLS. Errors name the failed step.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,6 +14,7 @@ use futures_util::stream::FuturesUnordered;
 use hyper::Uri;
 use hyper_util::client::legacy::connect::{Connected, Connection};
 use hyper_util::rt::TokioIo;
+use outbox_tls::Files;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
@@ -22,7 +23,9 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ProtocolVersion;
 use tokio_rustls::rustls::pki_types::ServerName;
 
+use crate::endpoint::Endpoint;
 use crate::guard::Reach;
+use crate::proxy::Proxy;
 use crate::tls::{Tls, TlsSource};
 
 /// RFC 8305, section 5: the recommended delay before the next address is tried beside the one that does not answer.
@@ -52,6 +55,17 @@ pub(crate) enum ConnectError {
     Tls { host: String, source: io::Error },
     #[error("no connection to {host} within {after:?}")]
     TimedOut { host: String, after: Duration },
+    #[error("can't reach the proxy {proxy}")]
+    Proxy { proxy: String, source: Box<Self> },
+    #[error("the proxy {proxy} did not open a tunnel to {target}")]
+    Tunnel { proxy: String, target: String, source: io::Error },
+}
+
+/// The connection settings that the endpoint and the token endpoint share.
+pub(crate) struct Network {
+    pub(crate) files: Files,
+    pub(crate) proxy: Option<Proxy>,
+    pub(crate) timeout: Duration,
 }
 
 /// Makes connections to one endpoint's host.
@@ -59,49 +73,94 @@ pub(crate) enum ConnectError {
 pub(crate) struct Connector(Arc<Setup>);
 
 struct Setup {
+    target: Hop,
+    proxy: Option<(Proxy, Hop)>,
+    timeout: Duration,
+}
+
+/// A server on the path of a connection: the target or the proxy.
+struct Hop {
     host: String,
     port: u16,
     /// `None` for `http://`.
     tls: Option<TlsSource>,
     reach: Reach,
-    timeout: Duration,
     lookup: Lookup,
 }
 
 impl Connector {
-    pub(crate) fn new(host: &str, port: u16, tls: Option<TlsSource>, reach: Reach, timeout: Duration) -> Self {
-        let lookup: Lookup =
-            Arc::new(|host, port| Box::pin(async move { Ok(tokio::net::lookup_host((host, port)).await?.collect()) }));
-        Self(Arc::new(Setup { host: host.to_owned(), port, tls, reach, timeout, lookup }))
+    /// `reach` applies to direct connections only. The configuration rejects a proxy together with a restriction.
+    pub(crate) fn new(endpoint: &Endpoint, reach: Reach, network: &Network) -> Self {
+        let proxy = network.proxy.clone().map(|proxy| {
+            // The client certificate is not meant for the proxy.
+            let files = Files { ca: network.files.ca.clone(), identity: None };
+            let hop = Hop::new(&proxy.endpoint, Reach::Anywhere, files);
+            (proxy, hop)
+        });
+        let target = Hop::new(endpoint, reach, network.files.clone());
+        Self(Arc::new(Setup { target, proxy, timeout: network.timeout }))
     }
 
-    /// Connects within the time-out.
+    /// Connects within the timeout.
     pub(crate) async fn connect(&self) -> Result<Socket, ConnectError> {
-        let Setup { host, timeout: after, .. } = &*self.0;
-        let late = |_| ConnectError::TimedOut { host: host.clone(), after: *after };
-        timeout(*after, self.0.open()).await.map_err(late)?
+        let after = self.0.timeout;
+        let late = |_| ConnectError::TimedOut { host: self.peer(), after };
+        timeout(after, Box::pin(self.0.open())).await.map_err(late)?
+    }
+
+    /// Names the host and the proxy, for errors.
+    pub(crate) fn peer(&self) -> String {
+        let host = &self.0.target.host;
+        match &self.0.proxy {
+            Some((proxy, _)) => format!("{host} through the proxy {}", proxy.endpoint.origin()),
+            None => host.clone(),
+        }
     }
 }
 
 impl Setup {
     async fn open(&self) -> Result<Socket, ConnectError> {
-        // Before the connection, so that a file that can't be read costs the endpoint nothing.
-        let tls = match &self.tls {
-            Some(source) => Some(source.get().await.map_err(|source| ConnectError::Setup { source })?),
-            None => None,
-        };
+        let Some((proxy, hop)) = &self.proxy else { return self.target.open().await };
+        let tls = self.target.load_tls().await?;
+        let origin = || proxy.endpoint.origin();
+        let socket = hop.open().await;
+        let socket = socket.map_err(|error| ConnectError::Proxy { proxy: origin(), source: Box::new(error) })?;
+        let target = self.target.authority();
+        let tunnel = proxy.tunnel(socket, &target).await;
+        let tunnel = tunnel.map_err(|source| ConnectError::Tunnel { proxy: origin(), target, source })?;
+        self.target.encrypt(tunnel, tls).await
+    }
+}
+
+impl Hop {
+    fn new(endpoint: &Endpoint, reach: Reach, files: Files) -> Self {
+        let lookup: Lookup =
+            Arc::new(|host, port| Box::pin(async move { Ok(tokio::net::lookup_host((host, port)).await?.collect()) }));
+        let tls = endpoint.is_https().then(|| TlsSource::new(files));
+        Self { host: endpoint.host().to_owned(), port: endpoint.port(), tls, reach, lookup }
+    }
+
+    /// `host:port`, with an IPv6 address in brackets.
+    fn authority(&self) -> String {
+        let Self { host, port, .. } = self;
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
+    }
+
+    /// Called before connecting, so that an unreadable file does not cost the server a connection.
+    async fn load_tls(&self) -> Result<Option<Tls>, ConnectError> {
+        let Some(source) = &self.tls else { return Ok(None) };
+        source.get().await.map(Some).map_err(|source| ConnectError::Setup { source })
+    }
+
+    /// Connects directly.
+    async fn open(&self) -> Result<Socket, ConnectError> {
+        let tls = self.load_tls().await?;
         let found = (self.lookup)(self.host.clone(), self.port).await;
         let found = found.map_err(|source| ConnectError::Lookup { host: self.host.clone(), source })?;
         let tcp = race(self.judge(found)?).await?;
-        // A request is one write mostly; where it is more, the rest must not wait for an acknowledgement.
-        let tcp = match tcp.set_nodelay(true) {
-            Ok(()) => tcp,
-            Err(source) => return Err(ConnectError::Setup { source }),
-        };
-        match tls {
-            None => Ok(Socket::Plain(tcp)),
-            Some(tls) => self.encrypt(tcp, tls).await,
-        }
+        // When a request takes several writes, the later ones must not wait for an acknowledgement.
+        tcp.set_nodelay(true).map_err(|source| ConnectError::Setup { source })?;
+        self.encrypt(Socket::Plain(tcp), tls).await
     }
 
     /// The addresses that may be connected to.
@@ -128,10 +187,11 @@ impl Setup {
         }
     }
 
-    async fn encrypt(&self, tcp: TcpStream, tls: Tls) -> Result<Socket, ConnectError> {
+    async fn encrypt(&self, socket: Socket, tls: Option<Tls>) -> Result<Socket, ConnectError> {
+        let Some(tls) = tls else { return Ok(socket) };
         let failed = |source| ConnectError::Tls { host: self.host.clone(), source };
         let name = ServerName::try_from(self.host.clone()).map_err(|error| failed(io::Error::other(error)))?;
-        let mut stream = TlsConnector::from(tls.config).connect(name, tcp).await.map_err(failed)?;
+        let mut stream = TlsConnector::from(tls.config).connect(name, socket).await.map_err(failed)?;
         let is_13 = stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3);
         if is_13 && tls.asked.load(Ordering::Relaxed) {
             wait_for_verdict(&mut stream).await.map_err(failed)?;
@@ -167,7 +227,7 @@ async fn race(addresses: Vec<SocketAddr>) -> Result<TcpStream, ConnectError> {
 }
 
 /// Waits until a server that asked for a certificate has said what it thinks of it.
-async fn wait_for_verdict(stream: &mut TlsStream<TcpStream>) -> io::Result<()> {
+async fn wait_for_verdict(stream: &mut TlsStream<Socket>) -> io::Result<()> {
     let mut verdict = pin!(std::future::poll_fn(|context| {
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
@@ -208,7 +268,8 @@ pub(crate) struct Served(pub(crate) Arc<AtomicBool>);
 #[derive(Debug)]
 pub(crate) enum Socket {
     Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
+    /// Nested when the tunnel through an `https://` proxy carries TLS.
+    Tls(Box<TlsStream<Self>>),
 }
 
 impl Connection for Socket {

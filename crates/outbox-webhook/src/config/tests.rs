@@ -87,7 +87,7 @@ fn http_is_for_this_machine_unless_it_is_allowed() {
     let http = |url: &str| WebhookConfig::new(url, SECRET);
     let check = |config: WebhookConfig, expected: &[&str], reach: Option<Reach>| {
         assert_eq!(problems(&config), expected);
-        assert_eq!(config.check_connecting().ok().map(|(reach, _)| reach), reach);
+        assert_eq!(config.check_connecting().ok().map(|(reach, ..)| reach), reach);
     };
     let far = "url: must be https:// unless the host is localhost; plain_http = \"anywhere\" allows it, unencrypted";
     for url in
@@ -137,4 +137,59 @@ fn it_reads_units_and_words_and_refuses_unknown_keys() {
     assert!(read(r#"{"uri":"https://h"}"#).unwrap_err().to_string().contains("unknown field `uri`"));
     assert!(read(r#"{"request_timeout":2}"#).unwrap_err().to_string().contains("a duration with its unit"));
     assert!(read(r#"{"private_addresses":"maybe"}"#).unwrap_err().to_string().contains("unknown variant `maybe`"));
+}
+
+fn check_without_secrets(config: &WebhookConfig, expected: &[&str]) {
+    let found = problems(config);
+    assert_eq!(found.len(), expected.len(), "{found:?}");
+    assert!(found.iter().zip(expected).all(|(found, start)| found.starts_with(start)), "{found:?}");
+    assert!(!format!("{found:?} {config:?}").contains("hunter2"), "{found:?}");
+}
+
+#[test]
+fn proxy_cannot_bypass_address_or_encryption_rules() {
+    let check = |config: WebhookConfig, expected: &[&str]| {
+        check_without_secrets(&config.with_proxy_url("http://relay:hunter2@proxy:3128/"), expected);
+    };
+    check(valid(), &[]);
+    check(valid().with_private_addresses(PrivateAddresses::Refuse), &["private_addresses: cannot be enforced"]);
+    let local = || WebhookConfig::new("http://localhost", SECRET);
+    check(local(), &["url: must be https:// with proxy_url"]);
+    check(local().with_plain_http(PlainHttp::Anywhere), &[]);
+    check(
+        valid().with_oauth_client("http://localhost/token", "relay", "hunter2"),
+        &["oauth_token_url: must be https:// with proxy_url"],
+    );
+}
+
+#[test]
+fn invalid_proxy_url_is_reported_without_its_password() {
+    for url in ["relay:hunter2@proxy", "socks5://u:hunter2@proxy", "http://u:a/hunter2@proxy", "http://u:hunter2"] {
+        check_without_secrets(&valid().with_proxy_url(url), &["proxy_url: must "]);
+    }
+}
+
+#[test]
+fn token_url_follows_the_rules_of_the_endpoint_url() {
+    let oauth = |url: &str| valid().with_oauth_client(url, "relay", "hunter2");
+    let check = check_without_secrets;
+    check(&oauth("https://login.example.com/token?tenant=1"), &[]);
+    check(&oauth("http://localhost/token"), &[]);
+    check(&oauth("http://example.com/token"), &["oauth_token_url: must be https:// unless the host is localhost"]);
+    check(&oauth("http://example.com/token").with_plain_http(PlainHttp::Anywhere), &[]);
+    check(
+        &oauth("https://10.0.0.1/token").with_private_addresses(PrivateAddresses::Refuse),
+        &["oauth_token_url: points to a private address"],
+    );
+    check(&oauth("https://u:hunter2@example.com/"), &["oauth_token_url: must look like"]);
+    check(&oauth("https://example.com/{event_type}"), &["oauth_token_url: must look like"]);
+}
+
+#[test]
+fn incomplete_or_conflicting_oauth_settings_are_rejected() {
+    check_without_secrets(
+        &valid().with_oauth_client("https://h", "", "").with_authorization("Bearer hunter2"),
+        &["oauth_client_id: is required", "oauth_client_secret: is required", "authorization: cannot be combined"],
+    );
+    check_without_secrets(&valid().with_oauth_scope("events"), &["oauth_scope: is not used"]);
 }

@@ -17,7 +17,8 @@ fn answers(answers: Vec<Vec<SocketAddr>>) -> Lookup {
 
 fn connector(reach: Reach, lookup: Lookup) -> Connector {
     let (host, timeout) = ("example.com".to_owned(), Duration::from_secs(10));
-    Connector(Arc::new(Setup { host, port: 80, tls: None, reach, timeout, lookup }))
+    let target = Hop { host, port: 80, tls: None, reach, lookup };
+    Connector(Arc::new(Setup { target, proxy: None, timeout }))
 }
 
 async fn listener() -> (TcpListener, SocketAddr) {
@@ -52,8 +53,8 @@ async fn a_refused_address_among_others_is_left_out() {
     let (refused, local) = listener().await;
     let public: SocketAddr = "203.0.114.1:80".parse().unwrap();
     let connector = connector(Reach::Public, answers(vec![vec![local, public]]));
-    assert_eq!(connector.0.judge(vec![local, public]).unwrap(), [public]);
-    assert_eq!(connector.0.judge(vec![public, local]).unwrap(), [public]);
+    assert_eq!(connector.0.target.judge(vec![local, public]).unwrap(), [public]);
+    assert_eq!(connector.0.target.judge(vec![public, local]).unwrap(), [public]);
     assert!(is_untouched(&refused).await);
 }
 

@@ -1,0 +1,103 @@
+//! The messages of the OAuth 2.0 client credentials grant (RFC 6749, section 4.4). Pure.
+
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http_body_util::Full;
+use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderValue};
+use hyper::{HeaderMap, Method, Request, StatusCode, Uri};
+use outbox_core::wire::percent_encode;
+use serde_json::Value;
+
+use crate::encode::fixed_headers;
+use crate::endpoint::Endpoint;
+
+/// Assumed when the response has no `expires_in`, which is optional.
+const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
+/// Keeps deadline arithmetic from overflowing.
+const MAX_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+
+/// The error codes of RFC 6749, section 5.2. No other part of a response is shown, because it may contain secrets.
+const REMEDIES: [(&str, &str); 6] = [
+    ("invalid_client", "check oauth_client_id and oauth_client_secret"),
+    ("invalid_grant", "check oauth_client_id and oauth_client_secret"),
+    ("invalid_request", "check oauth_token_url and oauth_scope"),
+    ("invalid_scope", "check oauth_scope"),
+    ("unauthorized_client", "allow the client credentials grant for this client"),
+    ("unsupported_grant_type", "allow the client credentials grant for this client"),
+];
+
+/// A validated token request.
+pub(crate) struct Grant {
+    pub(crate) endpoint: Endpoint,
+    request: Request<Full<Bytes>>,
+}
+
+impl Grant {
+    /// Builds the request. Errors concern the URL and never quote it.
+    pub(crate) fn new(url: &str, id: &str, secret: &str, scope: Option<&str>) -> Result<Self, String> {
+        const SHAPE: &str = "must look like https://host/path, without a user, password or placeholder";
+        let uri = url.parse::<Uri>().map_err(|_| SHAPE)?;
+        if url.contains(['{', '}']) || uri.authority().is_some_and(|authority| authority.as_str().contains('@')) {
+            return Err(SHAPE.to_owned());
+        }
+        let endpoint = Endpoint::parse(url)?;
+        // Section 2.3.1: both parts are form-encoded before they are joined.
+        let credentials = STANDARD.encode(format!("{}:{}", form_encode(id), form_encode(secret)));
+        let mut authorization = HeaderValue::from_str(&format!("Basic {credentials}")).map_err(|_| SHAPE)?;
+        authorization.set_sensitive(true);
+        let mut headers = fixed_headers(Some(authorization), HeaderMap::new());
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/x-www-form-urlencoded"));
+        headers.insert(ACCEPT, HeaderValue::from_static("application/json"));
+        let scope = scope.map(|scope| format!("&scope={}", form_encode(scope))).unwrap_or_default();
+        let mut request = Request::new(Full::new(Bytes::from(format!("grant_type=client_credentials{scope}"))));
+        *request.method_mut() = Method::POST;
+        *request.uri_mut() = uri;
+        *request.headers_mut() = headers;
+        Ok(Self { endpoint, request })
+    }
+
+    pub(crate) fn request(&self) -> Request<Full<Bytes>> {
+        self.request.clone()
+    }
+}
+
+fn form_encode(text: &str) -> String {
+    percent_encode(text, |c| c.is_ascii_alphanumeric() || "-._~".contains(c)).into_owned()
+}
+
+/// Returns the access token and its lifetime, or the reason why the response has none.
+pub(crate) fn parse_response(status: StatusCode, body: &[u8]) -> Result<(String, Duration), String> {
+    let json: Value = serde_json::from_slice(body).unwrap_or_default();
+    if !status.is_success() {
+        let known = REMEDIES.iter().find(|(code, _)| json["error"].as_str() == Some(*code));
+        let remedy = known.map(|(code, remedy)| format!(" ({code}); {remedy}")).unwrap_or_default();
+        return Err(format!("it returned {status}{remedy}"));
+    }
+    let token = json["access_token"].as_str().filter(|token| !token.is_empty());
+    let token = token.ok_or("the response is not JSON with an `access_token`; check oauth_token_url")?;
+    // Some providers send the number as a string.
+    let expires_in = &json["expires_in"];
+    let seconds = expires_in.as_u64().or_else(|| expires_in.as_str()?.parse().ok());
+    Ok((token.to_owned(), seconds.map_or(DEFAULT_LIFETIME, Duration::from_secs).min(MAX_LIFETIME)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lifetime_is_optional_and_bounded() {
+        for (expires_in, expected) in [
+            ("60", Duration::from_secs(60)),
+            ("\"60\"", Duration::from_secs(60)),
+            ("null", DEFAULT_LIFETIME),
+            ("18446744073709551615", MAX_LIFETIME),
+        ] {
+            let body = format!(r#"{{"access_token":"t","expires_in":{expires_in}}}"#);
+            assert_eq!(parse_response(StatusCode::OK, body.as_bytes()), Ok(("t".to_owned(), expected)));
+        }
+    }
+}

@@ -1,0 +1,178 @@
+//! Fetches, caches and refreshes OAuth access tokens.
+
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full, Limited};
+use hyper::header::HeaderValue;
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use outbox_core::{ErrorKind, PublishError};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+use crate::connector::Connector;
+use crate::grant::{Grant, parse_response};
+
+/// The longest wait for a token. It is part of a publish's 8 s queue wait, so OAuth does not lengthen a publish.
+const MAX_WAIT: Duration = Duration::from_secs(5);
+/// The pause after a refresh that did not help: it failed while the old token was valid, or the new token got 401 too.
+const REFRESH_BACKOFF: Duration = Duration::from_secs(10);
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
+
+/// An access token.
+pub(crate) struct Token {
+    /// The token as issued, for redaction.
+    pub(crate) secret: String,
+    /// The value of the `authorization` header.
+    pub(crate) header: HeaderValue,
+    rejected: AtomicBool,
+}
+
+impl Token {
+    fn new(secret: String) -> io::Result<Self> {
+        let header = HeaderValue::from_str(&format!("Bearer {secret}"));
+        let mut header = header.map_err(|_| io::Error::other("the `access_token` is not a valid header value"))?;
+        header.set_sensitive(true);
+        Ok(Self { secret, header, rejected: AtomicBool::new(false) })
+    }
+
+    /// Records a 401. A late 401 for an old token does not affect its successor.
+    pub(crate) fn reject(&self) {
+        self.rejected.store(true, Ordering::Relaxed);
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.rejected.load(Ordering::Relaxed)
+    }
+}
+
+/// Decides when to replace the current token. Takes the time as input.
+#[derive(Default)]
+struct Cache(Option<Entry>);
+
+struct Entry {
+    token: Arc<Token>,
+    /// Until then, a 401 does not cause a refresh.
+    keep_until: Instant,
+    refresh_at: Instant,
+    expires_at: Instant,
+}
+
+impl Cache {
+    /// Returns the token unless a refresh is due.
+    fn fresh(&self, now: Instant) -> Option<Arc<Token>> {
+        let entry = self.0.as_ref()?;
+        let is_due = now >= entry.refresh_at || (entry.token.is_rejected() && now >= entry.keep_until);
+        (!is_due).then(|| Arc::clone(&entry.token))
+    }
+
+    fn store(&mut self, token: Token, lifetime: Duration, requested: Instant) -> Arc<Token> {
+        let token = Arc::new(token);
+        // A URL that always returns 401 must not exhaust the token endpoint's quota.
+        let follows_rejection = self.0.as_ref().is_some_and(|entry| entry.token.is_rejected());
+        self.0 = Some(Entry {
+            token: Arc::clone(&token),
+            keep_until: if follows_rejection { requested + REFRESH_BACKOFF } else { requested },
+            refresh_at: requested + lifetime * 3 / 4,
+            expires_at: requested + lifetime,
+        });
+        token
+    }
+
+    /// Returns the old token if it is still valid, and postpones the next refresh.
+    fn refresh_failed(&mut self, now: Instant) -> Option<Arc<Token>> {
+        let entry = self.0.as_mut().filter(|entry| now < entry.expires_at && !entry.token.is_rejected())?;
+        entry.refresh_at = entry.expires_at.min(now + REFRESH_BACKOFF);
+        Some(Arc::clone(&entry.token))
+    }
+}
+
+/// Supplies the tokens of one OAuth client.
+pub(crate) struct Tokens {
+    grant: Grant,
+    client: Client<Connector, Full<Bytes>>,
+    /// The token endpoint's host and the proxy, for errors.
+    peer: String,
+    timeout: Duration,
+    cache: Mutex<Cache>,
+}
+
+impl Tokens {
+    pub(crate) fn new(grant: Grant, connector: Connector, request_timeout: Duration) -> Self {
+        let peer = connector.peer();
+        let client = Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build(connector);
+        Self { grant, client, peer, timeout: request_timeout.min(MAX_WAIT), cache: Mutex::default() }
+    }
+
+    /// Returns a valid token. Concurrent callers share one successful request. Cancel safe.
+    ///
+    /// # Errors
+    /// `Unavailable`, if the token endpoint fails and no valid token is cached.
+    pub(crate) async fn get(&self) -> Result<Arc<Token>, PublishError> {
+        // The lock is fair and earlier callers have earlier deadlines, so this also bounds the wait for it.
+        let deadline = Instant::now() + self.timeout;
+        let mut cache = self.cache.lock().await;
+        let now = Instant::now();
+        if let Some(token) = cache.fresh(now) {
+            return Ok(token);
+        }
+        let fetched = timeout_at(deadline, Box::pin(self.fetch())).await;
+        let cause = match fetched {
+            Ok(Ok((token, lifetime))) => return Ok(cache.store(token, lifetime, now)),
+            Ok(Err(cause)) => cause,
+            Err(_) => io::Error::other(format!("no response within {:?}", self.timeout)),
+        };
+        let detail = format!("can't get an OAuth token from {}", self.peer);
+        let error = PublishError::new(ErrorKind::Unavailable, detail).with_source(cause);
+        let Some(token) = cache.refresh_failed(Instant::now()) else { return Err(error) };
+        tracing::warn!(error = error.report(), "OAuth token refresh failed; using the current token until it expires");
+        Ok(token)
+    }
+
+    async fn fetch(&self) -> io::Result<(Token, Duration)> {
+        let response = self.client.request(self.grant.request()).await.map_err(io::Error::other)?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), MAX_RESPONSE_BYTES).collect().await.map_err(io::Error::other)?;
+        let (secret, lifetime) = parse_response(status, &body.to_bytes()).map_err(io::Error::other)?;
+        Ok((Token::new(secret)?, lifetime))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn store(cache: &mut Cache, now: Instant) -> Arc<Token> {
+        cache.store(Token::new("token".to_owned()).unwrap(), Duration::from_secs(100), now)
+    }
+
+    #[test]
+    fn token_is_refreshed_before_expiry_and_survives_a_failed_refresh() {
+        let (mut cache, start) = (Cache::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        store(&mut cache, start);
+        assert!(cache.fresh(at(74)).is_some());
+        assert!(cache.fresh(at(75)).is_none());
+        assert!(cache.refresh_failed(at(75)).is_some());
+        assert!(cache.fresh(at(84)).is_some());
+        assert!(cache.fresh(at(85)).is_none());
+        assert!(cache.refresh_failed(at(95)).is_some());
+        assert!(cache.fresh(at(100)).is_none());
+        assert!(cache.refresh_failed(at(100)).is_none());
+    }
+
+    #[test]
+    fn repeated_rejections_back_off() {
+        let (mut cache, start) = (Cache::default(), Instant::now());
+        store(&mut cache, start).reject();
+        assert!(cache.fresh(start).is_none());
+        assert!(cache.refresh_failed(start).is_none());
+        store(&mut cache, start).reject();
+        assert!(cache.fresh(start).is_some());
+        assert!(cache.fresh(start + REFRESH_BACKOFF).is_none());
+    }
+}
