@@ -112,7 +112,7 @@ impl Table {
         for key in self.broker.keys {
             let Some(text) = self.text(key.name) else { continue };
             match key.name {
-                "url" => redactor.add_urls(&text),
+                "url" | "proxy_url" => redactor.add_urls(&text),
                 "password_file" | "token_file" if is_file(&text) => {
                     redactor.add(&secret_file::read(&text).unwrap_or_default())
                 }
