@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONTENT_LENGTH, HeaderValue, LOCATION};
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, HeaderValue, LOCATION};
 use hyper::http::Extensions;
 use hyper::{Method, Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::{CaptureConnection, Connect, capture_connection};
@@ -20,6 +20,7 @@ use crate::answer::{MAX_EXCERPT_BYTES, excerpt, retry_after};
 use crate::connector::{ConnectError, Served};
 use crate::encode::{Outgoing, WEBHOOK_SIGNATURE, WEBHOOK_TIMESTAMP};
 use crate::error::End;
+use crate::oauth::Token;
 use crate::sign::Keys;
 
 /// An answer that is read to its end leaves its connection open for the next request; a longer one costs it.
@@ -77,6 +78,7 @@ impl Exchange {
         &self,
         outgoing: Outgoing,
         keys: Option<&Keys>,
+        token: Option<&Token>,
         own: &Headers,
         is_judged: bool,
     ) -> Exchanged {
@@ -90,6 +92,9 @@ impl Exchange {
                 Ok(value) => headers.insert(WEBHOOK_SIGNATURE, value),
                 Err(error) => return Exchanged::nothing_sent(error),
             };
+        }
+        if let Some(token) = token {
+            headers.insert(AUTHORIZATION, token.header.clone());
         }
         if body.is_empty() {
             // The client tells the length of a body only where there is one, and some servers answer 411 then.
@@ -106,7 +111,7 @@ impl Exchange {
             let sent = self.send(request, connection.clone()).await;
             let had_served = has_served(&connection);
             match sent {
-                Ok(response) => return self.read(response, &body, own).await,
+                Ok(response) => return self.read(response, &body, own, token).await,
                 // An endpoint may close a connection after an answer without having said so, while the next request is on
                 // its way. That is not the event's fault; each time uses up one such connection, until there is a new one.
                 Err(exchanged)
@@ -140,8 +145,17 @@ impl Exchange {
         }
     }
 
-    async fn read(&self, response: Response<Incoming>, event: &[u8], own: &Headers) -> Exchanged {
+    async fn read(
+        &self,
+        response: Response<Incoming>,
+        event: &[u8],
+        own: &Headers,
+        token: Option<&Token>,
+    ) -> Exchanged {
         let status = response.status().as_u16();
+        if let (401, Some(token)) = (status, token) {
+            token.reject();
+        }
         let wait = retry_after(response.headers(), SystemTime::now());
         let elsewhere = response.headers().get(LOCATION).and_then(|value| {
             let uri = value.to_str().ok()?.parse::<Uri>().ok()?;
@@ -149,7 +163,8 @@ impl Exchange {
         });
         let body = read_some(response.into_body()).await;
         let is_success = (200..300).contains(&status);
-        let text = if is_success { None } else { excerpt(&body, event, self.secrets.iter().chain(own.values())) };
+        let secrets = token.map(|token| &token.secret).into_iter().chain(self.secrets.iter()).chain(own.values());
+        let text = if is_success { None } else { excerpt(&body, event, secrets) };
         let end = End::Answered { status, retry_after: wait.is_some() };
         Exchanged { end, wait, detail: Detail::Answer { text, elsewhere } }
     }

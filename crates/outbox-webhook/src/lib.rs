@@ -11,8 +11,11 @@ mod exchange;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod grant;
 mod guard;
 mod health;
+mod oauth;
+mod proxy;
 mod publisher;
 mod receive;
 mod scope;

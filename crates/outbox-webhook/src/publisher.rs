@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::fmt;
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,16 +19,16 @@ use outbox_core::{
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::config::{PrivateAddresses, WebhookConfig};
+use crate::config::WebhookConfig;
 use crate::connector::Connector;
 use crate::encode::{Rules, encode};
 use crate::error::{End, Sign, Verdict, classify};
 use crate::examine::speaks_http;
 use crate::exchange::{Exchange, Exchanged};
 use crate::health::{Health, Trouble};
+use crate::oauth::{Token, Tokens};
 use crate::scope::Scope;
 use crate::sign::Keys;
-use crate::tls::TlsSource;
 
 /// How long an event waits for a request slot. This plus both timeouts bounds a publish. It fits the relay's 30 s
 /// publish timeout and lets a typical receiver process a full window.
@@ -42,6 +42,7 @@ pub struct WebhookPublisher {
     config: WebhookConfig,
     rules: Rules,
     keys: Option<Keys>,
+    tokens: Option<Tokens>,
     /// The topic of every event, when the URL holds no field.
     topic: Option<String>,
     /// `None` over a client that makes connections by itself.
@@ -61,16 +62,14 @@ impl WebhookPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: WebhookConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_requests(), config.check_connecting()) {
-            (Ok((rules, keys)), Ok((reach, files))) => {
-                let endpoint = &rules.endpoint;
-                let tls = endpoint.is_https().then(|| TlsSource::new(files));
-                let connector = Connector::new(endpoint.host(), endpoint.port(), tls, reach, config.connect_timeout);
+            (Ok((rules, keys)), Ok((reach, network, tokens))) => {
+                let connector = Connector::new(&rules.endpoint, reach, &network);
                 let client = Client::builder(TokioExecutor::new())
                     .pool_timer(TokioTimer::new())
                     .pool_idle_timeout(IDLE_TIMEOUT)
                     .pool_max_idle_per_host(config.max_in_flight)
                     .build(connector.clone());
-                Ok(Self::new(config, rules, keys, Some(connector), client))
+                Ok(Self { tokens, ..Self::new(config, rules, keys, Some(connector), client) })
             }
             (requests, connecting) => {
                 let mut errors = requests.err().unwrap_or_default();
@@ -87,17 +86,13 @@ impl WebhookPublisher {
     /// it reports on previous responses.
     ///
     /// # Errors
-    /// Returns all validation errors, each naming its field. `private_addresses = "refuse"` is an error, because only
-    /// the client's connector could enforce it.
+    /// Returns all validation errors, each naming its field. `private_addresses = "refuse"`, `proxy_url` and the OAuth
+    /// settings are errors, because they need the publisher's own connector.
     pub fn from_client<C>(client: Client<C, Full<Bytes>>, options: WebhookConfig) -> Result<Self, Errors<ConfigError>>
     where
         C: Connect + Clone + Send + Sync + 'static,
     {
-        let mut errors = Vec::new();
-        if options.private_addresses == PrivateAddresses::Refuse {
-            let problem = "cannot be enforced for a supplied client; filter addresses in its connector";
-            errors.push(ConfigError::new("private_addresses", problem));
-        }
+        let mut errors = options.check_supplied_client();
         match options.check_requests() {
             Ok((rules, keys)) if errors.is_empty() => Ok(Self::new(options, rules, keys, None, client)),
             Ok(_) => Err(errors.into()),
@@ -130,6 +125,7 @@ impl WebhookPublisher {
             config,
             rules,
             keys,
+            tokens: None,
             topic,
             connector,
             exchange: Mutex::new(Some(exchange)),
@@ -172,6 +168,13 @@ impl WebhookPublisher {
         exchange.ok_or_else(|| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))
     }
 
+    /// Returns the OAuth token, if OAuth is configured.
+    async fn token(&self) -> Result<Option<Arc<Token>>, PublishError> {
+        let Some(tokens) = &self.tokens else { return Ok(None) };
+        self.open()?;
+        tokens.get().await.map(Some)
+    }
+
     async fn send(&self, event: &Envelope, batch: &Batch) -> Outcome {
         self.open()?;
         let outgoing = encode(event, &self.rules)?;
@@ -199,7 +202,8 @@ impl WebhookPublisher {
             BuildHasherDefault::<DefaultHasher>::new().hash_one((&event.aggregate_type, &event.aggregate_id));
         let (url, sent) = (self.topic(event), Instant::now());
         let singled_out = scope().is_singled_out(&url, aggregate, sent);
-        let exchanged = exchange.post(outgoing, self.keys.as_ref(), &event.headers, batch.is_alone).await;
+        let exchanged =
+            exchange.post(outgoing, self.keys.as_ref(), batch.token.as_deref(), &event.headers, batch.is_alone).await;
         // A static URL is the whole endpoint, and `Retry-After` applies to all URLs.
         let may_pause_url = self.topic.is_none() && exchanged.wait().is_none();
         let may_concern_aggregate = matches!(exchanged.end, End::Answered { status: 403 | 404 | 410, .. });
@@ -262,13 +266,14 @@ struct Batch {
     begin_by: Instant,
     /// What comes of an event that is sent alone may be held against it.
     is_alone: bool,
+    token: Option<Arc<Token>>,
     unreached: Mutex<Option<PublishError>>,
 }
 
 impl Batch {
     fn of(events: &[Envelope]) -> Self {
         let begin_by = Instant::now() + TURN_PATIENCE;
-        Self { begin_by, is_alone: events.len() == 1, unreached: Mutex::default() }
+        Self { begin_by, is_alone: events.len() == 1, token: None, unreached: Mutex::default() }
     }
 
     /// Why no connection could be made. The events after it need not wait for the same each.
@@ -296,7 +301,14 @@ impl Publisher for WebhookPublisher {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
-        let batch = Batch::of(events);
+        let mut batch = Batch::of(events);
+        if !events.is_empty() {
+            // The batch's deadline is already running, so this wait is part of `TURN_PATIENCE`.
+            match self.token().await {
+                Ok(token) => batch.token = token,
+                Err(error) => return PublishReport::all_failed(events.len(), &error),
+            }
+        }
         let mut sends: Vec<_> = Vec::with_capacity(events.len());
         for (index, event) in events.iter().enumerate() {
             let send = self.send(event, &batch);
@@ -319,6 +331,7 @@ impl Publisher for WebhookPublisher {
                 return Err(exchanged.into_error(kind, &self.rules.endpoint.origin(), None));
             }
         }
+        self.token().await?;
         let obstacle = self.health().against_checking(Instant::now());
         obstacle.map_or(Ok(()), Err)
     }
