@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::ConfigError;
-use postgres_protocol::escape::escape_identifier;
+use postgres_protocol::escape::{escape_identifier, escape_literal};
 use serde_json::json;
 use sqlx::{PgConnection, Postgres, Transaction};
 use tokio::time::sleep;
@@ -101,7 +101,7 @@ impl CaptureAdmin {
             ("{publication}", &*escape_identifier(&self.config.slot)),
             ("{for_tables}", &for_tables),
             ("{relay_role}", &escape_identifier(&relay_role)),
-            ("{wal_role}", &escape_identifier(&wal_role)),
+            ("{wal_login}", &escape_literal(&wal_role)),
         ];
         Ok(filled(self.schema.sql(include_str!("sql/setup.sql")).trim_start(), &places))
     }

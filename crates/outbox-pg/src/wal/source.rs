@@ -45,6 +45,7 @@ impl Source {
             })?;
             probe.close().await?;
             let mut connection = Connection::open(&options, lease).await?;
+            connection.execute(include_str!("sql/no_transaction_timeout.sql")).await?;
             let [system_identifier] = connection.query_row("IDENTIFY_SYSTEM").await?;
             let [json] = connection.query_row(include_str!("sql/sender.sql")).await?;
             let sender = serde_json::from_str(&json).map_err(|error| CaptureError::protocol(&error.to_string()))?;

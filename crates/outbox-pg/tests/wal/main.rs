@@ -10,4 +10,5 @@ mod fixture;
 mod gaps;
 mod mapping;
 mod parsers;
+mod setup;
 mod starting;

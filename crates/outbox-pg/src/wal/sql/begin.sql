@@ -8,4 +8,5 @@ SELECT pg_current_snapshot()::text,
        set_config('lock_timeout', '0', true),
        set_config('statement_timeout', '{statement_ms}', true),
        set_config('idle_in_transaction_session_timeout', '{idle_ms}', true),
+       CASE WHEN current_setting('transaction_timeout', true) <> '0' THEN set_config('transaction_timeout', '0', true) END,
        CASE WHEN current_setting('synchronous_commit') <> 'remote_apply' THEN set_config('synchronous_commit', 'on', true) END

@@ -1,12 +1,23 @@
 -- Called by: Observed::load. $1 names the slot and the publication, by default the stored name. No row on a replica.
 -- The fingerprint changes if the publication is altered, a table is added, removed, renamed or replaced, or a partition is
--- unlogged. to_jsonb reads columns that older servers lack. Index: capture_position_pkey. Locks: none on source tables.
+-- unlogged. A change of owner keeps the stored version: its transaction also wrote the owner's pg_shdepend row or, for the
+-- bootstrap superuser, which has none, the row type of a table.
+-- to_jsonb reads columns that older servers lack. Index: capture_position_pkey. Locks: none on source tables.
 WITH RECURSIVE stored AS (
   SELECT * FROM {schema}.capture_position ORDER BY lsn DESC, done DESC LIMIT 1
 ), publication AS (
   SELECT oid, xmin AS version FROM pg_publication WHERE pubname = coalesce($1, (SELECT slot FROM stored))
 ), member AS (
   SELECT oid, prrelid FROM pg_publication_rel WHERE prpubid = (SELECT oid FROM publication)
+), reassigned AS (
+  SELECT split_part(s.fingerprint, ' ', 2) AS version
+    FROM stored AS s, publication AS p
+   WHERE split_part(s.fingerprint, ' ', 1) = p.oid::text
+     AND (EXISTS (SELECT FROM pg_shdepend AS d JOIN pg_database AS b ON b.oid = d.dbid
+                   WHERE b.datname = current_database() AND d.classid = 'pg_publication'::regclass AND d.objid = p.oid
+                     AND d.deptype = 'o' AND d.xmin = p.version)
+          OR EXISTS (SELECT FROM member AS m JOIN pg_class AS c ON c.oid = m.prrelid JOIN pg_type AS t ON t.oid = c.reltype
+                      WHERE t.xmin = p.version))
 ), tree (oid) AS (
   SELECT prrelid FROM member
   UNION
@@ -20,7 +31,7 @@ SELECT json_strip_nulls(json_build_object(
                     'invalidated', s.wal_status IS NOT DISTINCT FROM 'lost' OR to_jsonb(s) ->> 'invalidation_reason' IS NOT NULL)
              FROM pg_replication_slots AS s
             WHERE s.slot_name = coalesce($1, (SELECT slot FROM stored)) AND s.database = current_database()),
-  'fingerprint', (SELECT concat_ws(' ', p.oid, p.version,
+  'fingerprint', (SELECT concat_ws(' ', p.oid, coalesce((SELECT version FROM reassigned), p.version::text),
                     (SELECT string_agg(format('%s:%s:%s.%s', m.oid, c.oid, n.nspname, c.relname), ' ' ORDER BY m.oid)
                        FROM member AS m JOIN pg_class AS c ON c.oid = m.prrelid JOIN pg_namespace AS n ON n.oid = c.relnamespace),
                     (SELECT 'unlogged' FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND relpersistence <> 'p' LIMIT 1))

@@ -5,8 +5,20 @@
 GRANT SELECT, UPDATE ON {schema}.capture_position TO {relay_role};
 
 -- This role can decode every change in the database, so give wal.url a login of its own.
--- For a backfill, also grant it SELECT on the tables. On Amazon RDS, grant it rds_replication instead of this attribute.
-ALTER ROLE {wal_role} REPLICATION;
+-- For a backfill, also grant it SELECT on the tables.
+DO $setup$
+DECLARE
+  login name := {wal_login};
+BEGIN
+  IF EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = login AND (rolreplication OR rolsuper)) THEN
+    RETURN;
+  ELSIF pg_catalog.to_regrole('rds_replication') IS NULL THEN
+    EXECUTE pg_catalog.format('ALTER ROLE %I REPLICATION', login);
+  ELSIF NOT pg_catalog.pg_has_role(login, 'rds_replication', 'USAGE') THEN
+    EXECUTE pg_catalog.format('GRANT rds_replication TO %I', login);
+  END IF;
+END
+$setup$;
 {messages}
 -- Last, so that the script can be repeated after an error. If the publication exists, keep it: dropping it loses events.
 CREATE PUBLICATION {publication}{for_tables}

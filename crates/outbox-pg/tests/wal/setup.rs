@@ -1,0 +1,66 @@
+//! Servers with restricted administrators, database defaults and changes of ownership.
+
+use outbox_pg::operator::Operator;
+use outbox_pg::wal::Start;
+use sqlx::Executor as _;
+
+use crate::fixture::{Fixture, TABLE, insert, logical};
+
+#[tokio::test]
+async fn setup_script_runs_without_a_superuser() {
+    let roles = "CREATE ROLE app; CREATE ROLE ready REPLICATION; CREATE ROLE managed;
+        GRANT CREATE ON DATABASE postgres TO app; GRANT USAGE ON SCHEMA outbox TO app;
+        ALTER TABLE outboxevent OWNER TO app; ALTER TABLE outbox.capture_position OWNER TO app";
+    let Some(mut pg) = Fixture::with(logical(), &format!("{TABLE}; {roles}")).await else { return };
+    for (login, preparation) in [
+        ("ready", "SELECT"),
+        ("managed", "CREATE ROLE rds_replication; GRANT rds_replication TO app WITH ADMIN OPTION"),
+    ] {
+        pg.sql(preparation).await;
+        pg.config = pg.config.with_url(format!("postgres://{login}@127.0.0.1/postgres"));
+        pg.session(&format!("SET ROLE app; {}", pg.admin().setup_sql().unwrap())).await;
+        pg.sql("DROP PUBLICATION app").await;
+    }
+    assert_eq!(pg.sql("SELECT pg_has_role('managed', 'rds_replication', 'USAGE')").await, "t");
+}
+
+#[tokio::test]
+async fn transaction_timeout_does_not_end_a_backfill() {
+    let Some(mut pg) = Fixture::with(logical(), &format!("{TABLE}; {}", insert("old"))).await else { return };
+    if pg.server.binaries().major < 17 {
+        return;
+    }
+    pg.config.batch_size = 1;
+    pg.publish().await;
+    pg.sql("ALTER DATABASE postgres SET transaction_timeout = '2s'").await;
+    let (admin, operator) = (pg.admin(), Operator::default());
+    let mut lock = pg.session("SET transaction_timeout = 0; BEGIN; LOCK outbox.events IN SHARE MODE").await;
+
+    // The lock keeps the transactions of both connections open beyond the timeout.
+    let start = Start::Backfill { order_by: "type".to_owned(), since: None };
+    let (copied, ()) = tokio::join!(admin.init(&start, &operator, drop), async {
+        pg.until("pg_stat_activity WHERE wait_event = 'relation' AND xact_start < now() - interval '2.5 s'").await;
+        lock.execute("COMMIT").await.unwrap();
+    });
+    assert_eq!(copied, Ok(Some(1)));
+}
+
+#[tokio::test]
+async fn change_of_owner_is_not_a_gap() {
+    let ddl = format!("{TABLE}; CREATE ROLE first; CREATE ROLE second; ALTER TABLE outboxevent OWNER TO second");
+    let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
+    pg.init().await;
+    for change in [
+        "ALTER PUBLICATION app OWNER TO first",
+        "REASSIGN OWNED BY first TO second",
+        "REASSIGN OWNED BY second TO postgres",
+    ] {
+        pg.sql(change).await;
+        assert_eq!(pg.admin().status().await.unwrap().gap_reason, None, "{change}");
+    }
+    let capture = pg.capture();
+    pg.sql(&insert("a")).await;
+    pg.expect("a").await;
+    pg.sql("ALTER PUBLICATION app SET (publish = 'insert')").await;
+    capture.halts_with("publication or one of its tables changed").await;
+}
