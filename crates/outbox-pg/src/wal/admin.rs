@@ -9,7 +9,7 @@ use sqlx::{PgConnection, Postgres, Transaction};
 use tokio::time::sleep;
 
 use super::backfill::Backfill;
-use super::checks::{findings, require_no_errors};
+use super::checks::{self, Purpose, Report};
 use super::config::{CaptureConfig, TableMapping};
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, Result};
@@ -113,7 +113,7 @@ impl CaptureAdmin {
     pub async fn check(&self) -> Result<Vec<Finding>, CaptureError> {
         self.config.validate()?;
         let (mut conn, source) = (self.endpoints.database().await?, self.endpoints.source().await?);
-        let mut found = findings(&mut conn, &self.schema, &self.config, &source.sender, Severity::Error).await?;
+        let mut found = self.report(&mut conn, &source, Purpose::Setup).await?.findings;
         let state = self.observe(&mut conn).await.and_then(|observed| {
             observed.require_server(&source.sender)?;
             observed.stored.require_config(&self.config)?;
@@ -152,7 +152,7 @@ impl CaptureAdmin {
             let problem = "exists and was not created for this outbox; choose another capture.slot";
             return Err(CaptureError::refused(format!("replication slot {:?} {problem}", config.slot)));
         }
-        for warning in require_no_errors(findings(&mut conn, schema, config, &source.sender, Severity::Error).await?)? {
+        for warning in self.report(&mut conn, &source, Purpose::Setup).await?.require_no_errors()? {
             progress(InitProgress::Warning(warning));
         }
         let mut backfill = None;
@@ -232,7 +232,8 @@ impl CaptureAdmin {
             return before.stored.require_on();
         }
         before.stored.require_slot(&config.slot)?;
-        require_no_errors(findings(&mut conn, schema, config, &source.sender, Severity::Warning).await?)?;
+        let purpose = if may_discard { Purpose::Stream } else { Purpose::Resume };
+        self.report(&mut conn, &source, purpose).await?.require_no_errors()?;
         // Before version 18, decoding fails at any change from a period without the publication.
         if before.slot_position().is_none() || (source.sender.major_version < 18 && before.publication_was_replaced()) {
             if before.slot_position().is_some() && !may_discard {
@@ -290,6 +291,10 @@ impl CaptureAdmin {
 
     async fn observe(&self, conn: &mut PgConnection) -> Result<Observed> {
         Observed::load(conn, &self.schema, None).await
+    }
+
+    async fn report(&self, conn: &mut PgConnection, source: &Source, purpose: Purpose) -> Result<Report> {
+        checks::run(conn, &self.schema, &self.config, &source.sender.application_name, purpose).await
     }
 
     /// A row in state `off` for the current configuration, server and publication.

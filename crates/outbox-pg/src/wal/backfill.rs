@@ -42,7 +42,7 @@ impl Backfill<'_> {
         let mut batch = Batch::default();
         for table in &self.config.tables {
             let description = source.connection.start_query(&self.select(table, "ALL")).await?;
-            let mapper = RowMapper::new(table, &response::columns(&description)?)?;
+            let mapper = RowMapper::new(table, &response::columns(&description)?, false)?;
             while let Some(row) = source.connection.next_row().await? {
                 origin.position.done += 1;
                 mapper.map(&response::values(&row)?, origin, &mut batch)?;

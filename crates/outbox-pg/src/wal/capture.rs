@@ -8,16 +8,16 @@ use sqlx::PgConnection;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
-use super::checks;
+use super::checks::{self, Purpose};
 use super::config::CaptureConfig;
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within};
 use super::health::CaptureHealth;
-use super::position::{Checkpoint, Position};
+use super::position::{Checkpoint, Lsn, Position};
 use super::state::{CaptureState, Observed, Stored, lock_row};
 use super::stream::Reader;
 use super::writer::Writer;
-use crate::admin::check::{Finding, Severity};
+use crate::admin::check::Finding;
 use crate::db::config::PgConfig;
 use crate::db::schema::SchemaName;
 
@@ -111,8 +111,10 @@ impl Capture {
         if let Some(gap) = observed.gap(Some(&source.sender)) {
             return Err(CaptureError::gap(&gap.reason));
         }
-        let findings = checks::findings(conn, schema, config, &source.sender, Severity::Warning).await?;
-        let warnings = checks::require_no_errors(findings)?;
+        let report = checks::run(conn, schema, config, &source.sender.application_name, Purpose::Stream).await?;
+        // If every mapped column exists now, an earlier row that lacks one was written before it was added.
+        let columns_added_by = if report.lacks_column { Lsn::default() } else { observed.flushed };
+        let warnings = report.require_no_errors()?;
         for warning in warnings.iter().filter(|warning| !self.warnings.contains(warning)) {
             tracing::warn!("{}", warning.text);
         }
@@ -134,7 +136,7 @@ impl Capture {
         let ((submit, submitted), (confirm, confirmed)) = (mpsc::channel(1), mpsc::channel(1));
         let result = tokio::select! {
             result = writer.run(submitted, &confirm) => result,
-            Err(error) = Reader::new(source.connection, config, start).run(&submit, confirmed) => Err(error),
+            Err(error) = Reader::new(source.connection, config, start, columns_added_by).run(&submit, confirmed) => Err(error),
         };
         if result.as_ref().is_err_and(|error| error.kind() == CaptureErrorKind::Refused) {
             health.stuck_at(writer.position());

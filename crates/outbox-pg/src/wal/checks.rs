@@ -4,39 +4,86 @@ use sqlx::PgConnection;
 
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
-use super::source::Sender;
 use crate::admin::check::{Finding, Severity};
 use crate::db::schema::SchemaName;
 use crate::db::session::looking;
 
-/// Returns all findings, errors first.
-///
-/// `mismatch` is the severity of differences between the mappings and the current tables. A running capture tolerates
-/// them, because the stream can still contain rows from before a rename.
-pub(super) async fn findings(
+/// The reason for a check, which decides whether a finding is an error.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    /// Everything must match.
+    Setup,
+    /// Capture must be able to copy the next row that is written.
+    Resume,
+    /// Like `Resume`, from a login that need not be the relay's.
+    Status,
+    /// The mappings may differ from the current tables, because the stream can contain rows from before a rename.
+    Stream,
+}
+
+impl Purpose {
+    fn severity(self, level: &str) -> Severity {
+        let is_error = match level {
+            "warning" => false,
+            "setup" => self == Self::Setup,
+            "mismatch" | "column" => self != Self::Stream,
+            "privilege" => self != Self::Status,
+            _ => true,
+        };
+        if is_error { Severity::Error } else { Severity::Warning }
+    }
+}
+
+pub(super) struct Report {
+    /// Errors come first.
+    pub(super) findings: Vec<Finding>,
+    /// Whether a mapped column is missing from its table.
+    pub(super) lacks_column: bool,
+}
+
+impl Report {
+    /// Fails if any finding is an error. Otherwise returns the warnings.
+    pub(super) fn require_no_errors(self) -> Result<Vec<Finding>> {
+        let errors = self.findings.iter().filter(|finding| finding.severity == Severity::Error);
+        let errors: Vec<&str> = errors.map(|finding| finding.text.as_str()).collect();
+        if errors.is_empty() { Ok(self.findings) } else { Err(CaptureError::refused(errors.join(". "))) }
+    }
+}
+
+/// Runs all checks. `application_name` is that of the replication connection.
+pub(super) async fn run(
     conn: &mut PgConnection,
     schema: &SchemaName,
     config: &CaptureConfig,
-    sender: &Sender,
-    mismatch: Severity,
-) -> Result<Vec<Finding>> {
-    let (mut tables, mut columns, mut is_time) = (Vec::new(), Vec::new(), Vec::new());
+    application_name: &str,
+    purpose: Purpose,
+) -> Result<Report> {
+    let (mut tables, mut columns, mut is_time, mut fields) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     for table in &config.tables {
         for column in table.columns() {
             tables.push(table.name.as_str());
             columns.push(column.as_str());
             is_time.push(table.created_at.as_ref() == Some(column));
+            let is_headers = table.headers.as_ref() == Some(column);
+            fields.push(if *column == table.payload {
+                "payload"
+            } else if is_headers {
+                "headers"
+            } else {
+                ""
+            });
         }
     }
     let query = sqlx::query_as(include_str!("sql/checks.sql"))
         .persistent(false)
         .bind(schema.as_str())
         .bind(&config.slot)
-        .bind(&sender.application_name)
+        .bind(application_name)
         .bind(config.message_prefix.is_some() && !config.public_messages)
         .bind(tables)
         .bind(columns)
-        .bind(is_time);
+        .bind(is_time)
+        .bind(fields);
     let rows: Vec<(String, String)> = within(CALL_TIMEOUT, async {
         let mut transaction = looking(conn).await?;
         let rows = query.fetch_all(&mut *transaction).await?;
@@ -44,20 +91,12 @@ pub(super) async fn findings(
         Ok(rows)
     })
     .await?;
-    let finding = |(level, text): (String, String)| {
-        let severity = match level.as_str() {
-            "warning" => Severity::Warning,
-            "mismatch" => mismatch,
-            _ => Severity::Error,
-        };
-        Finding { severity, text: text.replace(char::is_control, " ") }
+    let lacks_column = rows.iter().any(|(level, _)| level == "column");
+    let finding = |(level, text): (String, String)| Finding {
+        severity: purpose.severity(&level),
+        text: text.replace(char::is_control, " "),
     };
-    Ok(rows.into_iter().map(finding).collect())
-}
-
-/// Fails if any finding is an error. Otherwise returns the warnings.
-pub(super) fn require_no_errors(findings: Vec<Finding>) -> Result<Vec<Finding>> {
-    let errors = findings.iter().filter(|finding| finding.severity == Severity::Error);
-    let errors: Vec<&str> = errors.map(|finding| finding.text.as_str()).collect();
-    if errors.is_empty() { Ok(findings) } else { Err(CaptureError::refused(errors.join(". "))) }
+    let mut findings: Vec<Finding> = rows.into_iter().map(finding).collect();
+    findings.sort_by_key(|finding| finding.severity != Severity::Error);
+    Ok(Report { findings, lacks_column })
 }

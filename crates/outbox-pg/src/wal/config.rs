@@ -164,7 +164,7 @@ pub struct TableMapping {
     pub created_at: Option<String>,
     /// A column with a JSON object of headers. Default `None`.
     pub headers: Option<String>,
-    /// A column with the content type of payloads that are not JSON. Default `None`.
+    /// A column with the content type to publish. NULL or empty infers it from the payload. Default `None`.
     pub content_type: Option<String>,
     /// Additional headers, from header name to column. NULL values are omitted. Default: none.
     pub header_columns: BTreeMap<String, String>,

@@ -1,13 +1,13 @@
 //! Turns stream records into events and tracks the position. Performs no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::batch::{Batch, Origin};
 use super::config::CaptureConfig;
 use super::error::{CaptureError, Result};
-use super::mapping::{BYTEA_OID, RowMapper};
+use super::mapping::{RowMapper, converted_type};
 use super::message;
-use super::position::Position;
+use super::position::{Lsn, Position};
 use super::protocol::pgoutput::Record;
 use super::protocol::response::Column;
 
@@ -18,15 +18,18 @@ pub(super) struct Decoder<'c> {
     transaction: Option<Origin>,
     /// A mapping error is raised only by a row that is not yet copied, since older rows may need an older mapping.
     relations: BTreeMap<u32, Result<RowMapper<'c>>>,
-    bytea_domains: BTreeSet<u32>,
+    /// The base types of domains. A backfill gets the same ones from the server.
+    base_types: BTreeMap<u32, u32>,
+    /// Rows that committed before this position may lack optional columns.
+    columns_added_by: Lsn,
     ignored_messages: u64,
 }
 
 impl<'c> Decoder<'c> {
     /// Skips everything up to and including `position`.
-    pub(super) fn new(config: &'c CaptureConfig, position: Position) -> Self {
-        let (relations, bytea_domains) = (BTreeMap::new(), BTreeSet::new());
-        Self { config, position, transaction: None, relations, bytea_domains, ignored_messages: 0 }
+    pub(super) fn new(config: &'c CaptureConfig, position: Position, columns_added_by: Lsn) -> Self {
+        let (relations, base_types) = (BTreeMap::new(), BTreeMap::new());
+        Self { config, position, transaction: None, relations, base_types, columns_added_by, ignored_messages: 0 }
     }
 
     /// Every event up to here has been added to a batch.
@@ -49,8 +52,8 @@ impl<'c> Decoder<'c> {
                 self.transaction.take().ok_or_else(|| CaptureError::protocol("commit outside a transaction"))?;
                 self.advance(Position::at(end_lsn));
             }
-            Record::Type { oid, schema: "", name: "bytea" } => {
-                self.bytea_domains.insert(oid);
+            Record::Type { oid, schema: "", name } => {
+                self.base_types.extend(converted_type(name).map(|base| (oid, base)));
             }
             Record::Relation { oid, schema, table, columns } => {
                 self.relations.insert(oid, self.mapper(&format!("{schema}.{table}"), columns));
@@ -98,9 +101,10 @@ impl<'c> Decoder<'c> {
         let unmapped =
             || CaptureError::refused(format!("table {name} is published but not mapped; add a capture.table"));
         let table = self.config.tables.iter().find(|table| table.name == name).ok_or_else(unmapped)?;
-        for column in columns.iter_mut().filter(|column| self.bytea_domains.contains(&column.type_oid)) {
-            column.type_oid = BYTEA_OID;
+        for column in &mut columns {
+            column.type_oid = self.base_types.get(&column.type_oid).copied().unwrap_or(column.type_oid);
         }
-        RowMapper::new(table, &columns)
+        let is_older = self.transaction.is_some_and(|origin| origin.position.lsn < self.columns_added_by);
+        RowMapper::new(table, &columns, is_older)
     }
 }

@@ -4,7 +4,7 @@ use super::batch::{Batch, Origin};
 use super::config::{CaptureConfig, TableMapping};
 use super::decoder::Decoder;
 use super::error::Result;
-use super::position::Position;
+use super::position::{Lsn, Position};
 use super::protocol::frame::{COPY_DATA, Framer};
 use super::protocol::{pgoutput, response};
 
@@ -35,7 +35,7 @@ pub fn message(content: &[u8]) {
 fn decode(input: &[u8], chunk_size: usize, start: Position, batch: &mut Batch) -> Result<Position> {
     let table = TableMapping::new("public.outboxevent").with_headers("headers").with_tombstone_on_null(true);
     let (config, prefix) = (CaptureConfig::new("fuzz").with_table(table), Some("outbox"));
-    let (mut framer, mut decoder) = (Framer::default(), Decoder::new(&config, start));
+    let (mut framer, mut decoder) = (Framer::default(), Decoder::new(&config, start, Lsn::default()));
     for chunk in input.chunks(chunk_size) {
         framer.input().extend_from_slice(chunk);
         while let Some(frame) = framer.next(prefix)? {

@@ -10,7 +10,7 @@ use super::config::TableMapping;
 use super::error::{CaptureError, Result};
 use super::protocol::response::Column;
 
-pub(super) const BYTEA_OID: u32 = 17;
+const BYTEA_OID: u32 = 17;
 const BOOL_OID: u32 = 16;
 const JSON_OID: u32 = 114;
 const JSONB_OID: u32 = 3802;
@@ -18,6 +18,17 @@ const JSONB_OID: u32 = 3802;
 /// Carries a source ID that differs from the event ID.
 const ID_HEADER: &str = "outbox-id";
 const NULL_PAYLOAD_HEADER: &str = "outbox-null-payload";
+
+/// The OID of a built-in type whose text is converted.
+pub(super) fn converted_type(name: &str) -> Option<u32> {
+    match name {
+        "bytea" => Some(BYTEA_OID),
+        "bool" => Some(BOOL_OID),
+        "json" => Some(JSON_OID),
+        "jsonb" => Some(JSONB_OID),
+        _ => None,
+    }
+}
 
 /// A [`TableMapping`] resolved to column indexes for one version of the table.
 pub(super) struct RowMapper<'c> {
@@ -36,25 +47,30 @@ pub(super) struct RowMapper<'c> {
 }
 
 impl<'c> RowMapper<'c> {
-    pub(super) fn new(table: &'c TableMapping, columns: &[Column<'_>]) -> Result<Self> {
-        let find = |name: &String| {
-            columns.iter().position(|column| column.name == name).ok_or_else(|| {
+    /// With `is_older`, optional columns that the rows lack are read as NULL.
+    pub(super) fn new(table: &'c TableMapping, columns: &[Column<'_>], is_older: bool) -> Result<Self> {
+        let index_of = |name: &str| columns.iter().position(|column| column.name == name);
+        let find = |name: &str| {
+            index_of(name).ok_or_else(|| {
                 let table = &table.name;
                 CaptureError::refused(format!("a row of {table} has no column {name:?}; update its capture.table"))
             })
         };
-        let labelled = |(label, column): (&'c String, &'c String)| Ok((label.as_str(), find(column)?));
+        if !is_older {
+            table.columns().try_for_each(|name| find(name).map(drop))?;
+        }
+        let labelled = |(label, column): (&'c String, &'c String)| Some((label.as_str(), index_of(column)?));
         Ok(Self {
             table,
             types: columns.iter().map(|column| column.type_oid).collect(),
-            mapped: table.columns().map(|name| labelled((name, name))).collect::<Result<_>>()?,
+            mapped: table.columns().filter_map(|name| labelled((name, name))).collect(),
             event_id: find(&table.event_id)?,
             names: [find(&table.aggregate_type)?, find(&table.aggregate_id)?, find(&table.event_type)?],
             payload: find(&table.payload)?,
-            created_at: table.created_at.as_ref().map(find).transpose()?,
-            headers: table.headers.as_ref().map(find).transpose()?,
-            content_type: table.content_type.as_ref().map(find).transpose()?,
-            header_columns: table.header_columns.iter().map(labelled).collect::<Result<_>>()?,
+            created_at: table.created_at.as_deref().and_then(index_of),
+            headers: table.headers.as_deref().and_then(index_of),
+            content_type: table.content_type.as_deref().and_then(index_of),
+            header_columns: table.header_columns.iter().filter_map(labelled).collect(),
         })
     }
 
@@ -73,7 +89,7 @@ impl<'c> RowMapper<'c> {
             origin,
             id: id.unwrap_or_else(|| origin.event_id()),
             names: self.names.map(|index| row[index]),
-            content_type: self.content_type.and_then(|index| row[index]),
+            content_type: self.content_type.and_then(|index| row[index]).filter(|text| !text.is_empty()),
             created_at: self.created_at.and_then(|index| row[index]),
             ..Event::default()
         };
@@ -88,14 +104,18 @@ impl<'c> RowMapper<'c> {
         let headers = self.headers(event.id, row)?;
         let decoded;
         let mut event = Event { headers: headers.as_deref(), ..event };
+        // The JSON column of `events` is always published as application/json.
+        let may_be_json = event.content_type.is_none_or(|text| text == "application/json");
         match (row[self.payload], self.types[self.payload]) {
             (None, _) => event.payload = Some("null"),
-            (Some(json), JSON_OID | JSONB_OID) => event.payload = Some(json),
+            (Some(json), JSON_OID | JSONB_OID) if may_be_json => event.payload = Some(json),
             (Some(hex), BYTEA_OID) => {
                 decoded = decode_bytea(hex).ok_or("payload is not in bytea hex format")?;
                 event.payload_bytes = Some(&decoded);
             }
-            (Some(text), _) if serde_json::from_str::<IgnoredAny>(text).is_ok() => event.payload = Some(text),
+            (Some(text), _) if may_be_json && serde_json::from_str::<IgnoredAny>(text).is_ok() => {
+                event.payload = Some(text)
+            }
             (Some(text), _) => {
                 event.payload_bytes = Some(text.as_bytes());
                 event.content_type.get_or_insert("text/plain; charset=utf-8");
@@ -109,7 +129,8 @@ impl<'c> RowMapper<'c> {
     /// Returns the headers as JSON. Does not allocate if there are none.
     fn headers(&self, id: Uuid, row: &[Option<&str>]) -> Result<Option<String>, String> {
         let source_id = row[self.event_id].ok_or("event_id is NULL")?;
-        let stored = self.headers.and_then(|index| row[index]).map(|json| outbox_core::parse_headers(json.as_bytes()));
+        let stored = self.headers.and_then(|index| row[index]).filter(|json| !json.trim_ascii().is_empty());
+        let stored = stored.map(|json| outbox_core::parse_headers(json.as_bytes()));
         let stored = stored.transpose().map_err(|error| error.to_string())?.unwrap_or_default();
         let mut headers = BTreeMap::new();
         headers.extend(stored.iter().map(|(name, value)| (name.as_str(), value.as_str())));

@@ -40,11 +40,16 @@ pub(super) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    pub(super) fn new(connection: Connection, config: &'a CaptureConfig, start: Checkpoint) -> Self {
+    pub(super) fn new(
+        connection: Connection,
+        config: &'a CaptureConfig,
+        start: Checkpoint,
+        columns_added_by: Lsn,
+    ) -> Self {
         Self {
             connection,
             config,
-            decoder: Decoder::new(config, start.position),
+            decoder: Decoder::new(config, start.position, columns_added_by),
             filling: Batch::default(),
             spare: Some(Batch::default()),
             submitted: start.position,

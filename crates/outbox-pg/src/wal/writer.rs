@@ -10,14 +10,13 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::Batch;
-use super::checks;
+use super::checks::{self, Purpose};
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
 use super::health::CaptureHealth;
 use super::position::{Checkpoint, Lsn, Position};
 use super::source::Sender;
 use super::state::{Observed, begin_sql};
-use crate::admin::check::Severity;
 use crate::db::schema::SchemaName;
 
 /// The publication and the settings are checked every `idle_checkpoint`, within these limits.
@@ -91,8 +90,8 @@ impl<'a> Writer<'a> {
         if let Some(gap) = observed.gap(Some(self.sender)) {
             return Err(CaptureError::gap(&gap.reason));
         }
-        let findings = checks::findings(self.conn, self.schema, self.config, self.sender, Severity::Warning).await?;
-        checks::require_no_errors(findings)?;
+        let report = checks::run(self.conn, self.schema, self.config, &self.sender.application_name, Purpose::Stream);
+        report.await?.require_no_errors()?;
         self.next_check = Instant::now() + self.config.idle_checkpoint.clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1);
         Ok(())
     }

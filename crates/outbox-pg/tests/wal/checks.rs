@@ -103,3 +103,21 @@ async fn capture_refuses_another_slot_or_prefix_and_rechecks_settings() {
     capture.halts_with("every database user").await;
     pg.until_slot_is_free().await;
 }
+
+#[tokio::test]
+async fn init_refuses_column_types_that_cannot_be_converted() {
+    let ddl = format!(
+        "{TABLE}; CREATE DOMAIN large AS oid; CREATE DOMAIN larger AS large;
+         ALTER TABLE outboxevent ADD object oid, ADD nested larger, ADD bytes bytea, ADD pairs text[]"
+    );
+    let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
+    pg.publish().await;
+    for column in ["bytes", "pairs"] {
+        pg.config.tables[0].headers = Some(column.to_owned());
+        refuses(&pg, "is mapped to headers but has type").await;
+    }
+    for column in ["object", "nested"] {
+        pg.config.tables[0].payload = column.to_owned();
+        refuses(&pg, "refers to a large object").await;
+    }
+}

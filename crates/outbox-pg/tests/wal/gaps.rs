@@ -1,6 +1,6 @@
 //! Changes that can lose events halt capture until an operator accepts them.
 
-use outbox_pg::wal::{CaptureErrorKind, CaptureState};
+use outbox_pg::wal::{CaptureErrorKind, CaptureState, TableMapping};
 
 use crate::fixture::{Fixture, TABLE, insert, logical};
 
@@ -99,7 +99,7 @@ async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition
 
 #[tokio::test]
 async fn accept_refuses_tables_that_would_not_be_captured() {
-    let Some(pg) = Fixture::initialized().await else { return };
+    let Some(mut pg) = Fixture::initialized().await else { return };
     for (change, table) in [
         (&*format!("DROP TABLE outboxevent; {TABLE}"), "outboxevent"),
         ("CREATE TABLE child () INHERITS (outboxevent)", "child"),
@@ -108,6 +108,9 @@ async fn accept_refuses_tables_that_would_not_be_captured() {
         let error = pg.admin().accept(&Default::default()).await.unwrap_err().to_string();
         assert!(error.contains(table) && error.contains("not in publication app"), "{error}");
         pg.sql(&format!("ALTER PUBLICATION app ADD TABLE {table}")).await;
+        if table == "child" {
+            pg.config.tables.push(TableMapping::new("public.child"));
+        }
         pg.accept().await;
     }
 }

@@ -1,6 +1,7 @@
 //! Which rows and messages become events, in which order and with which values.
 
-use outbox_pg::wal::TableMapping;
+use outbox_pg::operator::Operator;
+use outbox_pg::wal::{Start, TableMapping};
 use sqlx::Executor as _;
 
 use crate::fixture::{Fixture, TABLE, eventually, insert, logical};
@@ -173,11 +174,54 @@ async fn added_table_halts_until_it_is_mapped() {
     let Some(mut pg) = Fixture::initialized().await else { return };
     pg.sql("CREATE TABLE second (LIKE outboxevent INCLUDING ALL); ALTER PUBLICATION app ADD TABLE second").await;
     pg.sql(&format!("{} INSERT INTO second (type) VALUES ('b'); {}", insert("a"), insert("c"))).await;
-    pg.accept().await;
+    let error = pg.admin().accept(&Operator::default()).await.unwrap_err().to_string();
+    assert!(error.contains("public.second is published but not mapped"), "{error}");
+    pg.admin().force_accept(&Operator::default()).await.unwrap();
     pg.capture().halts_with("public.second is published but not mapped").await;
     assert_eq!(pg.event_types().await, "a");
 
     pg.config.tables.push(TableMapping::new("public.second"));
     let _capture = pg.capture();
     pg.expect("a b c").await;
+}
+
+#[tokio::test]
+async fn header_column_is_omitted_only_for_rows_older_than_it() {
+    let Some(mut pg) = Fixture::initialized().await else { return };
+    pg.sql(&insert("older")).await;
+    pg.sql(&format!("ALTER TABLE outboxevent ADD tenant text DEFAULT 'a'; {}", insert("newer"))).await;
+    pg.config.tables = vec![TableMapping::new("public.outboxevent").with_header_column("tenant", "tenant")];
+    let capture = pg.capture();
+    pg.expect("older newer").await;
+    assert_eq!(pg.sql("SELECT headers ->> 'tenant' FROM outbox.events ORDER BY id").await, "\na");
+
+    pg.sql(&format!("ALTER TABLE outboxevent RENAME tenant TO customer; {}", insert("renamed"))).await;
+    capture.halts_with("has no column \"tenant\"").await;
+    drop(capture);
+    pg.capture().halts_with("has no column \"tenant\"").await;
+    assert_eq!(pg.event_types().await, "older newer");
+}
+
+#[tokio::test]
+async fn backfill_and_stream_agree_on_domains_blank_headers_and_content_types() {
+    let ddl = "CREATE DOMAIN flag AS boolean; CREATE DOMAIN document AS json;
+        CREATE TABLE t (id uuid DEFAULT gen_random_uuid(), n serial, aggregatetype text DEFAULT 'o',
+                        aggregateid text DEFAULT '1', type text, payload document, mime text, h text, urgent flag)";
+    let rows = "INSERT INTO t (type, payload, mime, h, urgent) VALUES
+        ('vendor', '{}', 'application/vnd.masstransit+json', '', true), ('csv', '7', 'text/csv', ' ', false),
+        ('json', '7', 'application/json', NULL, NULL), ('empty', '7', '', NULL, NULL)";
+    let Some(mut pg) = Fixture::with(logical(), &format!("{ddl}; {rows}")).await else { return };
+    let table = TableMapping::new("public.t").with_content_type("mime").with_headers("h");
+    pg.config.tables = vec![table.with_header_column("urgent", "urgent")];
+    pg.publish().await;
+    let start = Start::Backfill { order_by: "n".to_owned(), since: None };
+    assert_eq!(pg.admin().init(&start, &Operator::default(), drop).await, Ok(Some(4)));
+    let _capture = pg.capture();
+    pg.sql(rows).await;
+    pg.caught_up().await;
+
+    let copied = "SELECT payload, convert_from(payload_bytes, 'UTF8'), content_type, headers ->> 'urgent'
+                    FROM outbox.events ORDER BY id";
+    let expected = "|{}|application/vnd.masstransit+json|true\n|7|text/csv|false\n7||application/json|\n7|||";
+    assert_eq!(pg.sql(copied).await, [expected, expected].join("\n"));
 }

@@ -1,5 +1,6 @@
--- Called by: checks::findings. One row per finding. $1 outbox schema, $2 publication, $3 application name of the replication
+-- Called by: checks::run. One row per finding. $1 outbox schema, $2 publication, $3 application name of the replication
 -- connection, $4 whether messages must be restricted. Per mapped column: $5 table, $6 name, $7 whether it is created_at.
+-- $8 its role: payload, headers or empty. Purpose::severity interprets the levels.
 -- to_jsonb and pg_depend cover features that version 14 lacks. Index: catalogs only. Locks: none on source tables.
 WITH RECURSIVE publication AS (
   SELECT * FROM pg_publication WHERE pubname = $2
@@ -13,8 +14,13 @@ WITH RECURSIVE publication AS (
   UNION
   SELECT i.inhrelid FROM pg_inherits AS i JOIN tree ON i.inhparent = tree.oid
 ), mapped AS (
-  SELECT w.*, m.oid, a.attnum, a.attgenerated, (SELECT typcategory FROM pg_type WHERE oid = a.atttypid) AS category
-    FROM unnest($5::text[], $6::text[], $7::boolean[]) AS w (name, col, is_time)
+  SELECT w.*, m.oid, a.attnum, a.attgenerated, (SELECT typcategory FROM pg_type WHERE oid = a.atttypid) AS category,
+         (WITH RECURSIVE chain AS (
+            SELECT oid, typbasetype FROM pg_type WHERE oid = a.atttypid
+            UNION ALL
+            SELECT t.oid, t.typbasetype FROM pg_type AS t JOIN chain ON t.oid = chain.typbasetype
+          ) SELECT oid::regtype FROM chain WHERE typbasetype = 0) AS base_type
+    FROM unnest($5::text[], $6::text[], $7::boolean[], $8::text[]) AS w (name, col, is_time, field)
     LEFT JOIN member AS m ON m.name = w.name
     LEFT JOIN pg_attribute AS a ON a.attrelid = m.oid AND a.attname = w.col AND a.attnum > 0
 )
@@ -34,7 +40,7 @@ SELECT 'error', 'every database user can write events with pg_logical_emit_messa
   FROM pg_proc
  WHERE $4 AND proname = 'pg_logical_emit_message' AND has_function_privilege('public', oid, 'EXECUTE')
 UNION
-SELECT 'error', format('capture lacks a privilege: GRANT SELECT, UPDATE ON %I.capture_position TO %I', n.nspname, current_user)
+SELECT 'privilege', format('capture lacks a privilege: GRANT SELECT, UPDATE ON %I.capture_position TO %I', n.nspname, current_user)
   FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
  WHERE n.nspname = $1 AND c.relname = 'capture_position'
    AND NOT (has_table_privilege(c.oid, 'SELECT') AND has_table_privilege(c.oid, 'UPDATE'))
@@ -65,6 +71,14 @@ UNION
 SELECT 'error', format('column %I of %s is mapped to created_at but is neither a timestamp nor text', col, name)
   FROM mapped WHERE is_time AND category NOT IN ('D', 'S')
 UNION
+SELECT 'error', format('column %I of %s refers to a large object, whose content capture cannot read; store the payload as '
+                       'json, jsonb, text or bytea', col, name)
+  FROM mapped WHERE field = 'payload' AND base_type = 'oid'::regtype
+UNION
+SELECT 'setup', format('column %I of %s is mapped to headers but has type %s; use json, jsonb or text, or header_columns',
+                       col, name, base_type)
+  FROM mapped WHERE field = 'headers' AND category <> 'S' AND base_type NOT IN ('json'::regtype, 'jsonb'::regtype)
+UNION
 SELECT 'error', format('table %s inherits from a captured table but is not in publication %I', oid::regclass, $2)
   FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND NOT relispartition AND oid NOT IN (SELECT oid FROM member)
 UNION
@@ -73,14 +87,14 @@ SELECT 'error', format('table %s is mapped but not in publication %I, so its row
   FROM mapped AS w, pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
  WHERE w.oid IS NULL AND n.nspname || '.' || c.relname = w.name AND c.relkind IN ('r', 'p') AND EXISTS (TABLE publication)
 UNION
-SELECT 'mismatch', format('table %s is mapped but does not exist', name)
+SELECT 'setup', format('table %s is mapped but does not exist', name)
   FROM mapped
  WHERE oid IS NULL AND NOT EXISTS (SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
                                     WHERE n.nspname || '.' || c.relname = name AND c.relkind IN ('r', 'p'))
 UNION
 SELECT 'mismatch', format('table %s is published but not mapped; add a capture.table', name) FROM member WHERE name <> ALL ($5)
 UNION
-SELECT 'mismatch', format('table %s has no column %I; update its capture.table', name, col)
+SELECT 'column', format('table %s has no column %I; update its capture.table', name, col)
   FROM mapped WHERE oid IS NOT NULL AND attnum IS NULL
 UNION
 SELECT 'warning', CASE size WHEN '-1' THEN 'max_slot_wal_keep_size is unlimited: WAL can fill the disk while capture is stopped'
