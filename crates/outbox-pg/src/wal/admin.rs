@@ -13,9 +13,10 @@ use super::checks::{self, Purpose, Report};
 use super::config::{CaptureConfig, TableMapping};
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, Result};
+use super::gap::Gap;
 use super::position::{Lsn, Position};
 use super::source::Source;
-use super::state::{self, CaptureState, CaptureStatus, Observed, Stored, lock_row};
+use super::state::{CaptureState, CaptureStatus, Observed, Stored, lock_row};
 use crate::admin::check::{Finding, Severity};
 use crate::admin::operator::{Operator, audit};
 use crate::db::config::PgConfig;
@@ -116,19 +117,41 @@ impl CaptureAdmin {
         let mut found = self.report(&mut conn, &source, Purpose::Setup).await?.findings;
         let state = self.observe(&mut conn).await.and_then(|observed| {
             observed.require_server(&source.sender)?;
+            observed.require_no_gap(Some(&source.sender))?;
             observed.stored.require_config(&self.config)?;
-            observed.gap(Some(&source.sender)).map_or(Ok(()), |gap| Err(CaptureError::gap(&gap.reason)))
+            observed.stall().map_or(Ok(()), |stall| Err(CaptureError::unavailable(stall)))
         });
         found.extend(state.err().map(|error| Finding { severity: Severity::Error, text: error.to_string() }));
         Ok(found)
     }
 
-    /// Reads the status.
+    /// Reads the status. If capture is configured, also looks for a [`problem`](CaptureStatus::problem) in the mappings
+    /// and, while no process reads the slot, in the replication connection.
     ///
     /// # Errors
     /// Fails if the connection or the query fails.
     pub async fn status(&self) -> Result<CaptureStatus, CaptureError> {
-        state::status(&mut self.endpoints.database().await?, &self.schema).await
+        let mut conn = self.endpoints.database().await?;
+        let observed = self.observe(&mut conn).await?;
+        let is_on = observed.stored.state == CaptureState::On && observed.gap(None).is_none();
+        let diagnosis =
+            if is_on && self.config.validate().is_ok() { self.diagnose(&mut conn, &observed).await } else { Ok(()) };
+        let mut status = observed.into_status();
+        if let Err(error) = diagnosis {
+            status.problem = Some(error.to_string());
+        }
+        Ok(status)
+    }
+
+    async fn diagnose(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
+        observed.stored.require_config(&self.config)?;
+        checks::run(conn, &self.schema, &self.config, "", Purpose::Status).await?.require_no_errors()?;
+        if observed.slot.is_some_and(|slot| slot.active_pid.is_some()) {
+            return Ok(());
+        }
+        let source = self.endpoints.source().await?;
+        observed.require_server(&source.sender)?;
+        self.report(conn, &source, Purpose::Status).await?.require_no_errors().map(drop)
     }
 
     /// Creates the slot and turns capture on. Returns the number of backfilled rows, or `None` if it was already on.
@@ -193,10 +216,8 @@ impl CaptureAdmin {
         let mut target = None;
         loop {
             let observed = self.observe(&mut conn).await?;
+            observed.require_no_gap(None)?;
             observed.stored.require_on()?;
-            if let Some(gap) = observed.gap(None) {
-                return Err(CaptureError::gap(&gap.reason));
-            }
             // The insert position also covers asynchronous commits that are not yet flushed.
             if observed.stored.position.lsn >= *target.get_or_insert(observed.inserted) {
                 return Ok(());
@@ -210,13 +231,13 @@ impl CaptureAdmin {
     /// Events within a gap are not recovered.
     ///
     /// # Errors
-    /// Fails if capture is off, a check fails, or resuming would discard events that the slot still holds.
+    /// Fails if capture is off, a check fails, the mappings do not match the tables, or the gap involves data loss.
     pub async fn accept(&self, operator: &Operator) -> Result<(), CaptureError> {
         self.resume(operator, false).await
     }
 
-    /// Like [`accept`](Self::accept), but discards uncopied events if that is the only way to resume. Before
-    /// PostgreSQL 18, this is the case after the publication was recreated.
+    /// Like [`accept`](Self::accept), but also accepts data loss and mappings that do not match the tables. Before
+    /// PostgreSQL 18, it discards all uncopied events if the publication was recreated.
     ///
     /// # Errors
     /// Fails if capture is off or a check fails.
@@ -235,14 +256,20 @@ impl CaptureAdmin {
         let purpose = if may_discard { Purpose::Stream } else { Purpose::Resume };
         self.report(&mut conn, &source, purpose).await?.require_no_errors()?;
         // Before version 18, decoding fails at any change from a period without the publication.
-        if before.slot_position().is_none() || (source.sender.major_version < 18 && before.publication_was_replaced()) {
-            if before.slot_position().is_some() && !may_discard {
-                return Err(CaptureError::refused(format!(
-                    "the publication was recreated, so this server needs a new slot and all events after position {} \
-                     would be lost; recover them with a backfill, or pass --force",
-                    before.stored.position.lsn
-                )));
-            }
+        let is_undecodable = source.sender.major_version < 18 && before.publication_was_replaced();
+        let gap_reason = before.gap_reason(Some(&source.sender), None);
+        let loss = gap_reason.as_deref().filter(|reason| Gap::named_in(reason).is_some_and(Gap::is_loss));
+        if let Some(loss) = loss.filter(|_| !may_discard) {
+            let more = if is_undecodable {
+                ". This server needs a new slot, so all uncopied events would be lost"
+            } else {
+                ""
+            };
+            return Err(CaptureError::refused(format!(
+                "{loss}{more}; recover the events with a backfill, or pass --force"
+            )));
+        }
+        if before.slot_position().is_none() || is_undecodable {
             if before.slot.is_some() {
                 source.drop_slot(&config.slot).await?;
             }
@@ -254,11 +281,11 @@ impl CaptureAdmin {
         let current = self.observe(&mut transaction).await?;
         let slot = current.slot_position().ok_or_else(|| CaptureError::unavailable("the slot was lost again"))?;
         let mut position = Position::at(slot);
-        if before.gap(Some(&source.sender)).is_none_or(|gap| gap.position_is_valid) {
+        if before.gap(Some(&source.sender)).is_none_or(Gap::position_is_valid) {
             position = position.max(current.stored.position);
         }
         let row = Stored { state: CaptureState::On, position, ..self.new_row(&source, &before) };
-        self.commit(transaction, "wal accept", operator, &current.stored, &row, 0).await
+        self.commit(transaction, "wal accept", operator, &Stored { gap_reason, ..current.stored }, &row, 0).await
     }
 
     /// Turns capture off and drops the slot, but not the publication. Returns `false` if capture was not set up.

@@ -12,6 +12,7 @@ use super::checks::{self, Purpose};
 use super::config::CaptureConfig;
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within};
+use super::gap::Gap;
 use super::health::CaptureHealth;
 use super::position::{Checkpoint, Lsn, Position};
 use super::state::{CaptureState, Observed, Stored, lock_row};
@@ -55,7 +56,7 @@ impl Capture {
             endpoints: Endpoints::new(database, config)?,
             schema: database.schema.clone(),
             config: config.clone(),
-            health: CaptureHealth::default(),
+            health: CaptureHealth::starting(),
             outage: None,
             warnings: Vec::new(),
         })
@@ -77,9 +78,12 @@ impl Capture {
             let pause = if error.kind() == CaptureErrorKind::Refused { REFUSED_INTERVAL } else { POLL_INTERVAL };
             if error.kind() != CaptureErrorKind::Unavailable {
                 self.health.halt(&error);
-            } else if self.outage.as_ref() != Some(&error) {
-                tracing::warn!(%error, "capture interrupted; reconnecting");
-                self.outage = Some(error);
+            } else {
+                self.health.interrupt(&error);
+                if self.outage.as_ref() != Some(&error) {
+                    tracing::warn!(%error, "capture interrupted; reconnecting");
+                    self.outage = Some(error);
+                }
             }
             sleep(pause).await;
         }
@@ -89,10 +93,15 @@ impl Capture {
         let mut conn = self.endpoints.database().await?;
         loop {
             let observed = Observed::load(&mut conn, &self.schema, None).await?;
-            if let Err(error) = observed.stored.require_config(&self.config) {
+            if observed.stored.state == CaptureState::Gap {
+                Box::pin(self.watch_gap(&mut conn, &observed)).await?;
+            } else if let Err(error) = observed.stored.require_config(&self.config) {
                 self.health.halt(&error);
             } else if observed.slot.is_some_and(|slot| slot.active_pid.is_some()) {
-                self.health.running_at(observed.stored.position);
+                if observed.gap(None).is_none() {
+                    self.health.observe(&observed, self.config.idle_checkpoint);
+                    self.health.running_at(observed.stored.position);
+                }
             } else {
                 match Box::pin(self.acquire(&mut conn, &observed)).await {
                     Err(error) if error.kind() == CaptureErrorKind::Gap => Box::pin(self.record_gap(&mut conn)).await?,
@@ -108,9 +117,7 @@ impl Capture {
         let (schema, config, health) = (&self.schema, &self.config, &self.health);
         let mut source = self.endpoints.source().await?;
         observed.require_server(&source.sender)?;
-        if let Some(gap) = observed.gap(Some(&source.sender)) {
-            return Err(CaptureError::gap(&gap.reason));
-        }
+        observed.require_no_gap(Some(&source.sender))?;
         let report = checks::run(conn, schema, config, &source.sender.application_name, Purpose::Stream).await?;
         // If every mapped column exists now, an earlier row that lacks one was written before it was added.
         let columns_added_by = if report.lacks_column { Lsn::default() } else { observed.flushed };
@@ -144,6 +151,18 @@ impl Capture {
         result
     }
 
+    /// Reports a stored gap. The slot can still be lost during it, which must not hide behind the first reason.
+    async fn watch_gap(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
+        let reason = observed.gap_reason(None, None);
+        self.health.halt(&CaptureError::gap(reason.as_deref().unwrap_or_default()));
+        if reason == observed.stored.gap_reason && observed.slot_position().is_some() {
+            return Ok(());
+        }
+        // The gap remains the reason for the halt.
+        let failed = |error: CaptureError| CaptureError::unavailable(format!("cannot update the gap: {error}"));
+        self.record_gap(conn).await.map_err(failed)
+    }
+
     /// Stores a gap if it is still there under the row lock, then replaces a lost slot so that the loss stops growing.
     async fn record_gap(&self, conn: &mut PgConnection) -> Result<()> {
         let mut source = self.endpoints.source().await?;
@@ -152,16 +171,18 @@ impl Capture {
             let mut transaction = lock_row(conn, &self.schema, CALL_TIMEOUT).await?;
             let observed = Observed::load(&mut transaction, &self.schema, None).await?;
             observed.require_server(&source.sender)?;
-            observed.stored.require_config(&self.config)?;
-            let Some(gap) = observed.gap(Some(&source.sender)) else {
+            observed.stored.require_slot(&self.config.slot)?;
+            let complete_until = self.health.complete_until();
+            let Some(reason) = observed.gap_reason(Some(&source.sender), complete_until.as_deref()) else {
                 transaction.rollback().await?;
                 return Ok(None);
             };
-            let error = CaptureError::gap(&gap.reason);
+            let error = CaptureError::gap(&reason);
             // A position from another WAL history would skip events once this server's WAL has passed it.
-            let position = if gap.position_is_valid { observed.stored.position } else { Position::default() };
+            let is_valid = observed.gap(Some(&source.sender)).is_none_or(Gap::position_is_valid);
+            let position = if is_valid { observed.stored.position } else { Position::default() };
             let row =
-                Stored { state: CaptureState::Gap, gap_reason: Some(gap.reason), position, ..observed.stored.clone() };
+                Stored { state: CaptureState::Gap, gap_reason: Some(reason), position, ..observed.stored.clone() };
             row.save(&mut transaction, &self.schema).await?;
             transaction.commit().await?;
             self.health.halt(&error);

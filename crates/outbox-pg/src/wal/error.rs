@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use outbox_core::{ConfigError, StoreError, StoreErrorKind};
 
+use super::gap::Gap;
 use crate::db::error::{classify, store_error};
 
 /// Limit for a database call whose duration does not depend on the data.
@@ -58,7 +59,8 @@ impl CaptureError {
     }
 
     pub(super) fn gap(reason: &str) -> Self {
-        let fix = "recover them, then run `outbox-relay wal accept --reason <text>`";
+        let force = if Gap::named_in(reason).is_some_and(Gap::is_loss) { " --force" } else { "" };
+        let fix = format!("recover them, then run `outbox-relay wal accept{force} --reason <text>`");
         Self::new(CaptureErrorKind::Gap, &format!("capture gap: {reason}. Events may be missing; {fix}"))
     }
 

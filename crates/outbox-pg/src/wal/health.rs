@@ -1,9 +1,17 @@
 //! Counters and halt state of one capture task.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::time::Instant;
 
 use super::error::CaptureError;
 use super::position::Position;
+use super::progress::Progress;
+use super::state::Observed;
+
+/// Capture is stalled if its position stands still for this long beyond `idle_checkpoint`.
+const STALL_LIMIT: Duration = Duration::from_secs(60);
 
 /// A live view of a [`Capture`](super::Capture), for metrics and readiness. Clones share their state.
 #[derive(Debug, Clone, Default)]
@@ -16,6 +24,11 @@ struct Inner {
     halted: Option<CaptureError>,
     /// The position at which a stream halted. Reconnecting succeeds, so only progress beyond it proves recovery.
     stuck_at: Option<Position>,
+    /// Why no stream is known to be running.
+    outage: Option<CaptureError>,
+    /// Why a running stream does not advance.
+    stall: Option<CaptureError>,
+    progress: Progress,
 }
 
 impl CaptureHealth {
@@ -35,6 +48,47 @@ impl CaptureHealth {
     #[must_use]
     pub fn halted(&self) -> Option<CaptureError> {
         self.lock().halted.clone()
+    }
+
+    /// The reason why capture is not copying events: it is halted, starting, reconnecting or stalled.
+    #[must_use]
+    pub fn problem(&self) -> Option<CaptureError> {
+        let inner = self.lock();
+        inner.halted.as_ref().or(inner.outage.as_ref()).or(inner.stall.as_ref()).cloned()
+    }
+
+    pub(super) fn starting() -> Self {
+        let outage = Some(CaptureError::unavailable("capture has not connected yet"));
+        Self(Arc::new(Mutex::new(Inner { outage, ..Inner::default() })))
+    }
+
+    pub(super) fn interrupt(&self, error: &CaptureError) {
+        self.lock().outage = Some(error.clone());
+    }
+
+    /// Follows the position while this relay or another one holds the slot.
+    pub(super) fn observe(&self, observed: &Observed, idle_checkpoint: Duration) {
+        let mut inner = self.lock();
+        let position = observed.stored.position;
+        let waited = inner.progress.sample(position, observed.flushed, &observed.time, Instant::now());
+        let unexplained = (waited > idle_checkpoint + STALL_LIMIT).then(|| {
+            format!(
+                "capture is not advancing beyond position {}; look for an unresponsive standby, a very large \
+                 transaction or a lock on the events table",
+                position.lsn
+            )
+        });
+        let stall = observed.stall().or(unexplained).map(CaptureError::unavailable);
+        let previous = std::mem::replace(&mut inner.stall, stall.clone());
+        drop(inner);
+        if let Some(error) = stall.filter(|error| previous.as_ref() != Some(error)) {
+            tracing::warn!(%error, "capture stalled");
+        }
+    }
+
+    /// A server time before which every commit is copied, if this task has observed one.
+    pub(super) fn complete_until(&self) -> Option<String> {
+        self.lock().progress.complete_until().map(str::to_owned)
     }
 
     pub(super) fn count(&self, events: usize, defects: usize) {
@@ -57,6 +111,7 @@ impl CaptureHealth {
     /// Records that this relay or another one is streaming from `position`.
     pub(super) fn running_at(&self, position: Position) {
         let mut inner = self.lock();
+        inner.outage = None;
         if inner.stuck_at != Some(position) && inner.halted.take().is_some() {
             drop(inner);
             tracing::info!("capture resumed");

@@ -37,10 +37,12 @@ mod endpoints;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
+mod gap;
 mod health;
 mod mapping;
 mod message;
 mod position;
+mod progress;
 mod protocol;
 mod source;
 mod state;

@@ -7,6 +7,7 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres, Transaction};
 
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
+use super::gap::Gap;
 use super::position::{Lsn, Position};
 use super::source::Sender;
 use crate::db::schema::SchemaName;
@@ -60,6 +61,8 @@ pub struct CaptureStatus {
     pub safe_bytes: Option<u64>,
     /// Why events may be missing. Can be set before a relay has recorded the gap.
     pub gap_reason: Option<String>,
+    /// Why capture is not copying events although it is set up, including a gap.
+    pub problem: Option<String>,
 }
 
 /// Reads the status. Needs the `SELECT` privilege on `capture_position`, and no replication connection.
@@ -163,14 +166,6 @@ pub(super) struct Slot {
     safe_bytes: Option<i64>,
 }
 
-/// Evidence that the stream may lack events.
-#[derive(Debug)]
-pub(super) struct Gap {
-    pub(super) reason: String,
-    /// Whether the stored position still refers to this server's WAL.
-    pub(super) position_is_valid: bool,
-}
-
 /// The row, the slot and the publication, read by one statement.
 #[derive(Debug, Deserialize)]
 pub(super) struct Observed {
@@ -182,6 +177,12 @@ pub(super) struct Observed {
     pub(super) fingerprint: Option<String>,
     pub(super) flushed: Lsn,
     pub(super) inserted: Lsn,
+    /// The server's clock, as a `timestamptz` literal.
+    pub(super) time: String,
+    /// When the slot was last released or the server started. Needs PostgreSQL 17.
+    inactive_since: Option<String>,
+    /// The entries of `synchronized_standby_slots` that no standby is reading.
+    absent_standbys: Option<String>,
     server_started: i64,
     database: String,
 }
@@ -225,19 +226,49 @@ impl Observed {
             sender.is_some_and(|sender| self.stored.system_identifier.as_ref() != Some(&sender.system_identifier));
         // Slots are not transactional: another holder may have advanced the slot since the row's snapshot.
         let is_stable = |slot: Slot| slot.active_pid.is_none() || slot.active_pid == sender.map(|sender| sender.pid);
-        let cause = match self.slot {
-            _ if moved => "the server's system identifier changed",
-            _ if lsn > self.flushed => "the stored position is beyond the end of the WAL",
-            None => "the replication slot is missing",
-            Some(slot) if slot.invalidated => "the replication slot was invalidated",
-            Some(slot) if is_stable(slot) && slot.confirmed > Some(lsn) => {
-                "the replication slot is ahead of the stored position"
-            }
-            _ if self.fingerprint.is_none() => "the publication was dropped",
-            _ if self.fingerprint != self.stored.fingerprint => "the publication or one of its tables changed",
+        Some(match self.slot {
+            _ if moved => Gap::OtherServer,
+            _ if lsn > self.flushed => Gap::BeyondWal,
+            None => Gap::SlotMissing,
+            Some(slot) if slot.invalidated => Gap::SlotInvalidated,
+            Some(slot) if is_stable(slot) && slot.confirmed > Some(lsn) => Gap::SlotAhead,
+            _ if self.fingerprint.is_none() || self.publication_was_replaced() => Gap::PublicationDropped,
+            _ if self.fingerprint != self.stored.fingerprint => Gap::PublicationChanged,
             _ => return None,
-        };
-        Some(Gap { reason: format!("{cause} (position {lsn})"), position_is_valid: !moved && lsn <= self.flushed })
+        })
+    }
+
+    /// Combines the stored gap with the current evidence. All commits before `complete_until` are known to be copied.
+    pub(super) fn gap_reason(&self, sender: Option<&Sender>, complete_until: Option<&str>) -> Option<String> {
+        let gap = self.gap(sender);
+        match self.stored.state {
+            CaptureState::Off => None,
+            CaptureState::On => {
+                let stopped_by = self.inactive_since.as_ref().unwrap_or(&self.time);
+                let began = complete_until.map_or_else(
+                    || format!("where capture last stopped, no later than {stopped_by}"),
+                    |time| format!("after {time}"),
+                );
+                Some(gap?.reason(self.stored.position.lsn, &began))
+            }
+            CaptureState::Gap => {
+                let stored = self.stored.gap_reason.as_deref().unwrap_or("no reason recorded");
+                Some(gap.map_or_else(|| stored.to_owned(), |gap| gap.added_to(stored)))
+            }
+        }
+    }
+
+    pub(super) fn require_no_gap(&self, sender: Option<&Sender>) -> Result<()> {
+        self.gap_reason(sender, None).map_or(Ok(()), |reason| Err(CaptureError::gap(&reason)))
+    }
+
+    /// Why the server holds back the stream. It reports this only in its own log.
+    pub(super) fn stall(&self) -> Option<String> {
+        let slots = self.absent_standbys.as_ref()?;
+        Some(format!(
+            "capture is waiting for {slots} in synchronized_standby_slots, which no standby is reading; start the \
+             standby, or remove it from the setting and reload"
+        ))
     }
 
     /// Whether the publication was dropped and created again. A fingerprint starts with the publication's OID.
@@ -250,15 +281,20 @@ impl Observed {
     pub(super) fn into_status(self) -> CaptureStatus {
         let behind = |lsn: Lsn| self.flushed.0.saturating_sub(lsn.0);
         let position = Some(self.stored.position.lsn).filter(|lsn| *lsn != Lsn::default());
-        let unrecorded = self.gap(None).filter(|_| self.stored.state == CaptureState::On);
+        let slot_active = self.slot.is_some_and(|slot| slot.active_pid.is_some());
+        let gap_reason = self.gap_reason(None, None);
+        let stopped = "no relay is reading the slot; if one is running, its /readyz and its log give the reason";
+        let problem = gap_reason.as_deref().map(|reason| CaptureError::gap(reason).to_string());
+        let problem = problem.or_else(|| self.stall()).or_else(|| (!slot_active).then(|| stopped.to_owned()));
         CaptureStatus {
             state: self.stored.state,
             position,
             lag_bytes: position.map(behind),
-            slot_active: self.slot.is_some_and(|slot| slot.active_pid.is_some()),
+            slot_active,
             retained_bytes: self.slot.filter(|slot| !slot.invalidated).and_then(|slot| slot.restart).map(behind),
             safe_bytes: self.slot.and_then(|slot| slot.safe_bytes).map(|bytes| bytes.try_into().unwrap_or(0)),
-            gap_reason: self.stored.gap_reason.or(unrecorded.map(|gap| gap.reason)),
+            gap_reason,
+            problem: problem.filter(|_| self.stored.state != CaptureState::Off),
             slot: self.stored.slot,
             message_prefix: self.stored.prefix,
         }

@@ -87,9 +87,8 @@ impl<'a> Writer<'a> {
         if observed.stored.position != self.stored.position {
             return Err(superseded());
         }
-        if let Some(gap) = observed.gap(Some(self.sender)) {
-            return Err(CaptureError::gap(&gap.reason));
-        }
+        observed.require_no_gap(Some(self.sender))?;
+        self.health.observe(&observed, self.config.idle_checkpoint);
         let report = checks::run(self.conn, self.schema, self.config, &self.sender.application_name, Purpose::Stream);
         report.await?.require_no_errors()?;
         self.next_check = Instant::now() + self.config.idle_checkpoint.clamp(CHECK_INTERVAL.0, CHECK_INTERVAL.1);

@@ -1,5 +1,6 @@
 //! Changes that can lose events halt capture until an operator accepts them.
 
+use outbox_pg::operator::Operator;
 use outbox_pg::wal::{CaptureErrorKind, CaptureState, TableMapping};
 
 use crate::fixture::{Fixture, TABLE, insert, logical};
@@ -15,7 +16,14 @@ async fn halts_then_resumes(pg: &Fixture, reason: &str, expected: &str) {
     pg.sql(&insert("during")).await;
     assert_eq!(pg.event_types().await, "");
 
-    pg.accept().await;
+    let operator = Operator::default().with_reason("reviewed");
+    if reason.contains("publication") {
+        pg.accept().await;
+    } else {
+        let error = pg.admin().accept(&operator).await.unwrap_err().to_string();
+        assert!(error.contains(reason) && error.contains("--force"), "{error}");
+        pg.admin().force_accept(&operator).await.unwrap();
+    }
     pg.expect(expected).await;
     assert_eq!(capture.health.halted(), None);
     let audit = pg.sql("SELECT action, reason, filter ->> 'gap' FROM outbox.audit ORDER BY id DESC LIMIT 1").await;
@@ -85,9 +93,9 @@ async fn running_capture_notices_a_dropped_publication_and_an_unlogged_partition
     pg.sql(&insert("lost")).await;
     capture.halts_with("publication was dropped").await;
     pg.publish().await;
-    if pg.server.binaries().major < 18 {
-        assert!(pg.admin().accept(&Default::default()).await.unwrap_err().to_string().contains("would be lost"));
-    }
+    let error = pg.admin().accept(&Default::default()).await.unwrap_err().to_string();
+    assert!(error.contains("--force"), "{error}");
+    assert_eq!(error.contains("would be lost"), pg.server.binaries().major < 18, "{error}");
     pg.admin().force_accept(&Default::default()).await.unwrap();
     pg.sql(&insert("after")).await;
     pg.expect("after").await;
@@ -113,4 +121,28 @@ async fn accept_refuses_tables_that_would_not_be_captured() {
         }
         pg.accept().await;
     }
+}
+
+#[tokio::test]
+async fn slot_lost_during_a_harmless_gap_is_named_and_needs_force() {
+    let Some(pg) = Fixture::initialized().await else { return };
+    let capture = pg.capture();
+    pg.caught_up().await;
+    pg.sql("ALTER PUBLICATION app SET (publish = 'insert')").await;
+    capture.halts_with("one of its tables changed").await;
+    let harmless = pg.admin().status().await.unwrap().gap_reason.unwrap();
+    assert!(harmless.contains("uncopied events begin") && !harmless.contains("data loss"), "{harmless}");
+
+    pg.until_slot_is_free().await;
+    pg.sql(&insert("lost")).await;
+    pg.sql("SELECT pg_drop_replication_slot('app')").await;
+    capture.halts_with("data loss: the replication slot is missing").await;
+    pg.until("pg_replication_slots WHERE confirmed_flush_lsn IS NOT NULL AND NOT active").await;
+    pg.sql(&insert("retained")).await;
+    let reason = pg.admin().status().await.unwrap().gap_reason.unwrap();
+    assert!(reason.starts_with("data loss") && reason.ends_with(&harmless), "{reason}");
+    let error = pg.admin().accept(&Operator::default()).await.unwrap_err().to_string();
+    assert!(error.contains(&reason) && error.contains("--force"), "{error}");
+    pg.admin().force_accept(&Operator::default()).await.unwrap();
+    pg.expect("retained").await;
 }

@@ -8,6 +8,7 @@ mod failover;
 mod faults;
 mod fixture;
 mod gaps;
+mod health;
 mod mapping;
 mod parsers;
 mod setup;

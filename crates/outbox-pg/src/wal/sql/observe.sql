@@ -36,6 +36,13 @@ SELECT json_strip_nulls(json_build_object(
                        FROM member AS m JOIN pg_class AS c ON c.oid = m.prrelid JOIN pg_namespace AS n ON n.oid = c.relnamespace),
                     (SELECT 'unlogged' FROM pg_class WHERE oid = ANY (ARRAY(TABLE tree)) AND relpersistence <> 'p' LIMIT 1))
                     FROM publication AS p),
+  'absent_standbys', (SELECT string_agg(listed[1], ', ')
+                        FROM regexp_matches(lower(current_setting('synchronized_standby_slots', true)), '[a-z0-9_]+', 'g') AS listed
+                       WHERE NOT EXISTS (SELECT FROM pg_replication_slots AS s
+                                          WHERE s.slot_name = listed[1] AND s.slot_type = 'physical' AND s.active)),
+  'inactive_since', (SELECT to_char((to_jsonb(s) ->> 'inactive_since')::timestamptz AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS+00')
+                       FROM pg_replication_slots AS s WHERE s.slot_name = coalesce($1, (SELECT slot FROM stored))),
+  'time', to_char(statement_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI:SS+00'),
   'flushed', pg_current_wal_flush_lsn(),
   'inserted', pg_current_wal_insert_lsn(),
   'server_started', (extract(epoch FROM pg_postmaster_start_time()) * 1000000)::bigint,

@@ -1,0 +1,89 @@
+//! Causes of a gap, and the reason that is stored for it.
+
+use std::fmt::Display;
+
+/// Evidence that the stream may lack events, from the least to the most severe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Gap {
+    PublicationChanged,
+    PublicationDropped,
+    SlotAhead,
+    SlotInvalidated,
+    SlotMissing,
+    BeyondWal,
+    OtherServer,
+}
+
+impl Gap {
+    const ALL: [Self; 7] = [
+        Self::PublicationChanged,
+        Self::PublicationDropped,
+        Self::SlotAhead,
+        Self::SlotInvalidated,
+        Self::SlotMissing,
+        Self::BeyondWal,
+        Self::OtherServer,
+    ];
+
+    /// Stored reasons are recognized by these texts, so they must never change.
+    const fn text(self) -> &'static str {
+        match self {
+            Self::PublicationChanged => "the publication or one of its tables changed",
+            Self::PublicationDropped => "the publication was dropped",
+            Self::SlotAhead => "the replication slot is ahead of the stored position",
+            Self::SlotInvalidated => "the replication slot was invalidated",
+            Self::SlotMissing => "the replication slot is missing",
+            Self::BeyondWal => "the stored position is beyond the end of the WAL",
+            Self::OtherServer => "the server's system identifier changed",
+        }
+    }
+
+    /// The most severe cause that a reason names.
+    pub(super) fn named_in(reason: &str) -> Option<Self> {
+        Self::ALL.into_iter().filter(|gap| reason.contains(gap.text())).max()
+    }
+
+    /// Whether the stream lacks all events of some period. A changed publication usually loses nothing.
+    pub(super) fn is_loss(self) -> bool {
+        self != Self::PublicationChanged
+    }
+
+    /// Whether the stored position still refers to this server's WAL.
+    pub(super) fn position_is_valid(self) -> bool {
+        self < Self::BeyondWal
+    }
+
+    /// The reason for a new gap. `began` completes "uncopied events begin".
+    pub(super) fn reason(self, position: impl Display, began: &str) -> String {
+        format!("{} (position {position}; uncopied events begin {began})", self.summary())
+    }
+
+    /// Adds this cause to a stored reason if it is more severe. The stored part keeps the start of the gap.
+    pub(super) fn added_to(self, stored: &str) -> String {
+        if Some(self) > Self::named_in(stored) {
+            format!("{}; before that, {stored}", self.summary())
+        } else {
+            stored.to_owned()
+        }
+    }
+
+    fn summary(self) -> String {
+        if self.is_loss() { format!("data loss: {}", self.text()) } else { self.text().to_owned() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::Gap;
+
+    #[test]
+    fn reason_stored_by_an_earlier_release_only_becomes_more_severe() {
+        let changed = "the publication or one of its tables changed (position 0/1)";
+        assert_eq!(Gap::PublicationChanged.added_to(changed), changed);
+        let lost = Gap::SlotInvalidated.added_to(changed);
+        assert!(lost.starts_with("data loss") && lost.ends_with(changed), "{lost}");
+        assert_eq!(Gap::named_in(&lost), Some(Gap::SlotInvalidated));
+        // The replacement of a lost slot is always ahead.
+        assert_eq!(Gap::SlotAhead.added_to(&lost), lost);
+    }
+}

@@ -1,0 +1,64 @@
+//! Capture that cannot work reports the cause.
+
+use outbox_pg::operator::Operator;
+use outbox_testkit::proxy::Mode;
+use outbox_testkit::services::postgres::Mode as Shutdown;
+
+use crate::fixture::{Fixture, Running, eventually, insert};
+
+/// Expects the cause from both the task and the status.
+async fn reports(pg: &Fixture, capture: &Running, cause: &str) {
+    eventually(cause, async || capture.health.problem().is_some_and(|error| error.to_string().contains(cause))).await;
+    let problem = pg.admin().status().await.unwrap().problem.unwrap();
+    assert!(problem.contains(cause), "{cause}: {problem}");
+}
+
+async fn recovers(pg: &Fixture, capture: &Running) {
+    eventually("no problem", async || capture.health.problem().is_none()).await;
+    assert_eq!(pg.admin().status().await.unwrap().problem, None);
+}
+
+#[tokio::test]
+async fn unavailable_replication_connection_is_reported() {
+    let Some(mut pg) = Fixture::initialized().await else { return };
+    assert!(pg.admin().status().await.unwrap().problem.unwrap().contains("no relay is reading"));
+    let (proxy, url) = pg.proxy().await;
+    pg.config = pg.config.with_url(url);
+    proxy.apply(Mode::Refuse).await;
+    let capture = pg.capture();
+    reports(&pg, &capture, "replication connection").await;
+    proxy.set_mode(Mode::Pass);
+    recovers(&pg, &capture).await;
+
+    pg.sql("ALTER SYSTEM SET max_wal_senders = 0").await;
+    pg.server.restart(Shutdown::Fast).unwrap();
+    reports(&pg, &capture, "max_wal_senders").await;
+}
+
+#[tokio::test]
+async fn absent_synchronized_standby_is_reported() {
+    let Some(pg) = Fixture::initialized().await else { return };
+    if pg.server.binaries().major < 17 {
+        return;
+    }
+    let (first, second) = (pg.capture(), pg.capture());
+    pg.sql("SELECT pg_create_physical_replication_slot('standby')").await;
+    pg.set("synchronized_standby_slots", "standby").await;
+    for capture in [&first, &second] {
+        reports(&pg, capture, "standby in synchronized_standby_slots").await;
+    }
+    let findings = pg.admin().check().await.unwrap();
+    assert!(findings.iter().any(|finding| finding.to_string().starts_with("error: capture is waiting")));
+    pg.set("synchronized_standby_slots", "").await;
+    recovers(&pg, &first).await;
+}
+
+#[tokio::test]
+async fn status_and_accept_name_a_missing_column() {
+    let Some(pg) = Fixture::initialized().await else { return };
+    let capture = pg.capture();
+    pg.sql(&format!("ALTER TABLE outboxevent DROP payload; {}", insert("a"))).await;
+    reports(&pg, &capture, "has no column").await;
+    let error = pg.admin().accept(&Operator::default()).await.unwrap_err().to_string();
+    assert!(error.contains("has no column payload"), "{error}");
+}
