@@ -15,6 +15,7 @@ use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, Result};
 use super::gap::Gap;
 use super::position::{Lsn, Position};
+use super::probe;
 use super::source::Source;
 use super::state::{CaptureState, CaptureStatus, Observed, Stored, lock_row};
 use crate::admin::check::{Finding, Severity};
@@ -286,6 +287,36 @@ impl CaptureAdmin {
         }
         let row = Stored { state: CaptureState::On, position, ..self.new_row(&source, &before) };
         self.commit(transaction, "wal accept", operator, &Stored { gap_reason, ..current.stored }, &row, 0).await
+    }
+
+    /// Discards the uncopied events of the transaction at which capture is halted because the server cannot send one of
+    /// its rows, such as one that exceeds 1 GB as text. Returns the position of that transaction's commit.
+    ///
+    /// # Errors
+    /// Fails if capture is not halted at such a transaction, is off or has a gap.
+    pub async fn skip(&self, operator: &Operator) -> Result<Lsn, CaptureError> {
+        self.config.validate()?;
+        let (mut conn, mut source, before) = self.connect_exclusively(None).await?;
+        before.require_no_gap(Some(&source.sender))?;
+        before.stored.require_config(&self.config)?;
+        let commit = before.stored.position.lsn;
+        let error = Box::pin(probe::undecodable(&mut source, &self.config.slot, commit, before.flushed)).await?;
+        let error = error.ok_or_else(|| {
+            CaptureError::refused(
+                "capture is not halted at a transaction that the server cannot send; nothing was skipped",
+            )
+        })?;
+
+        let mut transaction = lock_row(&mut conn, &self.schema, CALL_TIMEOUT).await?;
+        let current = self.observe(&mut transaction).await?.stored;
+        if current != before.stored {
+            return Err(CaptureError::unavailable("the capture position changed; nothing was skipped"));
+        }
+        // The server omits every transaction that commits before the start of a stream.
+        let row = Stored { position: Position::at(Lsn(commit.0 + 1)), ..current };
+        let old = Stored { gap_reason: Some(error.to_string()), ..before.stored };
+        self.commit(transaction, "wal skip", operator, &old, &row, 0).await?;
+        Ok(commit)
     }
 
     /// Turns capture off and drops the slot, but not the publication. Returns `false` if capture was not set up.

@@ -15,6 +15,7 @@ use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, within}
 use super::gap::Gap;
 use super::health::CaptureHealth;
 use super::position::{Checkpoint, Lsn, Position};
+use super::probe::is_decoding_error;
 use super::state::{CaptureState, Observed, Stored, lock_row};
 use super::stream::Reader;
 use super::writer::Writer;
@@ -143,7 +144,9 @@ impl Capture {
         let ((submit, submitted), (confirm, confirmed)) = (mpsc::channel(1), mpsc::channel(1));
         let result = tokio::select! {
             result = writer.run(submitted, &confirm) => result,
-            Err(error) = Reader::new(source.connection, config, start, columns_added_by).run(&submit, confirmed) => Err(error),
+            Err(error) = Reader::new(source.connection, config, start, columns_added_by).run(&submit, confirmed) => {
+                Err(with_remedy(error))
+            }
         };
         if result.as_ref().is_err_and(|error| error.kind() == CaptureErrorKind::Refused) {
             health.stuck_at(writer.position());
@@ -200,6 +203,14 @@ impl Capture {
             Ok(())
         })
         .await
+    }
+}
+
+fn with_remedy(error: CaptureError) -> CaptureError {
+    if is_decoding_error(&error) {
+        error.with_hint("if the server cannot send a row, `outbox-relay wal skip` discards the rest of its transaction")
+    } else {
+        error
     }
 }
 

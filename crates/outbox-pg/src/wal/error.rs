@@ -64,6 +64,10 @@ impl CaptureError {
         Self::new(CaptureErrorKind::Gap, &format!("capture gap: {reason}. Events may be missing; {fix}"))
     }
 
+    pub(super) fn with_hint(self, hint: &str) -> Self {
+        Self { message: format!("{}; {hint}", self.message), ..self }
+    }
+
     pub(super) fn protocol(problem: &str) -> Self {
         Self::refused(format!("replication protocol violation: {problem}"))
     }

@@ -42,6 +42,7 @@ mod health;
 mod mapping;
 mod message;
 mod position;
+mod probe;
 mod progress;
 mod protocol;
 mod source;

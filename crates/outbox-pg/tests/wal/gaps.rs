@@ -146,3 +146,29 @@ async fn slot_lost_during_a_harmless_gap_is_named_and_needs_force() {
     pg.admin().force_accept(&Operator::default()).await.unwrap();
     pg.expect("retained").await;
 }
+
+#[tokio::test]
+async fn transaction_that_the_server_cannot_send_is_skipped_with_an_audit_row() {
+    // Printing a value of this type fails, as it does for 540 MB of bytea.
+    let ddl = format!(
+        "{TABLE}; CREATE TYPE unprintable;
+         CREATE FUNCTION unprintable_in(cstring) RETURNS unprintable LANGUAGE internal STRICT AS 'int4in';
+         CREATE FUNCTION unprintable_out(unprintable) RETURNS cstring LANGUAGE internal STRICT AS 'trigger_out';
+         CREATE TYPE unprintable (INPUT = unprintable_in, OUTPUT = unprintable_out, LIKE = integer);
+         ALTER TABLE outboxevent ADD unmapped unprintable"
+    );
+    let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
+    pg.init().await;
+    let operator = Operator::default().with_reason("too large");
+    pg.sql(&insert("a")).await;
+    pg.sql("INSERT INTO outboxevent (type, unmapped) VALUES ('b', NULL), ('skipped', '1')").await;
+    pg.sql(&insert("c")).await;
+    assert!(pg.admin().skip(&operator).await.unwrap_err().to_string().contains("nothing was skipped"));
+
+    let capture = pg.capture();
+    capture.halts_with("wal skip").await;
+    pg.admin().skip(&operator).await.unwrap();
+    pg.expect("a b c").await;
+    let audit = pg.sql("SELECT action, reason, filter ->> 'gap' FROM outbox.audit ORDER BY id DESC LIMIT 1").await;
+    assert!(audit.starts_with("wal skip|too large|") && audit.contains("cannot display"), "{audit}");
+}
