@@ -63,7 +63,9 @@ impl CaptureHealth {
     }
 
     pub(super) fn interrupt(&self, error: &CaptureError) {
-        self.lock().outage = Some(error.clone());
+        let mut inner = self.lock();
+        inner.outage = Some(error.clone());
+        inner.progress.interrupt();
     }
 
     /// Follows the position while this relay or another one holds the slot.
@@ -98,6 +100,7 @@ impl CaptureHealth {
     }
 
     pub(super) fn halt(&self, error: &CaptureError) {
+        self.lock().progress.interrupt();
         let previous = self.lock().halted.replace(error.clone());
         if previous.as_ref() != Some(error) {
             tracing::error!(%error, "capture halted");

@@ -24,6 +24,7 @@
 //! 5. **Acknowledge once.** Other status updates carry no flush position; a stale one blocks server shutdown.
 //! 6. **Visible first.** A transaction is copied only once it is visible, which can be long after it is decoded.
 //! 7. **No silent gap.** A lost slot or a changed publication halts capture until an operator accepts the gap.
+//!    Checks continue meanwhile, and the reason only becomes more severe.
 //! 8. **Bounded.** At most two batches are in memory, whatever the size of a transaction.
 
 mod admin;

@@ -26,6 +26,11 @@ impl Progress {
         now.duration_since(self.waiting.get_or_insert((position, now)).1)
     }
 
+    /// Time without a stream does not count as a stall of the next one.
+    pub(super) fn interrupt(&mut self) {
+        self.waiting = None;
+    }
+
     /// A server time before which every commit is copied, if one was observed.
     pub(super) fn complete_until(&self) -> Option<&str> {
         self.complete_until.as_deref()

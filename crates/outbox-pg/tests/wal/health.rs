@@ -31,7 +31,7 @@ async fn unavailable_replication_connection_is_reported() {
     recovers(&pg, &capture).await;
 
     pg.sql("ALTER SYSTEM SET max_wal_senders = 0").await;
-    pg.server.restart(Shutdown::Fast).unwrap();
+    pg.server.restart(Shutdown::Immediate).unwrap();
     reports(&pg, &capture, "max_wal_senders").await;
 }
 

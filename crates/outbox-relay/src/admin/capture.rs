@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use outbox_pg::check::Severity;
 use outbox_pg::operator::Operator;
-use outbox_pg::wal::{CaptureAdmin, CaptureError, CaptureState, CaptureStatus, InitProgress, Start};
+use outbox_pg::wal::{CaptureAdmin, CaptureError, CaptureState, CaptureStatus, InitProgress, Lsn, Start};
 
 use super::check::Finding;
 use super::error::{AdminError, ErrorCode, Result};
@@ -32,7 +32,20 @@ impl CaptureService {
     }
 
     pub(crate) async fn status(&self) -> Result<CaptureStatus> {
-        Ok(self.admin.status().await?)
+        Ok(Box::pin(self.admin.status()).await?)
+    }
+
+    /// The status, unless capture is neither configured nor set up.
+    pub(crate) async fn status_if_used(&self) -> Result<Option<CaptureStatus>> {
+        if !self.is_configured {
+            // Roles that predate capture cannot read its state.
+            return Ok(self.status().await.ok().filter(|status| status.state != CaptureState::Off));
+        }
+        let mut status = self.status().await?;
+        if status.state == CaptureState::Off {
+            status.problem = Some("capture is not initialized; run `outbox-relay wal init`".to_owned());
+        }
+        Ok(Some(status))
     }
 
     /// Returns the number of backfilled rows, or `None` if capture was already on.
@@ -54,11 +67,15 @@ impl CaptureService {
     }
 
     pub(crate) async fn accept(&self, force: bool, operator: &Operator) -> Result<()> {
-        if operator.reason.as_deref().is_none_or(|reason| reason.trim().is_empty()) {
-            return Err(AdminError::invalid("reason", "must not be empty"));
-        }
+        require_reason(operator)?;
         let admin = self.configured()?;
         Ok(if force { admin.force_accept(operator).await } else { admin.accept(operator).await }?)
+    }
+
+    /// Returns the commit position of the skipped transaction.
+    pub(crate) async fn skip(&self, operator: &Operator) -> Result<Lsn> {
+        require_reason(operator)?;
+        Ok(Box::pin(self.configured()?.skip(operator)).await?)
     }
 
     /// With `wait`, first lets capture catch up. Returns `false` if capture was not set up.
@@ -90,13 +107,27 @@ impl CaptureService {
             Severity::Warning => finding("warning", problem.text),
             Severity::Error => finding("error", problem.text),
         });
-        std::iter::once(finding("ok", "the replication connection works".to_owned())).chain(problems).collect()
+        let mut findings = vec![finding("ok", "the replication connection works".to_owned())];
+        findings.extend(problems);
+        // Only a warning, because this check also runs before the first relay starts.
+        if findings.iter().all(|finding| finding.severity != "error") {
+            let problem = self.status().await.ok().and_then(|status| status.problem);
+            findings.extend(problem.map(|problem| finding("warning", problem)));
+        }
+        findings
     }
 
     fn configured(&self) -> Result<&CaptureAdmin> {
         let missing = || AdminError::new(ErrorCode::Invalid, "capture.slot: is missing; this command needs [capture]");
         self.is_configured.then_some(&self.admin).ok_or_else(missing)
     }
+}
+
+fn require_reason(operator: &Operator) -> Result<()> {
+    if operator.reason.as_deref().is_none_or(|reason| reason.trim().is_empty()) {
+        return Err(AdminError::invalid("reason", "must not be empty"));
+    }
+    Ok(())
 }
 
 impl From<CaptureError> for AdminError {

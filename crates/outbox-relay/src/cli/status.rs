@@ -1,19 +1,39 @@
 //! `status`.
 
 use outbox_core::{BreakerState, Condition};
+use outbox_pg::wal::CaptureStatus;
+use serde::Serialize;
 
 use super::output::{Output, print};
-use crate::admin::AdminService;
 use crate::admin::response::{Count, Owner, Status};
+use crate::admin::{AdminService, CaptureService};
 use crate::escape::one_line;
 use crate::failure::Failure;
+use crate::settings::Settings;
 
-pub(super) async fn run(mut admin: AdminService, output: Output) -> Result<(), Failure> {
-    let status = admin.status().await?;
-    print(output, &text(&status), &status)
+#[derive(Serialize)]
+struct Report {
+    #[serde(flatten)]
+    status: Status,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capture: Option<CaptureStatus>,
+    /// Why the state of a configured capture could not be read.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    capture_error: Option<String>,
 }
 
-fn text(status: &Status) -> String {
+pub(super) async fn run(mut admin: AdminService, settings: &Settings, output: Output) -> Result<(), Failure> {
+    let status = admin.status().await?;
+    let (capture, capture_error) = match CaptureService::new(settings)?.status_if_used().await {
+        Ok(capture) => (capture, None),
+        Err(error) => (None, Some(error.to_string())),
+    };
+    let report = Report { status, capture, capture_error };
+    print(output, &text(&report), &report)
+}
+
+fn text(report: &Report) -> String {
+    let status = &report.status;
     let mut text = String::new();
     let mut line = |name: &str, value: String| text += &format!("{name:<16}{}\n", one_line(&value));
     let oldest = status.oldest_pending_age_seconds.map(|age| format!(", oldest {age:.1} s")).unwrap_or_default();
@@ -28,6 +48,13 @@ fn text(status: &Status) -> String {
     }
     if !status.paused_routes.is_empty() {
         line("paused routes", status.paused_routes.join(", "));
+    }
+    if let Some(capture) = &report.capture {
+        let running = || format!("running, {} bytes behind", capture.lag_bytes.unwrap_or_default());
+        line("capture", capture.problem.as_ref().map_or_else(running, |problem| format!("not working: {problem}")));
+    }
+    if let Some(error) = &report.capture_error {
+        line("capture", format!("unknown: {error}"));
     }
     if let Some(config) = &status.config_in_force {
         line("config", format!("{} is active", short(config)));

@@ -34,7 +34,7 @@ pub(crate) enum WalCommand {
     /// Create the replication slot and turn capture on; safe to run again
     #[command(after_help = INIT_EXAMPLES)]
     Init(InitArgs),
-    /// Show the capture state, lag and retained WAL
+    /// Show the capture state, problems, lag and retained WAL
     Status,
     /// Wait until everything committed so far is copied into the outbox
     #[command(after_help = "Example:\n  outbox-relay wal wait --timeout 1m")]
@@ -42,9 +42,16 @@ pub(crate) enum WalCommand {
     /// Resume after a gap, a publication change or a new message prefix; missing events are not recovered
     #[command(after_help = "Example:\n  outbox-relay wal accept --reason 'added billing.outbox'")]
     Accept {
-        /// Resume even if uncopied events must be discarded
+        /// Resume even if events are lost or the mappings do not match the tables
         #[arg(long)]
         force: bool,
+        /// Reason to record in the `audit` table
+        #[arg(long, value_name = "TEXT")]
+        reason: String,
+    },
+    /// Discard the rest of a transaction that the server cannot send, such as one with an oversized row
+    #[command(after_help = "Example:\n  outbox-relay wal skip --reason 'oversized attachment'")]
+    Skip {
         /// Reason to record in the `audit` table
         #[arg(long, value_name = "TEXT")]
         reason: String,
@@ -103,7 +110,14 @@ pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Ou
         }
         WalCommand::Accept { force, reason } => {
             service.accept(force, &operator(Some(reason))).await?;
-            print(output, "capture is on\n", &json!({ "state": "on" }))
+            let problem = service.status().await.ok().and_then(|status| status.problem);
+            let note = problem.as_ref().map(|problem| format!("; not yet copying: {problem}")).unwrap_or_default();
+            print(output, &format!("capture is on{note}\n"), &json!({ "state": "on", "problem": problem }))
+        }
+        WalCommand::Skip { reason } => {
+            let commit = service.skip(&operator(Some(reason))).await?;
+            let text = format!("skipped the rest of the transaction that committed at {commit}\n");
+            print(output, &text, &json!({ "skipped": commit }))
         }
         WalCommand::Drop { force, reason, wait } => {
             let changed = service.remove((!force).then_some(wait.timeout), &operator(reason)).await?;
@@ -159,6 +173,7 @@ fn status_text(status: &CaptureStatus) -> String {
     let lines = [
         ("state", Some(status.state.as_str().to_owned())),
         ("gap", status.gap_reason.clone()),
+        ("problem", status.problem.clone().filter(|_| status.gap_reason.is_none())),
         ("slot", status.slot.as_ref().map(|slot| format!("{slot} ({activity})"))),
         ("message prefix", status.message_prefix.clone()),
         ("position", status.position.map(|lsn| lsn.to_string())),

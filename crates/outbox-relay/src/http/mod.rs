@@ -7,12 +7,12 @@ mod listener;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use axum::Json;
 use axum::extract::State;
 use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
+use axum::{Extension, Json};
 use outbox_core::rfc3339_micros;
 use serde::Serialize;
 use tokio::net::TcpListener;
@@ -42,7 +42,7 @@ struct Ready {
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<&'static str>,
     routes: Vec<RouteReady>,
-    /// Why capture is halted.
+    /// Why capture is not copying events.
     #[serde(skip_serializing_if = "Option::is_none")]
     capture: Option<String>,
     /// The first event that matches no route. Does not affect readiness.
@@ -104,7 +104,8 @@ pub(crate) async fn serve(
     let probes = Arc::new(probes);
     let app = axum::Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
     let app = app.route("/metrics", get(scrape)).with_state(Arc::clone(&probes));
-    let app = app.merge(api::router(Arc::clone(&api))).merge(console::router(api, Arc::clone(&samples)));
+    let pages = console::router(Arc::clone(&api), Arc::clone(&samples)).layer(Extension(Arc::clone(&probes)));
+    let app = app.merge(api::router(api)).merge(pages);
     let server = axum::serve(Bounded::new(listener), app.into_make_service_with_connect_info::<Deadline>());
     tokio::select! {
         result = server => result,
@@ -133,8 +134,9 @@ async fn readyz(State(probes): State<Arc<PgRelayHealth>>) -> (StatusCode, Json<R
     let routes: Vec<RouteReady> = probes.relay.routes().iter().map(ready).collect();
     let unrouted = probes.relay.unrouted().map(UnroutedEvent::from);
     let stopping = probes.shutdown.is_cancelled();
-    let capture = probes.capture_halted().map(|error| error.to_string());
-    let reason = if stopping { Some("shutting down") } else { capture.as_ref().map(|_| "capture is halted") };
+    let capture = probes.capture_problem().map(|error| error.to_string());
+    let state = if probes.capture_halted().is_some() { "capture is halted" } else { "capture is not running" };
+    let reason = if stopping { Some("shutting down") } else { capture.as_ref().map(|_| state) };
     let ready = reason.is_none() && routes.iter().all(|route| route.ready);
     (code(ready), Json(Ready { ready, reason, routes, capture, unrouted }))
 }

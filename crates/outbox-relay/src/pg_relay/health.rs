@@ -34,11 +34,11 @@ impl PgRelayHealth {
         self.shutdown.is_cancelled() || self.relay.routes().iter().all(is_route_live)
     }
 
-    /// Returns whether every route is ready, capture is not halted and shutdown has not begun, like `/readyz`.
+    /// Returns whether every route is ready, capture is working and shutdown has not begun, like `/readyz`.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         #[cfg(feature = "wal")]
-        if self.capture_halted().is_some() {
+        if self.capture_problem().is_some() {
             return false;
         }
         !self.shutdown.is_cancelled() && self.relay.routes().iter().all(|route| route.status().not_ready().is_none())
@@ -49,6 +49,13 @@ impl PgRelayHealth {
     #[must_use]
     pub fn capture_halted(&self) -> Option<CaptureError> {
         self.capture.as_ref()?.halted()
+    }
+
+    /// Returns the reason if WAL capture is not copying events: it is halted, starting, reconnecting or stalled.
+    #[cfg(feature = "wal")]
+    #[must_use]
+    pub fn capture_problem(&self) -> Option<CaptureError> {
+        self.capture.as_ref()?.problem()
     }
 
     /// Returns the detailed status of each route.

@@ -57,7 +57,7 @@ fn responds(address: &str, path: &str, parts: &[&str]) {
     let mut response = String::new();
     let found = wait_until(2 * PATIENCE, || {
         let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
+        write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
         response.clear();
         stream.read_to_string(&mut response).is_ok() && parts.iter().all(|part| response.contains(part))
     });
@@ -95,6 +95,7 @@ fn capture_is_set_up_halted_resumed_and_dropped() {
     responds(&address, "/readyz", &["HTTP/1.1 503", "capture gap"]);
     responds(&address, "/metrics", &["outbox_capture_halted{route=\"*\"} 1"]);
     assert_eq!(call(&directory, "wal status --output json", 0).json()["state"], "gap");
+    assert!(call(&directory, "status", 0).stdout.contains("not working: capture gap"));
     server.psql("SELECT outbox.enqueue('order', '8', 'direct', '{}')").unwrap();
     published(&running, "direct");
     call(&directory, "wal accept --reason harmless", 0);
@@ -104,6 +105,29 @@ fn capture_is_set_up_halted_resumed_and_dropped() {
     call(&directory, "wal drop", 0);
     published(&running, "last");
     assert_eq!(call(&directory, "wal status", 0).stdout, "state: off\n");
+}
+
+#[test]
+fn every_report_gives_the_cause_when_capture_cannot_connect() {
+    let Some((server, directory)) = prepared("") else { return };
+    call(&directory, "wal init", 0);
+    assert!(call(&directory, "wal skip --reason none", 1).stderr.contains("nothing was skipped"));
+    // The listener closes each connection at once.
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let wal = format!("[wal]\nurl = 'postgres://postgres@{}/postgres'", listener.local_addr().unwrap());
+    std::thread::spawn(move || listener.incoming().for_each(drop));
+    configure(&directory, &server.url(), &format!("{CAPTURE}{wal}"));
+    until(&server, "pg_replication_slots WHERE NOT active");
+
+    let (_running, address) = start(&directory);
+    let cause = "replication connection";
+    responds(&address, "/readyz", &["HTTP/1.1 503", cause]);
+    responds(&address, "/metrics", &["outbox_capture_halted{route=\"*\"} 1"]);
+    for (command, code) in [("status", 0), ("wal status", 0), ("check --connect", 1)] {
+        let stdout = call(&directory, command, code).stdout;
+        assert!(stdout.contains(cause), "{command}: {stdout}");
+    }
+    responds(&address, "/ui/", &["href=\"#capture\"", cause]);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::samples::{Sample, Samples};
 use super::session::User;
 use super::widgets::{Tone, badge, card, heading, notice, table, text};
 use super::{format, routes};
+use crate::PgRelayHealth;
 use crate::admin::response::{Count, Owner, Status};
 use crate::admin::routes::RouteList;
 use crate::http::api::Call;
@@ -23,10 +24,12 @@ pub(super) async fn page(
     call: Call,
     Extension(user): Extension<User>,
     Extension(samples): Extension<Arc<Samples>>,
+    probes: Option<Extension<Arc<PgRelayHealth>>>,
 ) -> Reply {
     let mut admin = call.admin();
     let load = async { Ok((admin.overview().await?, admin.capture().await)) };
     let Json(((status, routes), capture)) = call.run(load).await.map_err(|error| Page::from(error).live())?;
+    let problem = capture_problem(capture.as_ref().ok(), probes.as_ref().map(|probes| &*probes.0));
     let samples = samples.recent();
     let series = |value: fn(&Sample) -> Option<f64>| samples.iter().map(value).collect::<Vec<_>>();
     // The gauges are sampled less often than this page loads, so their charts end with the current value.
@@ -40,7 +43,7 @@ pub(super) async fn page(
     let oldest = status.oldest_pending_age_seconds.unwrap_or_default();
     let body = html! {
         (heading("Overview", text(&format!("Schema {} · served by relay {}", status.schema, call.settings().name)), ""))
-        (health(&status, &routes, capture.as_ref().ok()))
+        (health(&status, &routes, problem.as_ref()))
         .card.counts {
             a href="/ui/events?state=pending" {
                 small { "Backlog" }
@@ -58,7 +61,7 @@ pub(super) async fn page(
         }
         (card("Routes", "", routes::list(&routes, &user)))
         @match &capture {
-            Ok(capture) if capture.state != CaptureState::Off => (capture_card(capture)),
+            Ok(capture) if capture.state != CaptureState::Off || problem.is_some() => (capture_card(capture, problem.as_ref())),
             // Roles that predate capture cannot read its state, which matters only where it is configured.
             Err(error) if call.settings().capture.is_some() => (notice(Tone::Warn, format!("Capture: {error}"))),
             _ => {}
@@ -86,12 +89,12 @@ const fn problem_counts(status: &Status) -> [(&str, &str, &Count, Tone, &str); 4
 }
 
 /// One line with a link for each problem, the most severe first.
-fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureStatus>) -> Markup {
+fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureProblem>) -> Markup {
     let mut problems = Vec::new();
     if routes.items.is_empty() {
         problems.push((Tone::Bad, "No relay has run yet".to_owned(), "/ui/routes"));
     }
-    problems.extend(capture.and_then(capture_problem).map(|state| (Tone::Bad, format!("Capture {state}"), "#capture")));
+    problems.extend(capture.map(|problem| (Tone::Bad, format!("Capture {}", problem.state), "#capture")));
     for route in &routes.items {
         let problem = route.problem.as_ref().map(|problem| (Tone::Bad, format!("{}: {}", route.name, problem.summary)));
         let pause = route.pause.as_ref().map(|_| (Tone::Warn, format!("{} is paused", route.name)));
@@ -117,21 +120,27 @@ fn health(status: &Status, routes: &RouteList, capture: Option<&CaptureStatus>) 
     notice(problems.first().map_or(Tone::Good, |(tone, ..)| *tone), line)
 }
 
-const fn capture_problem(capture: &CaptureStatus) -> Option<&'static str> {
-    match capture.state {
-        CaptureState::Off => None,
-        _ if capture.gap_reason.is_some() => Some("halted"),
-        _ if !capture.slot_active => Some("not running"),
-        _ => None,
-    }
+struct CaptureProblem {
+    state: &'static str,
+    cause: String,
 }
 
-fn capture_card(capture: &CaptureStatus) -> Markup {
+/// The database shows a gap or an idle slot. Only a relay knows why it cannot read the slot.
+fn capture_problem(capture: Option<&CaptureStatus>, relay: Option<&PgRelayHealth>) -> Option<CaptureProblem> {
+    if let Some(cause) = capture.and_then(|capture| capture.gap_reason.clone()) {
+        return Some(CaptureProblem { state: "halted", cause });
+    }
+    let state = if relay.and_then(PgRelayHealth::capture_halted).is_some() { "halted" } else { "not running" };
+    let cause = relay.and_then(PgRelayHealth::capture_problem).map(|error| error.to_string());
+    Some(CaptureProblem { state, cause: cause.or_else(|| capture?.problem.clone())? })
+}
+
+fn capture_card(capture: &CaptureStatus, problem: Option<&CaptureProblem>) -> Markup {
     let size = |bytes: Option<u64>| html! { (bytes.map_or_else(|| "–".to_owned(), format::bytes)) };
-    let (tone, state) = capture_problem(capture).map_or((Tone::Good, "running"), |state| (Tone::Bad, state));
+    let (tone, state) = problem.map_or((Tone::Good, "running"), |problem| (Tone::Bad, problem.state));
     let row = [
         html! { strong #capture { (text(capture.slot.as_deref().unwrap_or_default())) } },
-        html! { (badge(tone, state)) @if let Some(reason) = &capture.gap_reason { small { (text(reason)) } } },
+        html! { (badge(tone, state)) @if let Some(problem) = problem { small { (text(&problem.cause)) } } },
         size(capture.lag_bytes),
         size(capture.retained_bytes),
     ];
