@@ -108,7 +108,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
             Command::Migrate(Migrate::Sql { from, no_doorbell }) => migrate::sql(&settings, from, no_doorbell, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
-            Command::Status => status::run(admin, output).await,
+            Command::Status => status::run(admin, &settings, output).await,
             Command::Events(command) => events::run(admin, &settings, command, output).await,
             Command::Routes(command) => routes::run(admin, &settings, command, output).await,
             Command::Audit(command) => audit::run(admin, command, output).await,

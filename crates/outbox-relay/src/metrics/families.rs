@@ -113,7 +113,7 @@ families! {
     CAPTURE_DEFECTS = "outbox_capture_defects_total", Counter, ["route"],
         "Malformed rows and messages that this relay captured as unpublishable events.";
     CAPTURE_HALTED = "outbox_capture_halted", Gauge, ["route"],
-        "1 while capture needs an operator; /readyz gives the reason. Omitted if capture is not configured.";
+        "1 while capture is halted, disconnected or stalled; /readyz gives the reason. Omitted if capture is not configured.";
     CAPTURE_LAG = "outbox_capture_lag_bytes", Gauge, ["route"],
         "WAL written beyond the stored capture position, including unrelated writes.";
     WAL_RETAINED = "outbox_wal_retained_bytes", Gauge, ["route"],

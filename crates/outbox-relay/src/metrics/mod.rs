@@ -58,14 +58,14 @@ pub struct CaptureFigures {
     pub events: u64,
     /// Malformed rows and messages.
     pub defects: u64,
-    /// Whether capture needs an operator.
+    /// Whether capture is halted, disconnected or stalled.
     pub halted: bool,
 }
 
 #[cfg(feature = "wal")]
 impl From<&outbox_pg::wal::CaptureHealth> for CaptureFigures {
     fn from(health: &outbox_pg::wal::CaptureHealth) -> Self {
-        Self { events: health.events(), defects: health.defects(), halted: health.halted().is_some() }
+        Self { events: health.events(), defects: health.defects(), halted: health.problem().is_some() }
     }
 }
 
