@@ -123,6 +123,8 @@ pub(super) enum Stop {
     OtherRoutes,
     /// The database restarted and IDs may have been reset, so the outbox must be rescanned.
     Restarted,
+    /// An operator resumed the route. Rows may have been deleted during the pause, so queued events must be reread.
+    Resumed,
 }
 
 /// What the lease currently allows the other stages to do.

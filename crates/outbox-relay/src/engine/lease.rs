@@ -128,8 +128,11 @@ impl Lease {
                 cx.store_succeeded(StoreCall::Renew);
                 self.backoff.succeeded();
                 (self.renewed, self.relays, self.standing) = (sent, standing.relays, Some(standing));
-                self.paused = paused;
+                let was_paused = std::mem::replace(&mut self.paused, paused);
                 self.report_pause(cx);
+                if was_paused && !paused {
+                    return Err(Stop::Resumed);
+                }
                 let interval = renewal_interval(self.relays, cx.config.lease, cx.rng.f64());
                 self.next_renewal = self.next_renewal.min(cx.now + interval);
                 if !self.rebalancing && self.releasing.is_none() {

@@ -132,7 +132,7 @@ impl Route {
             self.idle.iter_mut().for_each(IdleTracker::busy);
             match stop? {
                 Stop::LeaseLost => {}
-                Stop::Shutdown | Stop::OtherRoutes => self.release(&ownership).await,
+                Stop::Shutdown | Stop::OtherRoutes | Stop::Resumed => self.release(&ownership).await,
                 Stop::Restarted => self.release_after_restart(&ownership, shutdown).await,
             }
         }

@@ -17,6 +17,7 @@ mod log_lines;
 mod metrics;
 mod observing;
 mod ownership;
+mod pauses;
 mod poison;
 mod readiness;
 mod refused;
