@@ -27,7 +27,7 @@ pub enum ErrorKind {
     Misconfigured,
     /// The event can never be accepted because of its size, headers or key. It is dead-lettered immediately.
     Rejected,
-    /// Any other failure specific to this event. Uses one attempt.
+    /// Any other failure of this event. Uses one attempt, unless it is [ambiguous](PublishError::ambiguous).
     Failed,
 }
 
@@ -58,6 +58,7 @@ pub struct PublishError {
     kind: ErrorKind,
     detail: String,
     topic: Option<String>,
+    is_ambiguous: bool,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -66,7 +67,7 @@ impl PublishError {
     ///
     /// Control characters become spaces and the text is cut at 4 KiB, the limit of the table's column.
     pub fn new(kind: ErrorKind, detail: impl Into<String>) -> Self {
-        Self { kind, detail: clean(detail.into(), MAX_ERROR_BYTES), topic: None, source: None }
+        Self { kind, detail: clean(detail.into(), MAX_ERROR_BYTES), topic: None, is_ambiguous: false, source: None }
     }
 
     /// Attaches the underlying cause.
@@ -84,6 +85,29 @@ impl PublishError {
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = Some(topic.into());
         self
+    }
+
+    /// Marks a response that does not show whether the event, its topic or the destination is at fault, such as HTTP 500.
+    /// The relay then decides from the outcomes of other events; see [Blame](crate::Publisher#blame).
+    ///
+    /// Applies to [`ErrorKind::Failed`], [`ErrorKind::Misconfigured`], [`ErrorKind::Unconfirmed`] when no other event
+    /// was affected, and [`ErrorKind::Throttled`] with a topic.
+    #[must_use]
+    pub const fn ambiguous(mut self) -> Self {
+        self.is_ambiguous = true;
+        self
+    }
+
+    /// Replaces the message and its causes, for example to redact them, and keeps the classification.
+    #[must_use]
+    pub fn with_detail(self, detail: impl Into<String>) -> Self {
+        Self { detail: clean(detail.into(), MAX_ERROR_BYTES), source: None, ..self }
+    }
+
+    /// Whether the error is [ambiguous](Self::ambiguous).
+    #[must_use]
+    pub const fn is_ambiguous(&self) -> bool {
+        self.is_ambiguous
     }
 
     /// Returns the error kind.

@@ -25,6 +25,11 @@ pub struct Capabilities {
     /// Two concurrent calls cost no more than one with the same events. The relay then splits ready events between two
     /// calls, so it can prepare one while the broker handles the other. Default `false`.
     pub pipelines_batches: bool,
+    /// Each event is a separate request, and at most this many run at once. The relay then publishes one event per
+    /// call, so a slow response delays no other event. Default `None`: events travel in batches.
+    pub max_requests: Option<usize>,
+    /// How many of [`max_requests`](Self::max_requests) one topic may occupy. Default `None`: all of them.
+    pub max_requests_per_topic: Option<usize>,
 }
 
 impl Capabilities {
@@ -35,6 +40,8 @@ impl Capabilities {
         reports_duplicates: false,
         max_event_bytes: None,
         pipelines_batches: false,
+        max_requests: None,
+        max_requests_per_topic: None,
     };
 
     /// Declares that order within a batch is kept, also through failures.
@@ -64,6 +71,20 @@ impl Capabilities {
     #[must_use]
     pub const fn pipelining_batches(mut self) -> Self {
         self.pipelines_batches = true;
+        self
+    }
+
+    /// Declares that each event is a separate request, and how many may run at once.
+    #[must_use]
+    pub const fn with_max_requests(mut self, requests: usize) -> Self {
+        self.max_requests = Some(requests);
+        self
+    }
+
+    /// Declares how many concurrent requests one topic may occupy.
+    #[must_use]
+    pub const fn with_max_requests_per_topic(mut self, requests: usize) -> Self {
+        self.max_requests_per_topic = Some(requests);
         self
     }
 
@@ -181,6 +202,18 @@ impl FromIterator<Outcome> for PublishReport {
 /// - It bounds every wait, reconnects automatically and supports concurrent calls.
 /// - An empty batch does no I/O.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
+///
+/// # Blame
+/// A failure pauses the smallest scope that it proves faulty, and uses an attempt only if that scope is the event.
+///
+/// The publisher reports what one response proves: the event (`Rejected`, `Failed`), a
+/// [topic](PublishError::with_topic) or the destination. If an outage could produce the same response, it marks the
+/// error as [ambiguous](PublishError::ambiguous). It does not infer outages from earlier responses, and `check` reports
+/// only the present.
+///
+/// The relay compares outcomes. An ambiguous failure uses an attempt only if the topic accepted another event since this
+/// event last failed, or if the event has been failing for the route's `blame_after` (24 hours by default). Repeated
+/// `Unconfirmed` failures that name no topic follow the same rule, with the destination in place of the topic.
 ///
 /// # Cancel safety
 /// A dropped `publish` future leaves the publisher usable; what it had sent may still arrive.
