@@ -46,6 +46,9 @@ pub struct RouteConfig {
     pub retry_initial: Duration,
     /// Upper limit on the backoff. Default 5 min.
     pub retry_max: Duration,
+    /// How long an event may fail [ambiguously](outbox_core::Publisher#blame) before its failures use attempts even
+    /// though no other event is accepted. Default 24 hours.
+    pub blame_after: Duration,
     /// How long one publish call may take before its events count as unconfirmed. Default 30 s.
     pub publish_timeout: Duration,
     /// Maximum interval between probes of an unavailable destination. Default 2 s, so delivery resumes within 5 s of
@@ -107,6 +110,7 @@ impl RouteConfig {
             max_attempts: 10,
             retry_initial: Duration::from_secs(1),
             retry_max: Duration::from_secs(300),
+            blame_after: Duration::from_secs(24 * 3600),
             publish_timeout: Duration::from_secs(30),
             probe_max: Duration::from_secs(2),
             window: 2000,
@@ -135,6 +139,7 @@ impl RouteConfig {
         with_max_attempts(max_attempts: u32);
         with_retry_initial(retry_initial: Duration);
         with_retry_max(retry_max: Duration);
+        with_blame_after(blame_after: Duration);
         with_publish_timeout(publish_timeout: Duration);
         with_probe_max(probe_max: Duration);
         with_window(window: usize);
@@ -187,6 +192,7 @@ impl RouteConfig {
         for (field, value, min) in [
             ("retry_initial", self.retry_initial, Duration::from_millis(1)),
             ("retry_max", self.retry_max, self.retry_initial),
+            ("blame_after", self.blame_after, Duration::ZERO),
             ("publish_timeout", self.publish_timeout, Duration::from_millis(100)),
             ("probe_max", self.probe_max, Duration::from_millis(100)),
             ("poll_interval", self.poll_interval, Self::MIN_POLL_INTERVAL),

@@ -57,11 +57,7 @@ struct Client {
 
 impl Client {
     fn redact(&self, error: &PublishError) -> PublishError {
-        let redacted = PublishError::new(error.kind(), self.redactor.redact(&error.report()));
-        match error.topic() {
-            Some(topic) => redacted.with_topic(topic),
-            None => redacted,
-        }
+        error.clone().with_detail(self.redactor.redact(&error.report()))
     }
 
     async fn check(&self) -> Result<(), PublishError> {

@@ -68,7 +68,17 @@ pub(super) enum Purpose {
     /// A single event, to test whether it breaks the connection.
     Suspect,
     /// One event for each paused topic, to test whether the topic has recovered.
-    TopicProbe(Vec<Arc<str>>),
+    TopicProbe(Pause, Vec<Arc<str>>),
+}
+
+/// Why a topic is paused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pause {
+    /// The destination refuses the topic's events. It is probed alone, because a broker that closes a channel over one
+    /// event leaves the outcome of the others unknown.
+    Refused,
+    /// The topic is unresponsive although the destination responds.
+    Silent,
 }
 
 /// What the completion stage must record about an event.

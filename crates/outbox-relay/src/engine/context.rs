@@ -2,15 +2,16 @@
 
 use std::time::Duration;
 
-use outbox_core::StoreError;
+use outbox_core::{Envelope, StoreError};
 use tokio::time::Instant;
 
 use super::backoff::StoreBackoff;
+use super::event::Event;
 use super::queue::Queue;
 use super::recovery::Recovery;
 use super::window::{InFlight, Window};
 use crate::RouteConfig;
-use crate::telemetry::{Reporter, StoreCall};
+use crate::telemetry::{Lines, Reporter, StoreCall};
 
 #[derive(Debug)]
 pub(super) struct Context<'a> {
@@ -53,6 +54,15 @@ impl<'a> Context<'a> {
     pub(super) fn store_failed(&mut self, call: StoreCall, error: &StoreError) {
         self.reporter.store_failed(call, error);
         self.store_ready_at = self.now + self.backoff.failed(self.now, Duration::MAX, self.rng.f64());
+    }
+
+    /// Logs a failure of one event, subject to the rate limit.
+    pub(super) fn log_event(&mut self, event: &Event, kind: &str, error: &str, message: &str) {
+        if self.reporter.may_log(Lines::Events, self.now) {
+            let Envelope { event_id, event_type, aggregate_type, aggregate_id, .. } = &event.envelope;
+            let (route, attempt) = (&self.config.name, event.attempts);
+            tracing::warn!(route, %event_id, event_type, aggregate_type, aggregate_id, attempt, kind, error, "{message}");
+        }
     }
 
     /// Returns an event to the queue, to be published again.

@@ -32,13 +32,21 @@ pub(super) struct Event {
     /// A retry row may exist.
     pub(super) retried: bool,
     pub(super) not_before: Option<Instant>,
+    /// A delay after a failure that used no attempt. Unlike `not_before`, it is not stored.
+    pub(super) backoff_until: Option<Instant>,
+    /// The sequence number of its latest publish call.
+    pub(super) call: u64,
+    /// An ambiguous failure of that call uses an attempt.
+    pub(super) may_blame: bool,
+    /// The topic whose request slot that call occupies.
+    pub(super) slot: Option<Arc<str>>,
     /// Consecutive lost acknowledgements.
     lost_acks: u8,
     /// Already a suspect, it also lost the acknowledgement of a topic probe. It is isolated despite its paused topic.
     pub(super) failed_probe: bool,
     /// Needs its own batch, because the publisher panicked on a batch that contained it.
     pub(super) panicked: bool,
-    /// Publishing this event paused its topic.
+    /// It failed in a way that can pause its topic, so other events are preferred as probes.
     pub(super) paused_topic: bool,
     /// Why the row cannot be published.
     pub(super) defect: Option<String>,
@@ -77,6 +85,10 @@ impl Event {
             blocked: retrying.is_some_and(|retrying| retrying.blocked),
             retried: retrying.is_some(),
             not_before: retrying.and_then(|retrying| not_before(&retrying, now)),
+            backoff_until: None,
+            call: 0,
+            may_blame: false,
+            slot: None,
             lost_acks: 0,
             failed_probe: false,
             panicked: false,

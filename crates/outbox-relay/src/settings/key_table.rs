@@ -91,6 +91,13 @@ pub(crate) const KEYS: &[Key] = &[
     ),
     key(
         BOTH,
+        "blame_after",
+        Kind::Duration,
+        Default::Of(Field::Duration(|c| &mut c.blame_after)),
+        "How long an event may get [ambiguous errors](retries.md#ambiguous-failures), such as HTTP 500, before they use attempts although no other event succeeds, 0s to 365d. Longer outages cause dead letters.",
+    ),
+    key(
+        BOTH,
         "publish_timeout",
         Kind::Duration,
         Default::Of(Field::Duration(|c| &mut c.publish_timeout)),

@@ -1,5 +1,6 @@
 //! The engine over a store and a publisher in memory, under paused time: every wait is virtual.
 
+mod ambiguous;
 mod backlog;
 mod backpressure;
 mod blocking;

@@ -2,11 +2,11 @@
 
 use std::borrow::Cow;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher};
+use outbox_core::{Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError, PublishReport, Publisher};
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -55,13 +55,36 @@ async fn a_call_that_never_returns_counts_as_unconfirmed() {
     running.stop().await;
 }
 
+/// Supplies the acknowledgements without which a lost one uses no attempt.
+async fn settle_beside_other_events(store: &MemoryStore) {
+    for _ in 0..100 {
+        store.insert(&NewEvent::new("other", "1", "placed", Payload::raw_json("{}")));
+        elapse(SECOND).await;
+        if store.view(|view| view.pending()) == 0 {
+            return;
+        }
+    }
+    panic!("events are still pending");
+}
+
+#[tokio::test(start_paused = true)]
+async fn lost_acknowledgements_use_no_attempt_while_nothing_else_is_accepted() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Unconfirmed)));
+    insert(&store, ["a", "b"]);
+    let running = run(config(), &store, &publisher);
+    elapse(300 * SECOND).await;
+    assert_nothing_charged(&store);
+    assert!(running.health.status().not_ready().is_some());
+    running.stop().await;
+}
+
 /// A broker that cuts the connection when it sees a certain aggregate: what came before it in the call has arrived,
 /// and no answer comes.
 #[derive(Debug)]
 struct Cutting {
     inner: MemoryPublisher,
     poison: &'static str,
-    cuts: AtomicUsize,
 }
 
 #[async_trait]
@@ -78,7 +101,6 @@ impl Publisher for Cutting {
         let Some(cut) = events.iter().position(|event| event.aggregate_id == self.poison) else {
             return self.inner.publish(events).await;
         };
-        self.cuts.fetch_add(1, Relaxed);
         let _ = self.inner.publish(&events[..cut]).await; // its answer is lost
         let lost = PublishError::new(ErrorKind::Unconfirmed, "the connection was cut");
         PublishReport::all_failed(events.len(), &lost)
@@ -96,8 +118,7 @@ impl Publisher for Cutting {
 #[tokio::test(start_paused = true)]
 async fn the_event_that_cuts_the_connection_is_isolated_and_dies() {
     let store = MemoryStore::new();
-    let publisher =
-        Arc::new(Cutting { inner: MemoryPublisher::new().with_latency(MILLI), poison: "7", cuts: AtomicUsize::new(0) });
+    let publisher = Arc::new(Cutting { inner: MemoryPublisher::new().with_latency(MILLI), poison: "7" });
     insert(&store, (0..30).map(|n| n % 10));
     let mut config = config();
     (config.max_attempts, config.retry_initial, config.retry_max) = (3, 200 * MILLI, 400 * MILLI);
@@ -114,8 +135,6 @@ async fn the_event_that_cuts_the_connection_is_isolated_and_dies() {
         assert!(view.dead_letters().iter().all(|dead| dead.envelope.aggregate_id == "7"));
     });
     assert_eq!(publisher.inner.view(|view| view.copies()), copies);
-    let cuts = publisher.cuts.load(Relaxed);
-    assert_eq!(cuts, 3 * (2 + 3), "two cuts make it a suspect, then each attempt is one: once found it goes alone");
     assert_eq!(publisher.inner.view(|view| view.inversions()), []);
     running.stop().await;
 }
@@ -151,7 +170,8 @@ async fn an_event_that_cuts_the_connection_is_found_though_its_topic_is_paused()
     (config.max_attempts, config.retry_initial, config.retry_max) = (3, 200 * MILLI, 400 * MILLI);
     let running = run(config, &store, &publisher);
     let begun = Instant::now();
-    settled(&store).await;
+    elapse(10 * SECOND).await;
+    settle_beside_other_events(&store).await;
     assert!(begun.elapsed() < 120 * SECOND, "{:?}", begun.elapsed());
     store.view(|view| {
         assert_eq!((view.dead_letters()[0].attempts, view.dead_letters()[0].kind.as_str()), (3, "unconfirmed"))

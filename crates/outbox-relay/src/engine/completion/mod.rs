@@ -185,7 +185,7 @@ impl Completion {
             // Retrying a rejected crash marker would stall the route, so its event is deferred instead.
             (Err(error), [Write { flight, then_publish: Some(_), .. }]) => {
                 let error = format!("cannot record the attempt required for crash isolation: {error}");
-                log_event(cx, &flight.event, "refused", &error, "event deferred; will retry");
+                cx.log_event(&flight.event, "refused", &error, "event deferred; will retry");
                 vec![WriteBackStatus::Locked]
             }
             (Err(error), _) => {
@@ -268,7 +268,7 @@ fn count_attempt(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) 
     if error.kind() != ErrorKind::Unconfirmed {
         event.clear_suspicion();
     }
-    log_event(cx, event, kind, &report, "an attempt failed; it will be retried");
+    cx.log_event(event, kind, &report, "an attempt failed; it will be retried");
     event.write_back(kind, report, Change::Retry { delay })
 }
 
@@ -279,7 +279,7 @@ fn give_up(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: Stri
             (Change::Block, "event failed permanently; its aggregate is blocked until an operator retries or skips it")
         }
     };
-    log_event(cx, event, kind, &reason, message);
+    cx.log_event(event, kind, &reason, message);
     event.write_back(kind, reason, change)
 }
 
@@ -312,12 +312,4 @@ fn committed(cx: &mut Context<'_>, Write { row, mut flight, .. }: Write) {
         Change::Acquit => {}
     }
     cx.requeue(flight);
-}
-
-fn log_event(cx: &mut Context<'_>, event: &Event, kind: &str, error: &str, message: &str) {
-    if cx.reporter.may_log(Lines::Events, cx.now) {
-        let Envelope { event_id, event_type, aggregate_type, aggregate_id, .. } = &event.envelope;
-        let (route, attempt) = (&cx.config.name, event.attempts);
-        tracing::warn!(route, %event_id, event_type, aggregate_type, aggregate_id, attempt, kind, error, "{message}");
-    }
 }

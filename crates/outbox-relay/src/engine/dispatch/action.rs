@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 
 use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 
-use super::topics::Pause;
-use crate::engine::command::Purpose;
+use crate::engine::command::{Pause, Purpose};
 
 #[derive(Debug)]
 pub(super) enum Action {
@@ -24,6 +23,8 @@ pub(super) enum Remedy {
     OpenBreaker,
     /// A probe decides whether the event or the destination is at fault.
     Isolate,
+    /// The outcomes of other events decide whether the event or its topic is at fault.
+    Compare,
 }
 
 /// Classifies the outcomes of one batch, each given with its ordering key.
@@ -40,6 +41,9 @@ pub(super) fn classify(outcomes: impl Iterator<Item = (u64, Outcome)>, purpose: 
 fn remedy(error: &PublishError, purpose: &Purpose) -> Remedy {
     match (error.kind(), error.topic()) {
         (ErrorKind::Rejected, _) => Remedy::GiveUp,
+        (ErrorKind::Failed | ErrorKind::Misconfigured | ErrorKind::Unconfirmed, _) if error.is_ambiguous() => {
+            Remedy::Compare
+        }
         (ErrorKind::Failed, _) => Remedy::Retry,
         (ErrorKind::Misconfigured | ErrorKind::Throttled, Some(_)) => Remedy::PauseTopic(Pause::Refused),
         (ErrorKind::Unconfirmed, Some(_)) => Remedy::PauseTopic(Pause::Silent),

@@ -3,7 +3,9 @@
 mod action;
 mod breaker;
 mod destination;
+mod evidence;
 mod isolation;
+mod slots;
 mod topics;
 
 use std::borrow::Cow;
@@ -13,20 +15,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Buckets, Change, Claimed, Condition, Envelope, ErrorKind, Outcome, PublishError, Publisher, Receipt, WriteBack,
-    WriteBackStatus,
+    Buckets, Capabilities, Change, Claimed, Condition, Envelope, ErrorKind, Outcome, PublishError, Publisher, Receipt,
+    WriteBack, WriteBackStatus,
 };
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use self::action::{Action, Remedy, classify};
 pub(super) use self::destination::Destination;
+use self::evidence::{Evidence, Verdict};
 use self::isolation::Isolation;
-use self::topics::{Pause, Topics};
-use super::command::{Command, Grant, KIND_CRASH, Published, Purpose, Record};
+use self::slots::Slots;
+use self::topics::Topics;
+use super::command::{Command, Grant, KIND_CRASH, Pause, Published, Purpose, Record};
 use super::context::Context;
 use super::event::{Event, MAX_CRASHES, Pending};
-use super::queue::Room;
+use super::queue::{Hold, Room};
 use super::task::panic_text;
 use super::window::InFlight;
 use crate::telemetry::{Counters, DestinationState, Gauges, Lines};
@@ -37,7 +41,7 @@ const MAX_PUBLISHES: usize = 16;
 /// Splitting off a smaller batch gains less than the extra call costs.
 const MIN_SPLIT_BATCH: usize = 8;
 
-/// One probe call takes at most an eighth of the window, so all of them together leave half of it free.
+/// One probe call takes at most an eighth of the window, so the probes of unresponsive topics leave half of it free.
 const PROBE_WINDOW_DIVISOR: usize = 8;
 
 /// Unresponsive topics per probe call. A publisher may need a request for each.
@@ -46,12 +50,23 @@ const MAX_PROBED_TOPICS: usize = 32;
 /// The delay for an event whose crash marker could not be written.
 const MARKER_RETRY: Duration = Duration::from_secs(1);
 
+/// A failure that is judged by the outcomes of other events.
+struct Ambiguous {
+    flight: InFlight,
+    topic: Arc<str>,
+    error: PublishError,
+}
+
 #[derive(Debug)]
 pub(super) struct Dispatch<'a> {
-    /// Used only for its pure methods, `topic` and `capabilities`.
+    /// Used only for its pure method `topic`.
     publisher: &'a dyn Publisher,
+    capabilities: Capabilities,
     destination: &'a mut Destination,
     topics: Topics,
+    evidence: Evidence,
+    /// Present if the publisher limits the requests per topic.
+    slots: Option<Slots>,
     isolation: Isolation,
     /// A suspect that lost its acknowledgement again and awaits the next probe.
     suspect: Option<InFlight>,
@@ -63,9 +78,20 @@ pub(super) struct Dispatch<'a> {
 impl<'a> Dispatch<'a> {
     pub(super) fn new(cx: &Context<'_>, publisher: &'a dyn Publisher, destination: &'a mut Destination) -> Self {
         destination.pipeline_started(cx.now);
-        let (topics, isolation) = (Topics::new(cx.config.probe_max), Isolation::new(cx.config.window));
-        let (commands, records) = (Vec::new(), Vec::new());
-        Self { publisher, destination, topics, isolation, suspect: None, publishing: 0, commands, records }
+        let capabilities = publisher.capabilities();
+        Self {
+            publisher,
+            capabilities,
+            destination,
+            topics: Topics::new(cx.config.probe_max),
+            evidence: Evidence::new(cx.config, cx.now),
+            slots: capabilities.max_requests.and(capabilities.max_requests_per_topic).map(Slots::new),
+            isolation: Isolation::new(cx.config.window),
+            suspect: None,
+            publishing: 0,
+            commands: Vec::new(),
+            records: Vec::new(),
+        }
     }
 
     pub(super) fn commands(&mut self) -> impl Iterator<Item = Command> {
@@ -97,8 +123,9 @@ impl<'a> Dispatch<'a> {
         self.isolation.undo()
     }
 
-    pub(super) fn deadlines(&self, now: Instant) -> [Option<Instant>; 3] {
-        [self.destination.breaker.probe_due(), self.topics.next_due(now), self.isolation.next_due()]
+    pub(super) fn deadlines(&self, now: Instant) -> [Option<Instant>; 4] {
+        let stall = self.slots.as_ref().and_then(|slots| slots.next_stall(now));
+        [self.destination.breaker.probe_due(), self.topics.next_due(now), self.isolation.next_due(), stall]
     }
 
     /// `is_settled` means that all acknowledged events, and with them their crash markers, have been deleted. A crash
@@ -109,7 +136,7 @@ impl<'a> Dispatch<'a> {
             self.commands.push(Command::Probe);
         }
         while self.may_publish(grant)
-            && self.publishing < MAX_PUBLISHES
+            && self.publishing < self.capabilities.max_requests.unwrap_or(MAX_PUBLISHES).max(1)
             && !self.isolation.is_exclusive()
             && cx.window.free_events() > 0
             && self.dispatch_next(cx, grant)
@@ -121,6 +148,7 @@ impl<'a> Dispatch<'a> {
 
     /// Starts an isolated event, a topic probe or a batch. Returns whether more may be ready.
     fn dispatch_next(&mut self, cx: &mut Context<'_>, grant: Grant) -> bool {
+        self.offer_slots(cx);
         let isolated_waits = cx.queue.has_suspect() || cx.queue.has_crash_test();
         if isolated_waits {
             self.topics.isolation_waits(cx.now);
@@ -138,8 +166,8 @@ impl<'a> Dispatch<'a> {
         } else if let Some(pause) = self.topics.due(cx.now) {
             self.probe_topics(cx, grant, pause);
         } else {
-            let capabilities = self.publisher.capabilities();
-            let mut events = cx.window.free_events().min(cx.config.batch_size);
+            let capabilities = self.capabilities;
+            let mut events = self.call_size(cx, cx.config.batch_size);
             // One call with every ready aggregate would make the relay and the broker take turns.
             if capabilities.pipelines_batches && self.publishing == 0 {
                 events = events.min(cx.queue.ready_keys().div_ceil(2).max(MIN_SPLIT_BATCH));
@@ -150,7 +178,7 @@ impl<'a> Dispatch<'a> {
                 first_may_exceed: cx.window.unlocked() == 0,
                 several_per_key: capabilities.keeps_order_in_batch,
             };
-            let batch = cx.queue.take(room, cx.now, |head| self.paused_topic(head));
+            let batch = cx.queue.take(room, cx.now, |head| self.hold(head));
             if batch.is_empty() {
                 return false;
             }
@@ -160,10 +188,26 @@ impl<'a> Dispatch<'a> {
         true
     }
 
+    fn call_size(&self, cx: &Context<'_>, max: usize) -> usize {
+        cx.window.free_events().min(if self.capabilities.max_requests.is_some() { 1 } else { max })
+    }
+
+    /// Wakes a waiting key for each topic that has a free slot. The keys of a stalled topic are all woken, to be parked.
+    fn offer_slots(&mut self, cx: &mut Context<'_>) {
+        let Some(slots) = &mut self.slots else { return };
+        for topic in cx.queue.saturated_topics() {
+            if slots.detect_stall(&topic, cx.now) {
+                cx.queue.offer_slot(&topic, usize::MAX, cx.now);
+            } else if slots.hold(&topic).is_none() {
+                cx.queue.offer_slot(&topic, 1, cx.now);
+            }
+        }
+    }
+
     /// Publishes one event per paused topic. Unresponsive topics share a call, because each call may run to its timeout.
     fn probe_topics(&mut self, cx: &mut Context<'_>, grant: Grant, pause: Pause) {
         let limit = if pause == Pause::Silent { MAX_PROBED_TOPICS } else { 1 };
-        let max_events = (cx.config.window / PROBE_WINDOW_DIVISOR).clamp(1, limit).min(cx.window.free_events());
+        let max_events = self.call_size(cx, (cx.config.window / PROBE_WINDOW_DIVISOR).clamp(1, limit));
         let mut free_bytes = cx.config.max_batch_bytes.min(cx.config.window_bytes / PROBE_WINDOW_DIVISOR);
         let (mut topics, mut batch) = (Vec::new(), Vec::new());
         while batch.len() < max_events
@@ -177,7 +221,7 @@ impl<'a> Dispatch<'a> {
             };
             let needs_crash_test = cx.queue.needs_crash_test(&head);
             if needs_crash_test || head.panicked || head.is_suspect() || head.bytes > free_bytes {
-                let purpose = Purpose::TopicProbe(vec![topic]);
+                let purpose = Purpose::TopicProbe(pause, vec![topic]);
                 self.topics.calling(pause, cx.now);
                 if needs_crash_test {
                     self.topics.isolation_waits(cx.now);
@@ -193,7 +237,7 @@ impl<'a> Dispatch<'a> {
         }
         if !batch.is_empty() {
             self.topics.calling(pause, cx.now);
-            self.publish(cx, grant, batch, Purpose::TopicProbe(topics));
+            self.publish(cx, grant, batch, Purpose::TopicProbe(pause, topics));
         }
     }
 
@@ -205,10 +249,17 @@ impl<'a> Dispatch<'a> {
                 None => batch.push(flight),
             }
         }
-        if batch.is_empty() { self.batch_ended(cx, &purpose) } else { self.send(grant, batch, purpose) }
+        if batch.is_empty() { self.batch_ended(cx, &purpose) } else { self.send(cx, grant, batch, purpose) }
     }
 
-    fn send(&mut self, grant: Grant, batch: Vec<InFlight>, purpose: Purpose) {
+    fn send(&mut self, cx: &Context<'_>, grant: Grant, mut batch: Vec<InFlight>, purpose: Purpose) {
+        let call = self.evidence.begin_call();
+        for InFlight { event, .. } in &mut batch {
+            (event.call, event.may_blame) = (call, self.evidence.may_blame(event.id(), cx.now));
+            if let Some(slots) = &mut self.slots {
+                event.slot = topic_of(self.publisher, &event.envelope).ok().map(|topic| slots.take(&topic, cx.now));
+            }
+        }
         self.publishing += 1;
         self.commands.push(Command::Publish(batch, purpose, grant.expires));
     }
@@ -248,7 +299,7 @@ impl<'a> Dispatch<'a> {
             WriteBackStatus::Done => {
                 (event.crashes, event.retried, event.marked) = (event.crashes + 1, true, true);
                 if self.may_publish(grant) && grant.buckets.contains(event.bucket) {
-                    return self.send(grant, vec![flight], purpose);
+                    return self.send(cx, grant, vec![flight], purpose);
                 }
                 self.requeue(cx, flight);
             }
@@ -265,11 +316,15 @@ impl<'a> Dispatch<'a> {
     pub(super) fn on_published(
         &mut self,
         cx: &mut Context<'_>,
-        batch: Vec<InFlight>,
+        mut batch: Vec<InFlight>,
         purpose: &Purpose,
         result: Published,
     ) {
         self.publishing -= 1;
+        let slot = batch.first_mut().and_then(|flight| flight.event.slot.take());
+        let is_unconfirmed =
+            |outcome: &Outcome| outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unconfirmed);
+        let has_responded = matches!(&result, Published::Outcomes(outcomes) if !outcomes.iter().any(is_unconfirmed));
         if batch.iter().any(|flight| flight.event.marked) {
             self.isolation.unlock();
             if !matches!(result, Published::LeaseExpired) && cx.recovery.survived() {
@@ -282,33 +337,44 @@ impl<'a> Dispatch<'a> {
             Published::Panicked(panic) => self.on_panic(cx, batch, &panic),
             Published::LeaseExpired => batch.into_iter().for_each(|flight| self.requeue(cx, flight)),
         }
+        if let Some((slots, topic)) = self.slots.as_mut().zip(slot) {
+            let was_stalled = slots.release(&topic, has_responded, cx.queue.awaits_slot(&topic), cx.now);
+            if was_stalled && self.topics.paused(&topic).is_none() {
+                cx.queue.unpark(&topic, cx.now);
+            }
+        }
         self.batch_ended(cx, purpose);
     }
 
     fn on_outcomes(&mut self, cx: &mut Context<'_>, batch: Vec<InFlight>, purpose: &Purpose, outcomes: Vec<Outcome>) {
         trace(&cx.config.name, &batch, &outcomes);
-        let errors = || outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
-        let failed_topics: HashSet<String> = errors().filter_map(PublishError::topic).map(str::to_owned).collect();
-        // A destination that refuses a specific event is available, even if it acknowledges nothing.
-        let is_available = errors().any(|error| error.kind() == ErrorKind::Failed);
         // An order-preserving publisher stops per aggregate, even on an unordered route.
-        let by_aggregate = self.publisher.capabilities().keeps_order_in_batch;
+        let by_aggregate = self.capabilities.keeps_order_in_batch;
         let keys = batch.iter().map(|InFlight { event, .. }| if by_aggregate { event.store_key } else { event.key });
         let actions = classify(keys.zip(outcomes), purpose);
-        let (mut acks, mut throttled) = (Vec::with_capacity(batch.len()), false);
+        let (mut acks, mut ambiguous) = (Vec::with_capacity(batch.len()), Vec::new());
+        let (mut failed_topics, mut is_available, mut throttled) = (HashSet::new(), false, false);
         for (flight, action) in batch.into_iter().zip(actions).rev() {
             match action {
                 Action::Ack(receipt) => acks.push((flight, receipt)),
                 Action::Requeue => self.requeue(cx, flight),
                 Action::Fail(remedy, error) => {
+                    cx.reporter.counters.recorded.failed(&flight.event.envelope.event_type, error.kind());
+                    // A destination that refuses a specific event is available, even if it acknowledges nothing.
+                    is_available |= remedy == Remedy::Retry;
                     throttled |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
-                    self.on_failure(cx, flight, purpose, remedy, error);
+                    failed_topics.extend(error.topic().filter(|_| remedy != Remedy::Compare).map(str::to_owned));
+                    ambiguous.extend(self.on_failure(cx, flight, purpose, remedy, error));
                 }
             }
         }
-        // Failures come first, so an acknowledgement cannot end an outage that the same batch revealed.
+        // Proven failures come first, so an acknowledgement cannot end an outage that the same batch revealed.
         for (flight, receipt) in acks {
             self.on_ack(cx, flight, &receipt, &failed_topics);
+        }
+        // Ambiguous failures come last, because an acknowledgement in the same batch shows that their topic works.
+        for failure in ambiguous {
+            self.on_ambiguous(cx, failure);
         }
         if is_available {
             self.destination.cleared(cx.now);
@@ -322,7 +388,10 @@ impl<'a> Dispatch<'a> {
         Counters::add(&cx.reporter.counters.duplicates_reported, usize::from(receipt.duplicate));
         self.destination.confirmed(cx.now);
         cx.window.acknowledged();
-        if let Some(topic) = self.paused_topic(&flight.event).filter(|topic| !failed_topics.contains(&**topic)) {
+        let topic = self.topic_if(&flight.event, !self.topics.is_empty() || self.evidence.watches_topics());
+        self.evidence.accepted(flight.event.id(), flight.event.call, topic.as_deref(), cx.now);
+        let paused = topic.and_then(|topic| self.topics.paused(&topic));
+        if let Some(topic) = paused.filter(|topic| !failed_topics.contains(&**topic)) {
             self.topics.resume(&topic);
             cx.queue.unpark(&topic, cx.now);
             if cx.reporter.may_log(Lines::Topics, cx.now) {
@@ -332,6 +401,7 @@ impl<'a> Dispatch<'a> {
         self.records.push((flight, Record::Ack));
     }
 
+    /// Acts on a failure, or returns it if the rest of its batch must be seen first.
     fn on_failure(
         &mut self,
         cx: &mut Context<'_>,
@@ -339,50 +409,120 @@ impl<'a> Dispatch<'a> {
         purpose: &Purpose,
         remedy: Remedy,
         error: PublishError,
-    ) {
-        cx.reporter.counters.recorded.failed(&flight.event.envelope.event_type, error.kind());
+    ) -> Option<Ambiguous> {
         match remedy {
             Remedy::Retry => self.records.push((flight, Record::FailedAttempt(error))),
             Remedy::GiveUp => {
                 (flight.event.crashes, flight.event.marked) = (0, false);
                 self.records.push((flight, Record::GiveUp(error.kind().as_str(), error.report())));
             }
-            Remedy::PauseTopic(pause) => self.pause_topic(cx, flight, pause, &error),
-            Remedy::Isolate => {
+            Remedy::Compare => {
+                let (flight, topic) = self.with_topic(flight)?;
+                self.evidence.watch(&topic);
+                return Some(Ambiguous { flight, topic, error });
+            }
+            Remedy::PauseTopic(pause) => {
+                let (flight, topic) = self.with_topic(flight)?;
+                if error.is_ambiguous() {
+                    self.evidence.watch(&topic);
+                    self.check_outage(cx, &error);
+                }
+                if error.topic() == Some(&topic) {
+                    self.pause_topic(cx, flight, &topic, pause, &error);
+                    self.topics.hold_all(&topic);
+                } else {
+                    // Pausing a different topic would not hold this event back.
+                    self.destination.failed(&error, cx.now, cx.rng.f64());
+                    self.requeue(cx, flight);
+                }
+            }
+            Remedy::Isolate if flight.event.may_blame => {
                 flight.event.lose_ack(false);
+                self.evidence.lost(flight.event.id(), cx.now);
                 self.destination.breaker.trip(cx.now, cx.rng.f64());
                 if let Some(earlier) = self.suspect.replace(flight) {
                     self.requeue(cx, earlier);
                 }
             }
-            Remedy::OpenBreaker => {
+            Remedy::Isolate | Remedy::OpenBreaker => {
                 if error.kind() == ErrorKind::Unconfirmed {
-                    flight.event.lose_ack(matches!(purpose, Purpose::TopicProbe(_)));
+                    flight.event.lose_ack(matches!(purpose, Purpose::TopicProbe(..)));
+                    if flight.event.is_suspect() {
+                        self.evidence.lost(flight.event.id(), cx.now);
+                    }
                 }
                 self.destination.failed(&error, cx.now, cx.rng.f64());
                 self.requeue(cx, flight);
             }
         }
+        None
     }
 
-    fn pause_topic(&mut self, cx: &mut Context<'_>, mut flight: InFlight, pause: Pause, error: &PublishError) {
-        match topic_of(self.publisher, &flight.event.envelope) {
+    fn on_ambiguous(&mut self, cx: &mut Context<'_>, Ambiguous { mut flight, topic, error }: Ambiguous) {
+        let (event, is_lost) = (&mut flight.event, error.kind() == ErrorKind::Unconfirmed);
+        let verdict = self.evidence.failed(event.id(), event.call, &topic, cx.now);
+        // The failure affected no other event, so there is no need to isolate this one.
+        event.clear_suspicion();
+        event.paused_topic = true;
+        if event.may_blame {
+            let error = if is_lost { error } else { PublishError::new(ErrorKind::Failed, error.report()) };
+            return self.records.push((flight, Record::FailedAttempt(error)));
+        }
+        self.check_outage(cx, &error);
+        let has_hung = is_lost && self.slots.as_ref().is_some_and(|slots| slots.is_stalled(&topic));
+        if verdict == Verdict::Undecided && !has_hung {
+            event.backoff_until = Some(cx.now + cx.config.retry_initial.mul_f64(0.5 + cx.rng.f64() / 2.0));
+            cx.log_event(
+                event,
+                error.kind().as_str(),
+                &error.report(),
+                "publish failed; retrying without using an attempt",
+            );
+            return self.requeue(cx, flight);
+        }
+        self.pause_topic(cx, flight, &topic, if is_lost { Pause::Silent } else { Pause::Refused }, &error);
+        if verdict == Verdict::TopicDown {
+            self.topics.hold_all(&topic);
+        }
+    }
+
+    fn check_outage(&mut self, cx: &mut Context<'_>, error: &PublishError) {
+        if self.evidence.is_destination_down() {
+            self.destination.failed(error, cx.now, cx.rng.f64());
+        }
+    }
+
+    /// Renders the topic of a failed event. A panic counts against the event.
+    fn with_topic(&mut self, mut flight: InFlight) -> Option<(InFlight, Arc<str>)> {
+        match topic_of(self.publisher, &flight.event.envelope).map(Arc::from) {
+            Ok(topic) => Some((flight, topic)),
             Err(panic) => {
                 flight.event.panicked = true;
-                return self.records.push((flight, panicked(&panic)));
+                self.records.push((flight, panicked(&panic)));
+                None
             }
-            Ok(topic) if error.topic() == Some(&topic) && self.topics.has_room_for(&topic) => {
-                let (topic, error) = (&*topic, error.report());
-                let is_new = self.topics.pause(topic, pause, &error, cx.now, cx.rng.f64());
-                if is_new && cx.reporter.may_log(Lines::Topics, cx.now) {
-                    tracing::warn!(route = cx.config.name, topic, error, "topic paused until the error is resolved");
-                }
-                // The broker responded, so this event did not break the connection.
-                flight.event.clear_suspicion();
-                flight.event.paused_topic = true;
+        }
+    }
+
+    fn pause_topic(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut flight: InFlight,
+        topic: &str,
+        pause: Pause,
+        error: &PublishError,
+    ) {
+        if self.topics.has_room_for(topic) {
+            let error = error.report();
+            let is_new = self.topics.pause(topic, pause, &error, cx.now, cx.rng.f64());
+            if is_new && cx.reporter.may_log(Lines::Topics, cx.now) {
+                tracing::warn!(route = cx.config.name, topic, error, "topic paused until the error is resolved");
             }
-            // Pausing a different topic would not hold this event back.
-            Ok(_) => self.destination.failed(error, cx.now, cx.rng.f64()),
+            // The broker responded, so this event did not break the connection.
+            flight.event.clear_suspicion();
+            flight.event.paused_topic = true;
+        } else {
+            self.destination.failed(error, cx.now, cx.rng.f64());
         }
         self.requeue(cx, flight);
     }
@@ -425,17 +565,27 @@ impl<'a> Dispatch<'a> {
         match purpose {
             Purpose::Ordinary => {}
             Purpose::Suspect => self.isolation.suspect_returned(cx.now),
-            Purpose::TopicProbe(topics) => self.topics.probe_ended(topics, cx.now, || cx.rng.f64()),
+            Purpose::TopicProbe(pause, topics) => self.topics.probe_ended(*pause, topics, cx.now, || cx.rng.f64()),
         }
     }
 
-    fn paused_topic(&self, event: &Event) -> Option<Arc<str>> {
-        // Rendering a topic allocates, so skip it when possible.
-        if self.topics.is_empty() || event.defect.is_some() {
-            return None;
-        }
+    /// Returns the event's topic if `is_needed`. Rendering one allocates, so a healthy route skips it.
+    fn topic_if<'e>(&self, event: &'e Event, is_needed: bool) -> Option<Cow<'e, str>>
+    where
+        'a: 'e,
+    {
         // If `topic` panics, the event goes on to `publish`, where a panic counts against it.
-        self.topics.paused(&topic_of(self.publisher, &event.envelope).ok()?)
+        (is_needed && event.defect.is_none()).then(|| topic_of(self.publisher, &event.envelope).ok())?
+    }
+
+    /// Returns the event's topic if its pause applies to the event.
+    fn paused_topic(&self, event: &Event) -> Option<Arc<str>> {
+        let topic = self.topics.paused(&self.topic_if(event, !self.topics.is_empty())?)?;
+        (self.topics.holds_all(&topic) || event.paused_topic || self.evidence.has_failed(event.id())).then_some(topic)
+    }
+
+    fn hold(&self, event: &Event) -> Option<Hold> {
+        self.paused_topic(event).map(Hold::Park).or_else(|| self.slots.as_ref()?.hold(&self.topic_if(event, true)?))
     }
 
     /// The state that each renewal stores for operators.

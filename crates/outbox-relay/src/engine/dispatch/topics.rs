@@ -7,6 +7,8 @@ use std::time::Duration;
 use outbox_core::Backoff;
 use tokio::time::Instant;
 
+use crate::engine::command::Pause;
+
 /// The first pause of a topic; doubles up to the route's `probe_max`.
 const INITIAL_PAUSE: Duration = Duration::from_millis(250);
 
@@ -14,22 +16,13 @@ const INITIAL_PAUSE: Duration = Duration::from_millis(250);
 /// destination is paused.
 pub(super) const MAX_PAUSED_TOPICS: usize = 10_000;
 
-/// Concurrent probe calls, limited to leave publish calls for healthy topics.
+/// Concurrent probe calls per kind of pause. The limit leaves publish calls for healthy topics, and the separate counts
+/// keep probes that hang from delaying those that are answered at once.
 const MAX_CALLS: usize = 4;
 
 /// The minimum interval between probes of unresponsive topics while events await isolation, and for this long
 /// afterwards. Such a probe runs to its timeout, and isolation waits for all in-flight calls.
 const SILENT_PROBE_INTERVAL: Duration = Duration::from_secs(60);
-
-/// Why a topic is paused.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Pause {
-    /// The destination refuses the topic's events. It is probed alone, because a broker that closes a channel over one
-    /// event leaves the outcome of the others unknown.
-    Refused,
-    /// The topic is unresponsive although the destination responds.
-    Silent,
-}
 
 #[derive(Debug)]
 struct Paused {
@@ -37,6 +30,8 @@ struct Paused {
     streak: u32,
     probing: bool,
     why: Pause,
+    /// False while the fault may lie with the events that failed, so other events are still sent.
+    holds_all: bool,
     reason: String,
 }
 
@@ -49,8 +44,8 @@ pub(super) struct Topics {
     paused: BTreeMap<Arc<str>, Paused>,
     refused: Schedule,
     silent: Schedule,
-    /// Probe calls in flight.
-    calls: usize,
+    /// Probe calls in flight, indexed by [`Pause`].
+    calls: [usize; 2],
     /// When the last probe of unresponsive topics started.
     silent_probed: Option<Instant>,
     /// When an event last awaited isolation.
@@ -65,7 +60,7 @@ impl Topics {
             paused: BTreeMap::new(),
             refused,
             silent,
-            calls: 0,
+            calls: [0; 2],
             silent_probed: None,
             isolation_waited: None,
             probe_max,
@@ -75,7 +70,8 @@ impl Topics {
     /// Pauses a topic or prolongs its pause after a probe. Returns `true` if the pause is new or has changed its kind.
     pub(super) fn pause(&mut self, topic: &str, why: Pause, reason: &str, now: Instant, random: f64) -> bool {
         let Some(paused) = self.paused.get(topic) else {
-            let paused = Paused { until: now, streak: 1, probing: false, why, reason: reason.to_owned() };
+            let paused =
+                Paused { until: now, streak: 1, probing: false, why, holds_all: false, reason: reason.to_owned() };
             self.wait(topic.into(), paused, now, random);
             return true;
         };
@@ -90,6 +86,17 @@ impl Topics {
             return changed;
         }
         false
+    }
+
+    /// Extends a pause to events that have not failed.
+    pub(super) fn hold_all(&mut self, topic: &str) {
+        if let Some(paused) = self.paused.get_mut(topic) {
+            paused.holds_all = true;
+        }
+    }
+
+    pub(super) fn holds_all(&self, topic: &str) -> bool {
+        self.paused.get(topic).is_some_and(|paused| paused.holds_all)
     }
 
     /// Starts the backoff for the topic's failure count.
@@ -150,21 +157,27 @@ impl Topics {
         let first = |schedule: &Schedule| schedule.first().map(|(until, _)| *until).filter(|until| *until <= now);
         let refused = first(&self.refused).map(|until| (until, Pause::Refused));
         let silent = first(&self.silent).filter(|_| !is_early).map(|until| (until, Pause::Silent));
-        let due = refused.into_iter().chain(silent).min_by_key(|(until, _)| *until);
-        due.filter(|_| self.calls < MAX_CALLS).map(|(_, why)| why)
+        let due = refused.into_iter().chain(silent).filter(|(_, why)| self.calls[*why as usize] < MAX_CALLS);
+        due.min_by_key(|(until, _)| *until).map(|(_, why)| why)
     }
 
     /// Records the start of a probe call.
     pub(super) fn calling(&mut self, why: Pause, now: Instant) {
-        self.calls += 1;
+        self.calls[why as usize] += 1;
         if why == Pause::Silent {
             self.silent_probed = Some(now);
         }
     }
 
     /// Records the end of a probe call. Topics without a result are probed again after the same delay.
-    pub(super) fn probe_ended(&mut self, topics: &[Arc<str>], now: Instant, mut random: impl FnMut() -> f64) {
-        self.calls = self.calls.saturating_sub(1);
+    pub(super) fn probe_ended(
+        &mut self,
+        why: Pause,
+        topics: &[Arc<str>],
+        now: Instant,
+        mut random: impl FnMut() -> f64,
+    ) {
+        self.calls[why as usize] = self.calls[why as usize].saturating_sub(1);
         if !topics.iter().any(|topic| self.paused.contains_key(topic)) {
             // All topics recovered, so the call delayed nothing and the next needs no throttling.
             self.silent_probed = None;
@@ -222,11 +235,11 @@ mod tests {
         assert!(topics.begin_probe(Pause::Refused, now).is_none());
         assert_eq!(topics.begin_probe(Pause::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
         assert!(topics.begin_probe(Pause::Refused, now + MAX).is_none(), "one probe at a time");
-        topics.probe_ended(&["a".into()], now, || 1.0);
+        topics.probe_ended(Pause::Refused, &["a".into()], now, || 1.0);
         assert_eq!(topics.next_due(now), Some(now + INITIAL_PAUSE), "the same pause again, not at once");
         assert_eq!(topics.begin_probe(Pause::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
         topics.pause("a", Pause::Refused, "still no route", now, 1.0);
-        topics.probe_ended(&["a".into()], now, || 1.0);
+        topics.probe_ended(Pause::Refused, &["a".into()], now, || 1.0);
         assert_eq!(topics.next_due(now), Some(now + 2 * INITIAL_PAUSE));
         assert_eq!(topics.summary(), Some((1, "topic `a`: still no route".to_owned())));
         assert!(topics.resume("a") && topics.paused("a").is_none() && topics.is_empty());
@@ -247,7 +260,7 @@ mod tests {
             topics.calling(Pause::Silent, due);
         }
         assert_eq!(topics.due(due), None, "the fifth is due and waits");
-        topics.probe_ended(&["a".into()], due, || 1.0);
+        topics.probe_ended(Pause::Silent, &["a".into()], due, || 1.0);
         assert_eq!(topics.due(due), Some(Pause::Silent));
         topics.isolation_waits(due);
         assert_eq!(topics.due(due + SILENT_PROBE_INTERVAL / 2), None, "one has gone alone, and there may be more");
@@ -256,7 +269,7 @@ mod tests {
         assert!(topics.resume("missing"));
         assert_eq!(topics.due(due + SILENT_PROBE_INTERVAL), Some(Pause::Silent));
         assert!(topics.resume("b"));
-        topics.probe_ended(&["b".into()], due, || 1.0);
+        topics.probe_ended(Pause::Silent, &["b".into()], due, || 1.0);
         assert_eq!(topics.due(due + 2 * INITIAL_PAUSE), Some(Pause::Silent), "that call was answered at once");
     }
 }

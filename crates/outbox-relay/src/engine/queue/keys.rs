@@ -19,8 +19,10 @@ pub(super) enum State {
     /// An earlier event is being published or written back.
     InFlight,
     Delayed(Instant),
-    /// The topic is paused.
+    /// The topic is paused or stalled.
     Parked(Arc<str>),
+    /// The topic has no free request slot.
+    Saturated(Arc<str>),
     Suspect,
     CrashTest,
 }
@@ -58,6 +60,7 @@ pub(super) struct Keys {
     ready: VecDeque<u64>,
     timers: BinaryHeap<Reverse<(Instant, u64)>>,
     parked: BTreeMap<Arc<str>, VecDeque<u64>>,
+    saturated: BTreeMap<Arc<str>, VecDeque<u64>>,
     suspects: VecDeque<u64>,
     /// Events with no recorded crash, then those with one.
     crash_tests: [VecDeque<u64>; 2],
@@ -157,6 +160,7 @@ impl Keys {
                 let parked = self.parked.entry(Arc::clone(topic)).or_default();
                 if was_tried { parked.push_back(key) } else { parked.push_front(key) }
             }
+            State::Saturated(topic) => self.saturated.entry(Arc::clone(topic)).or_default().push_back(key),
             State::Suspect => self.suspects.push_back(key),
             State::CrashTest => {
                 let has_crashed = head_is(|head| head.crashes > 0);
@@ -171,6 +175,7 @@ impl Keys {
         match state {
             State::Ready => self.ready.len(),
             State::Parked(topic) => self.parked.get(topic).map_or(0, VecDeque::len),
+            State::Saturated(topic) => self.saturated.get(topic).map_or(0, VecDeque::len),
             State::Suspect => self.suspects.len(),
             State::CrashTest => self.crash_tests[0].len() + self.crash_tests[1].len(),
             State::InFlight | State::Delayed(_) => 0,
@@ -182,13 +187,8 @@ impl Keys {
         loop {
             let key = match state {
                 State::Ready => self.ready.pop_front(),
-                State::Parked(topic) => {
-                    let key = self.parked.get_mut(topic)?.pop_front();
-                    if key.is_none() {
-                        self.parked.remove(topic);
-                    }
-                    key
-                }
+                State::Parked(topic) => pop_topic(&mut self.parked, topic),
+                State::Saturated(topic) => pop_topic(&mut self.saturated, topic),
                 State::Suspect => self.suspects.pop_front(),
                 State::CrashTest => self.crash_tests.iter_mut().find_map(VecDeque::pop_front),
                 State::InFlight | State::Delayed(_) => None,
@@ -228,10 +228,22 @@ impl Keys {
         self.timers.retain(|Reverse((due, key))| state(key) == Some(&State::Delayed(*due)));
     }
 
+    pub(super) fn saturated_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.saturated.keys()
+    }
+
     /// The first `count` entries of each paused topic's list.
     pub(super) fn parked(&self, count: usize) -> impl Iterator<Item = (u64, State)> {
         self.parked
             .iter()
             .flat_map(move |(topic, keys)| keys.iter().take(count).map(|key| (*key, State::Parked(Arc::clone(topic)))))
     }
+}
+
+fn pop_topic(lists: &mut BTreeMap<Arc<str>, VecDeque<u64>>, topic: &str) -> Option<u64> {
+    let key = lists.get_mut(topic)?.pop_front();
+    if key.is_none() {
+        lists.remove(topic);
+    }
+    key
 }

@@ -55,6 +55,15 @@ pub(super) struct Room {
     pub(super) several_per_key: bool,
 }
 
+/// Why an event cannot be sent to its topic now.
+#[derive(Debug)]
+pub(super) enum Hold {
+    /// The topic is paused or stalled. The key is stuck until [`Queue::unpark`].
+    Park(Arc<str>),
+    /// The topic has no free request slot. The key waits for [`Queue::offer_slot`].
+    AwaitSlot(Arc<str>),
+}
+
 /// A waiting event to compare with the store.
 #[derive(Debug)]
 pub(super) struct Waiting {
@@ -214,18 +223,13 @@ impl Queue {
         true
     }
 
-    /// Takes a batch from the ready keys, round robin. `paused` returns an event's topic if that is paused.
-    pub(super) fn take(
-        &mut self,
-        room: Room,
-        now: Instant,
-        paused: impl Fn(&Event) -> Option<Arc<str>>,
-    ) -> Vec<Pending> {
+    /// Takes a batch from the ready keys, round robin.
+    pub(super) fn take(&mut self, room: Room, now: Instant, hold: impl Fn(&Event) -> Option<Hold>) -> Vec<Pending> {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         // Equal shares keep a batch's IDs close together, so the store can delete them as a range.
         let per_key = room.events.div_ceil(self.ready_keys().max(1)).max(MIN_BATCH_SHARE);
         while batch.len() < room.events
-            && let Some(key) = self.pop_unpaused(&State::Ready, now, &paused)
+            && let Some(key) = self.pop_sendable(&State::Ready, now, &hold)
         {
             let Some((head, rest)) = self.keys.get(key).and_then(|queue| queue.events.split_first()) else { continue };
             let alone = head.panicked;
@@ -260,7 +264,8 @@ impl Queue {
         now: Instant,
         paused: impl Fn(&Event) -> Option<Arc<str>>,
     ) -> Option<Pending> {
-        let key = self.pop_unpaused(&State::Suspect, now, |head| paused(head).filter(|_| !head.failed_probe))?;
+        let key = self
+            .pop_sendable(&State::Suspect, now, |head| paused(head).filter(|_| !head.failed_probe).map(Hold::Park))?;
         self.keys.take_head(key)
     }
 
@@ -269,7 +274,7 @@ impl Queue {
         now: Instant,
         paused: impl Fn(&Event) -> Option<Arc<str>>,
     ) -> Option<Pending> {
-        let key = self.pop_unpaused(&State::CrashTest, now, paused)?;
+        let key = self.pop_sendable(&State::CrashTest, now, |head| paused(head).map(Hold::Park))?;
         self.keys.take_head(key).inspect(|_| self.refill_if_low(key))
     }
 
@@ -279,37 +284,47 @@ impl Queue {
         self.keys.take_head(key)
     }
 
-    /// Returns the next key in a state, parking those whose topic is paused.
-    fn pop_unpaused(
-        &mut self,
-        state: &State,
-        now: Instant,
-        paused: impl Fn(&Event) -> Option<Arc<str>>,
-    ) -> Option<u64> {
+    /// Returns the next key in a state, setting aside those that their topic holds back.
+    fn pop_sendable(&mut self, state: &State, now: Instant, hold: impl Fn(&Event) -> Option<Hold>) -> Option<u64> {
         loop {
             let key = self.keys.pop(state)?;
-            match self.keys.head(key).and_then(&paused) {
-                Some(topic) => self.transition(key, State::Parked(topic), now),
+            match self.keys.head(key).and_then(&hold) {
+                Some(Hold::Park(topic)) => self.transition(key, State::Parked(topic), now),
+                Some(Hold::AwaitSlot(topic)) => self.transition(key, State::Saturated(topic), now),
                 None => return Some(key),
             }
         }
+    }
+
+    /// The topics that have keys waiting for a request slot.
+    pub(super) fn saturated_topics(&self) -> Vec<Arc<str>> {
+        self.keys.saturated_topics().cloned().collect()
+    }
+
+    pub(super) fn awaits_slot(&self, topic: &Arc<str>) -> bool {
+        self.keys.waiting(&State::Saturated(Arc::clone(topic))) > 0
+    }
+
+    /// Lets up to `count` of the keys that wait for a slot of the topic try again.
+    pub(super) fn offer_slot(&mut self, topic: &Arc<str>, count: usize, now: Instant) {
+        self.release(&State::Saturated(Arc::clone(topic)), count, now);
     }
 
     pub(super) fn unpark(&mut self, topic: &Arc<str>, now: Instant) {
         for store_key in self.evicted_parked.remove(topic).unwrap_or_default() {
             self.spill.open(store_key, now);
         }
-        self.release_all(&State::Parked(Arc::clone(topic)), now);
+        self.release(&State::Parked(Arc::clone(topic)), usize::MAX, now);
     }
 
     /// Sets the buckets whose events all need a crash test.
     pub(super) fn isolate(&mut self, buckets: Buckets, now: Instant) {
         self.isolated = buckets;
-        self.release_all(&State::CrashTest, now);
+        self.release(&State::CrashTest, usize::MAX, now);
     }
 
-    fn release_all(&mut self, state: &State, now: Instant) {
-        for key in std::iter::from_fn(|| self.keys.pop(state)).collect::<Vec<_>>() {
+    fn release(&mut self, state: &State, count: usize, now: Instant) {
+        for key in std::iter::from_fn(|| self.keys.pop(state)).take(count).collect::<Vec<_>>() {
             if let Some(next) = self.keys.head(key).map(|head| self.due_state(head, now)) {
                 // The key is on no list now, and must be listed even if its state stays the same.
                 self.keys.set_state(key, State::InFlight);
@@ -350,9 +365,9 @@ impl Queue {
                 self.spill.request(queue.store_key);
                 return self.keys.remove(key);
             }
-            Some(head) => match head.not_before {
+            Some(head) => match head.not_before.max(head.backoff_until) {
                 Some(due) if due > now => State::Delayed(due),
-                _ if matches!(queue.state, State::Parked(_)) => queue.state.clone(),
+                _ if matches!(queue.state, State::Parked(_) | State::Saturated(_)) => queue.state.clone(),
                 // A crash test isolates a suspect too.
                 _ if head.is_suspect() && !self.needs_crash_test(head) => State::Suspect,
                 _ => self.due_state(head, now),

@@ -1,0 +1,237 @@
+//! Decides whether an ambiguous failure is the fault of its event, its topic or the destination. Pure.
+//!
+//! An event is blamed only after the sequence *it failed, another was sent and accepted, it was sent again and failed*.
+//! Neither the start nor the end of an outage produces that sequence. Publish calls are numbered to establish it.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use foldhash::HashMap;
+use tokio::time::Instant;
+
+use crate::RouteConfig;
+
+/// This many failures in a row pause a topic for the events that failed.
+const SUSPICIOUS_STREAK: usize = 5;
+
+/// This many failures in a row pause a topic for all events, and this many failing topics pause the destination. The
+/// number is high because healthy events may be queued behind hundreds of failing ones, and a pause tries only one event
+/// every few seconds.
+const OUTAGE_STREAK: usize = 1_000;
+
+/// The limit on remembered events, and on topics; each costs about 100 bytes. An event that is not remembered is never
+/// blamed.
+const MAX_ENTRIES: usize = 100_000;
+
+/// Events that were dead-lettered, deleted or moved to another relay are forgotten this long after their retry was due.
+const RETENTION: Duration = Duration::from_secs(600);
+
+/// What a failure says about its topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Undecided,
+    /// Nothing is being accepted, but events that have not failed may still succeed.
+    TopicSuspect,
+    TopicDown,
+}
+
+/// An event whose last publish failed. Kept here because the queue may evict the event itself.
+#[derive(Debug)]
+struct Failing {
+    since: Instant,
+    last: Instant,
+    /// The latest call that had started when the event last failed.
+    failed_after: u64,
+    /// `None` if the failure affected the connection, so an acknowledgement on any topic is evidence.
+    topic: Option<Arc<str>>,
+}
+
+#[derive(Debug, Default)]
+struct Topic {
+    /// The latest call that was acknowledged.
+    accepted: u64,
+    /// The latest call that had started when that acknowledgement arrived.
+    accepted_after: u64,
+    /// Events that began to fail since then.
+    streak: usize,
+    /// The value of [`Evidence::accepted`] when the topic was last counted as failing.
+    counted_at: Option<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct Evidence {
+    blame_after: Duration,
+    retention: Duration,
+    next_prune: Instant,
+    calls: u64,
+    /// The latest call that was acknowledged, on any topic.
+    accepted: u64,
+    /// Topics that have failed since then.
+    failing_topics: usize,
+    events: HashMap<i64, Failing>,
+    /// Only topics that have failed recently.
+    topics: HashMap<Arc<str>, Topic>,
+}
+
+impl Evidence {
+    pub(super) fn new(config: &RouteConfig, now: Instant) -> Self {
+        Self {
+            blame_after: config.blame_after,
+            retention: config.retry_max + RETENTION,
+            next_prune: now + RETENTION,
+            calls: 0,
+            accepted: 0,
+            failing_topics: 0,
+            events: HashMap::default(),
+            topics: HashMap::default(),
+        }
+    }
+
+    /// Returns the number of a new publish call.
+    pub(super) fn begin_call(&mut self) -> u64 {
+        self.calls += 1;
+        self.calls
+    }
+
+    /// Whether a failure of the event, if it is sent now, uses an attempt.
+    pub(super) fn may_blame(&self, id: i64, now: Instant) -> bool {
+        let Some(event) = self.events.get(&id) else { return self.blame_after.is_zero() };
+        let accepted = match &event.topic {
+            Some(topic) => self.topics.get(topic).map_or(0, |topic| topic.accepted),
+            None => self.accepted,
+        };
+        accepted > event.failed_after || now - event.since >= self.blame_after
+    }
+
+    pub(super) fn has_failed(&self, id: i64) -> bool {
+        self.events.contains_key(&id)
+    }
+
+    /// Whether [`Evidence::accepted`] needs the topic.
+    pub(super) fn watches_topics(&self) -> bool {
+        !self.topics.is_empty()
+    }
+
+    pub(super) fn is_destination_down(&self) -> bool {
+        self.failing_topics >= OUTAGE_STREAK
+    }
+
+    pub(super) fn accepted(&mut self, id: i64, call: u64, topic: Option<&str>, now: Instant) {
+        if call > self.accepted {
+            (self.accepted, self.failing_topics) = (call, 0);
+        }
+        if let Some(topic) = topic.and_then(|topic| self.topics.get_mut(topic)) {
+            (topic.accepted, topic.accepted_after, topic.streak) = (topic.accepted.max(call), self.calls, 0);
+        }
+        self.events.remove(&id);
+        self.prune(now);
+    }
+
+    /// Records that a topic had a failure, and tracks its acknowledgements from now on.
+    pub(super) fn watch(&mut self, topic: &Arc<str>) {
+        if self.topics.len() < MAX_ENTRIES || self.topics.contains_key(topic) {
+            let topic = self.topics.entry(Arc::clone(topic)).or_default();
+            self.failing_topics += usize::from(topic.counted_at.replace(self.accepted) != Some(self.accepted));
+        }
+    }
+
+    /// Records an ambiguous failure on a watched topic.
+    pub(super) fn failed(&mut self, id: i64, call: u64, topic: &Arc<str>, now: Instant) -> Verdict {
+        let is_repeated = self.remember(id, Some(Arc::clone(topic)), now);
+        let Some(topic) = self.topics.get_mut(topic) else { return Verdict::TopicSuspect };
+        if topic.accepted_after >= call {
+            return Verdict::Undecided;
+        }
+        topic.streak += usize::from(!is_repeated);
+        match topic.streak {
+            OUTAGE_STREAK.. => Verdict::TopicDown,
+            streak if is_repeated || streak >= SUSPICIOUS_STREAK => Verdict::TopicSuspect,
+            _ => Verdict::Undecided,
+        }
+    }
+
+    /// Records a lost acknowledgement of an event that is suspected of breaking the connection.
+    pub(super) fn lost(&mut self, id: i64, now: Instant) {
+        self.remember(id, None, now);
+    }
+
+    /// Returns whether the event had failed before.
+    fn remember(&mut self, id: i64, topic: Option<Arc<str>>, now: Instant) -> bool {
+        let since = self.events.get(&id).map(|event| event.since);
+        if since.is_some() || self.events.len() < MAX_ENTRIES {
+            self.events.insert(id, Failing { since: since.unwrap_or(now), last: now, failed_after: self.calls, topic });
+        }
+        self.prune(now);
+        since.is_some()
+    }
+
+    fn prune(&mut self, now: Instant) {
+        if now >= self.next_prune {
+            self.next_prune = now + RETENTION;
+            self.events.retain(|_, event| now - event.last < self.retention);
+            let used: foldhash::HashSet<_> = self.events.values().filter_map(|event| event.topic.as_ref()).collect();
+            self.topics.retain(|name, _| used.contains(name));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Each letter is a request for that event: upper case is accepted, lower case fails. Events from `x` on use a second
+    /// topic. In the result, `!` marks a used attempt and `p` a paused topic.
+    fn judge(requests: &str) -> String {
+        let now = Instant::now();
+        let mut evidence = Evidence::new(&RouteConfig::new("r"), now);
+        let step = |request: char| {
+            let id = i64::from(request.to_ascii_lowercase() as u8);
+            let topic: Arc<str> = if id < i64::from(b'x') { "first" } else { "second" }.into();
+            let (call, may_blame) = (evidence.begin_call(), evidence.may_blame(id, now));
+            if request.is_uppercase() {
+                evidence.accepted(id, call, Some(&topic), now);
+                return '.';
+            }
+            evidence.watch(&topic);
+            match evidence.failed(id, call, &topic, now) {
+                _ if may_blame => '!',
+                Verdict::Undecided => '.',
+                Verdict::TopicSuspect | Verdict::TopicDown => 'p',
+            }
+        };
+        requests.chars().map(step).collect()
+    }
+
+    #[test]
+    fn only_failures_around_a_success_use_attempts() {
+        assert_eq!(judge("ABababAB"), "....pp..", "an outage");
+        assert_eq!(judge("Baaaa"), "..ppp", "an outage with one pending event");
+        assert_eq!(judge("aBaCaa"), "..!.!p", "each attempt needs a new success");
+        assert_eq!(judge("aXaYa"), "..p.p", "other topics prove nothing");
+        assert_eq!(judge("aBaAa"), "..!..", "an acknowledgement clears the event's record");
+        assert_eq!(judge("abcdef"), "....pp", "five events in a row");
+    }
+
+    #[test]
+    fn a_success_sent_before_the_failure_is_no_evidence() {
+        let (now, topic) = (Instant::now(), Arc::from("topic"));
+        let mut evidence = Evidence::new(&RouteConfig::new("r"), now);
+        let (failing, other) = (evidence.begin_call(), evidence.begin_call());
+        evidence.watch(&topic);
+        evidence.failed(1, failing, &topic, now);
+        evidence.accepted(2, other, Some(&topic), now);
+        assert!(!evidence.may_blame(1, now));
+        assert!(evidence.may_blame(1, now + Duration::from_secs(24 * 3600)));
+    }
+
+    #[test]
+    fn events_that_stop_failing_are_forgotten() {
+        let (now, topic, config) = (Instant::now(), Arc::from("topic"), RouteConfig::new("r"));
+        let mut evidence = Evidence::new(&config, now);
+        let call = evidence.begin_call();
+        evidence.watch(&topic);
+        evidence.failed(1, call, &topic, now);
+        evidence.accepted(2, call, None, now + config.retry_max + RETENTION);
+        assert!(!evidence.has_failed(1) && !evidence.watches_topics());
+    }
+}
