@@ -70,6 +70,12 @@ pub trait PublisherHarness: Send + Sync {
         None
     }
 
+    /// A publisher whose destination is reachable but answers every event with an error that names no cause, such as
+    /// HTTP 500 or an unknown error code. The default, `None`, skips that part of the check.
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        None
+    }
+
     /// Returns all deliveries in order, once there are at least `count` or [`PATIENCE`] has elapsed.
     async fn arrived(&self, count: usize) -> Vec<Arrived>;
 
@@ -145,6 +151,7 @@ macro_rules! publisher_suite {
                 a_broker_that_hangs_is_unconfirmed_in_time
                 a_slow_broker_still_confirms
                 it_recovers_without_being_rebuilt
+                an_outage_blames_no_event
             }
             lifecycle {
                 capabilities_are_as_claimed

@@ -1,115 +1,62 @@
-//! Who is to blame: from what came of a request to the kind that the relay acts on.
+//! Classifies the result of one request. The relay compares the results of several.
 
 use outbox_core::ErrorKind;
-
-use crate::health::Trouble;
 
 /// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum End {
     /// No connection: nothing was sent.
     Unreached,
-    /// The host has no address that may be connected to: nothing was sent.
+    /// The host has no permitted address: nothing was sent.
     Forbidden,
-    /// Sent, as a whole or in part, and the answer did not come, or was none of HTTP.
+    /// Sent, in whole or in part, without an HTTP response.
     Unanswered,
-    /// Answered.
     Answered {
-        /// The status.
         status: u16,
-        /// Whether the answer says when to come again.
+        /// Whether the response has a valid `Retry-After` header.
         retry_after: bool,
     },
 }
 
-impl End {
-    /// What the end says about the endpoint's health; `None` when it says nothing.
-    pub(crate) fn sign(self) -> Option<Sign> {
-        match self {
-            Self::Answered { status: 200..=299, .. } => Some(Sign::Accepted),
-            Self::Answered { status, .. } if is_trouble(status) => Some(Sign::Trouble),
-            Self::Unanswered => Some(Sign::Trouble),
-            _ => None,
-        }
-    }
-}
-
-/// What an end says about the endpoint's health.
+/// What one failed request proves.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Sign {
-    /// It takes events.
-    Accepted,
-    /// It does not work, or not with this event.
-    Trouble,
+pub(crate) struct Verdict {
+    pub(crate) kind: ErrorKind,
+    /// Other URLs of the endpoint may still work.
+    pub(crate) only_url: bool,
+    /// The response does not show how far the fault extends.
+    pub(crate) is_ambiguous: bool,
 }
 
-/// What the relay should act on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Verdict {
-    /// The endpoint took the event.
-    Confirmed,
-    /// It did not.
-    Refused {
-        /// Who is to blame.
-        kind: ErrorKind,
-        /// Only the event's URL is at fault, not the whole destination.
-        only_topic: bool,
-    },
-}
-
-/// Says nothing about who is to blame: one event, or an endpoint that answers everybody so.
-fn is_trouble(status: u16) -> bool {
-    is_broken_handler(status) || is_broken_gateway(status) || status == REQUEST_TIMEOUT
-}
-
-/// The receiver gave up waiting for the request, as one that is overloaded does with everybody's.
-const REQUEST_TIMEOUT: u16 = 408;
-
-/// The handler failed: 500, and the codes of the same meaning that servers make up.
-fn is_broken_handler(status: u16) -> bool {
-    matches!(status, 500 | 506 | 508 | 510 | 600..)
-}
-
-/// A gateway speaks for an endpoint that it can't reach or that did not answer it: 502 and 504, 520 to 527 and 530 of
-/// Cloudflare, 561 of AWS, 598 and 599 of proxies. The endpoint may have got the event. Other codes above 511 are
-/// nobody's and are taken the same way.
-fn is_broken_gateway(status: u16) -> bool {
-    matches!(status, 502 | 504 | 512..=528 | 530..=599)
-}
-
-/// The one place where ends become kinds. `trouble` is what the endpoint's troubles look like, this one included.
-pub(crate) fn classify(end: End, trouble: Trouble) -> Verdict {
+/// Returns `None` for an acknowledgement. `is_template` means that the endpoint has several URLs.
+pub(crate) fn classify(end: End, is_template: bool) -> Option<Verdict> {
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
+    let proven = |kind| Verdict { kind, only_url: false, is_ambiguous: false };
+    let ambiguous = |kind| Verdict { is_ambiguous: true, ..proven(kind) };
     let (status, retry_after) = match end {
-        End::Unreached => return refused(Unavailable),
-        // The name points to where it must not: someone has to mend that.
-        End::Forbidden => return refused(Misconfigured),
-        End::Unanswered => return refused(Unconfirmed),
+        End::Unreached => return Some(proven(Unavailable)),
+        End::Forbidden => return Some(proven(Misconfigured)),
+        End::Unanswered => return Some(ambiguous(Unconfirmed)),
         End::Answered { status, retry_after } => (status, retry_after),
     };
-    match status {
-        200..=299 => Verdict::Confirmed,
-        // Nothing was accepted; the address, the key, the method or the contract is wrong for all events of this URL.
-        0..=199 | 300..=399 | 401..=405 | 407 | 410 | 421 | 426 | 501 | 505 | 511 => {
-            Verdict::Refused { kind: Misconfigured, only_topic: true }
+    Some(match status {
+        200..=299 => return None,
+        // A wrong URL, or one unknown customer.
+        403 | 404 | 410 => Verdict { only_url: true, ..ambiguous(Misconfigured) },
+        // The address, credentials, method or protocol is wrong for every event of this URL.
+        0..=199 | 300..=399 | 401 | 402 | 405 | 407 | 421 | 426 | 501 | 505 | 511 => {
+            Verdict { only_url: true, ..proven(Misconfigured) }
         }
-        // Too large for ever; with `Retry-After` the receiver says that it is not for ever.
-        413 | 431 if !retry_after => refused(Rejected),
-        // Not now: asked to slow down (529 and 509 are common without a standard), storage full, too early.
-        425 | 429 | 503 | 507 | 509 | 529 => refused(Throttled),
-        REQUEST_TIMEOUT => refused(Unconfirmed),
-        400..=499 => refused(Failed),
-        status if is_broken_gateway(status) => refused(Unconfirmed),
-        // A handler that fails with every event is ill, and no event may be charged for that.
-        _ => match trouble {
-            Trouble::Common => refused(Unconfirmed),
-            Trouble::OfOne => refused(Failed),
-        },
-    }
-}
-
-const fn refused(kind: ErrorKind) -> Verdict {
-    Verdict::Refused { kind, only_topic: false }
+        // `Retry-After` makes a size limit temporary.
+        413 | 431 if !retry_after => proven(Rejected),
+        // 509 and 529 are not standard, but commonly mean overload.
+        425 | 429 | 503 | 507 | 509 | 529 if is_template => Verdict { only_url: true, ..ambiguous(Throttled) },
+        425 | 429 | 503 | 507 | 509 | 529 => proven(Throttled),
+        // A timeout or a gateway error, so the event may have arrived. Cloudflare uses 520 to 527 and 530, AWS 561, and
+        // some proxies 598 and 599. Unassigned codes in between are treated alike.
+        408 | 502 | 504 | 512..=599 => ambiguous(Unconfirmed),
+        _ => ambiguous(Failed),
+    })
 }
 
 #[cfg(test)]
@@ -117,81 +64,41 @@ mod tests {
     use super::*;
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
 
+    fn answered(status: u16) -> End {
+        End::Answered { status, retry_after: false }
+    }
+
     #[test]
-    fn every_end_has_its_kind() {
-        let both = |end, kind, only_topic| {
-            for trouble in [Trouble::OfOne, Trouble::Common] {
-                assert_eq!(classify(end, trouble), Verdict::Refused { kind, only_topic }, "{end:?} {trouble:?}");
+    fn each_result_has_its_kind_and_scope() {
+        let check = |ends: Vec<End>, is_template, kind, only_url, is_ambiguous| {
+            for end in ends {
+                assert_eq!(classify(end, is_template), Some(Verdict { kind, only_url, is_ambiguous }), "{end:?}");
             }
         };
-        both(End::Unreached, Unavailable, false);
-        both(End::Forbidden, Misconfigured, false);
-        both(End::Unanswered, Unconfirmed, false);
-        let answered = |status| End::Answered { status, retry_after: false };
-        let asked = |status| End::Answered { status, retry_after: true };
-        for status in [101, 300, 301, 302, 303, 304, 307, 308, 401, 402, 403, 404, 405, 407, 410, 421, 426, 501, 505] {
-            both(answered(status), Misconfigured, true);
-        }
-        for status in [413, 431] {
-            both(answered(status), Rejected, false);
-            both(asked(status), Failed, false);
-        }
-        for status in [425, 429, 503, 507, 509, 529] {
-            both(answered(status), Throttled, false);
-            both(asked(status), Throttled, false);
-        }
-        for status in [400, 406, 409, 411, 412, 414, 415, 417, 418, 422, 423, 424, 428, 451, 499] {
-            both(answered(status), Failed, false);
-        }
-        for status in [408, 502, 504, 520, 521, 522, 523, 524, 530, 561, 598, 599] {
-            both(answered(status), Unconfirmed, false);
-        }
-        for status in [500, 506, 508, 510, 600, 999] {
-            assert_eq!(classify(answered(status), Trouble::OfOne), refused(Failed), "{status}");
-            assert_eq!(classify(answered(status), Trouble::Common), refused(Unconfirmed), "{status}");
+        let statuses = |statuses: &[u16]| statuses.iter().copied().map(answered).collect::<Vec<_>>();
+        for is_template in [false, true] {
+            check(vec![End::Unreached], is_template, Unavailable, false, false);
+            check(vec![End::Forbidden], is_template, Misconfigured, false, false);
+            check(vec![End::Unanswered], is_template, Unconfirmed, false, true);
+            let misconfigured = statuses(&[101, 300, 301, 304, 308, 401, 402, 405, 407, 421, 426, 501, 505, 511]);
+            check(misconfigured, is_template, Misconfigured, true, false);
+            check(statuses(&[403, 404, 410]), is_template, Misconfigured, true, true);
+            check(statuses(&[413, 431]), is_template, Rejected, false, false);
+            check(vec![End::Answered { status: 413, retry_after: true }], is_template, Failed, false, true);
+            check(statuses(&[425, 429, 503, 507, 509, 529]), is_template, Throttled, is_template, is_template);
+            check(statuses(&[408, 502, 504, 520, 524, 530, 561, 599]), is_template, Unconfirmed, false, true);
+            check(statuses(&[400, 409, 415, 422, 499, 500, 506, 508, 510, 999]), is_template, Failed, false, true);
         }
     }
 
     #[test]
-    fn only_2xx_is_success() {
+    fn only_2xx_is_success_and_only_a_size_limit_blames_the_event() {
         for status in 0..=999 {
-            for trouble in [Trouble::OfOne, Trouble::Common] {
-                for retry_after in [false, true] {
-                    let verdict = classify(End::Answered { status, retry_after }, trouble);
-                    assert_eq!(verdict == Verdict::Confirmed, (200..300).contains(&status), "{status}");
-                }
-            }
-        }
-    }
-
-    /// Whatever the relay may charge in the end (`Failed`, and `Unconfirmed` after a good check) and may be everybody's
-    /// must count as trouble: otherwise an endpoint that answers nothing else charges its way to dead letters.
-    #[test]
-    fn what_an_ill_endpoint_answers_is_charged_to_nobody() {
-        for status in (500..=999).chain([408, 425, 429]) {
-            for retry_after in [false, true] {
-                let end = End::Answered { status, retry_after };
-                let Verdict::Refused { kind, .. } = classify(end, Trouble::Common) else { panic!("{status}") };
-                match kind {
-                    Throttled | Misconfigured => assert_eq!(end.sign(), None, "{status}: free in any case"),
-                    Unconfirmed => assert_eq!(end.sign(), Some(Sign::Trouble), "{status}"),
-                    _ => panic!("{status} would be charged: {kind}"),
-                }
-            }
-        }
-    }
-
-    #[test]
-    fn what_an_end_says_about_the_endpoint() {
-        let check = |end: End, sign| assert_eq!(end.sign(), sign, "{end:?}");
-        let answered = |status| End::Answered { status, retry_after: false };
-        check(answered(204), Some(Sign::Accepted));
-        check(answered(500), Some(Sign::Trouble));
-        check(answered(502), Some(Sign::Trouble));
-        check(answered(408), Some(Sign::Trouble));
-        check(End::Unanswered, Some(Sign::Trouble));
-        for end in [End::Unreached, End::Forbidden, answered(400), answered(404), answered(429), answered(503)] {
-            check(end, None);
+            let verdict = classify(answered(status), false);
+            assert_eq!(verdict.is_none(), (200..300).contains(&status), "{status}");
+            let blames =
+                verdict.is_some_and(|verdict| matches!(verdict.kind, Failed | Rejected) && !verdict.is_ambiguous);
+            assert_eq!(blames, [413, 431].contains(&status), "{status}");
         }
     }
 }

@@ -13,12 +13,11 @@ mod exchange;
 pub mod fuzzing;
 mod grant;
 mod guard;
-mod health;
 mod oauth;
 mod proxy;
 mod publisher;
 mod receive;
-mod scope;
+mod retry_after;
 mod sign;
 mod tls;
 

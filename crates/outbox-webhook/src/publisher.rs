@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -22,12 +21,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use crate::config::WebhookConfig;
 use crate::connector::Connector;
 use crate::encode::{Rules, encode};
-use crate::error::{End, Sign, Verdict, classify};
+use crate::error::{End, Verdict, classify};
 use crate::examine::speaks_http;
 use crate::exchange::{Exchange, Exchanged};
-use crate::health::{Health, Trouble};
 use crate::oauth::{Token, Tokens};
-use crate::scope::Scope;
+use crate::retry_after::Delays;
 use crate::sign::Keys;
 
 /// How long an event waits for a request slot. This plus both timeouts bounds a publish. It fits the relay's 30 s
@@ -50,8 +48,7 @@ pub struct WebhookPublisher {
     /// `None` once closed.
     exchange: Mutex<Option<Exchange>>,
     turns: Semaphore,
-    health: Mutex<Health>,
-    scope: Mutex<Scope>,
+    delays: Mutex<Delays>,
 }
 
 impl WebhookPublisher {
@@ -83,7 +80,7 @@ impl WebhookPublisher {
     ///
     /// Ignores `ca_file`, `cert_file`, `key_file` and `plain_http`. `connect_timeout` still bounds the wait for a
     /// connection. The client must not follow redirects or decompress responses. [`Publisher::check`] does not connect;
-    /// it reports on previous responses.
+    /// it reports only a pending `Retry-After`.
     ///
     /// # Errors
     /// Returns all validation errors, each naming its field. `private_addresses = "refuse"`, `proxy_url` and the OAuth
@@ -130,8 +127,7 @@ impl WebhookPublisher {
             connector,
             exchange: Mutex::new(Some(exchange)),
             turns,
-            health: Mutex::default(),
-            scope: Mutex::default(),
+            delays: Mutex::default(),
         }
     }
 
@@ -158,9 +154,8 @@ impl WebhookPublisher {
         timeouts.saturating_add(TURN_PATIENCE)
     }
 
-    fn health(&self) -> MutexGuard<'_, Health> {
-        // Its changes are whole at each step, so a panic elsewhere has spoilt nothing.
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
+    fn delays(&self) -> MutexGuard<'_, Delays> {
+        self.delays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn open(&self) -> Result<Exchange, PublishError> {
@@ -193,64 +188,25 @@ impl WebhookPublisher {
         if let Some(unreached) = batch.unreached() {
             return Err(unreached);
         }
-        let obstacle = self.health().against_sending(Instant::now());
-        if let Some(obstacle) = obstacle {
-            return Err(obstacle);
-        }
-        let scope = || self.scope.lock().unwrap_or_else(PoisonError::into_inner);
-        let aggregate =
-            BuildHasherDefault::<DefaultHasher>::new().hash_one((&event.aggregate_type, &event.aggregate_id));
-        let (url, sent) = (self.topic(event), Instant::now());
-        let singled_out = scope().is_singled_out(&url, aggregate, sent);
+        let (url, is_template) = (self.topic(event), self.topic.is_none());
+        let delayed = self.delays().check(&url, Instant::now());
+        delayed.map_err(|error| if is_template { error.with_topic(&*url) } else { error })?;
         let exchanged =
             exchange.post(outgoing, self.keys.as_ref(), batch.token.as_deref(), &event.headers, batch.is_alone).await;
-        // A static URL is the whole endpoint, and `Retry-After` applies to all URLs.
-        let may_pause_url = self.topic.is_none() && exchanged.wait().is_none();
-        let may_concern_aggregate = matches!(exchanged.end, End::Answered { status: 403 | 404 | 410, .. });
-        let outcome = self.judge(event, exchanged, batch).inspect(|_| scope().accepted(&url, aggregate, sent));
-        outcome.map_err(|error| match error.kind() {
-            ErrorKind::Misconfigured if may_concern_aggregate => {
-                scope().refused(&url, aggregate, singled_out, Instant::now());
-                if !singled_out {
-                    return error;
-                }
-                PublishError::new(ErrorKind::Failed, format!("{}; the same URL accepts other events", error.report()))
-            }
-            ErrorKind::Throttled if may_pause_url && scope().throttled(&url) => error.with_topic(&*url),
-            _ => error,
-        })
-    }
-
-    fn judge(&self, event: &Envelope, exchanged: Exchanged, batch: &Batch) -> Outcome {
-        let trouble = {
-            let (mut health, now) = (self.health(), Instant::now());
-            if let Some(wait) = exchanged.wait() {
-                health.asked_to_wait(wait, now);
-            }
-            match exchanged.end.sign() {
-                Some(Sign::Trouble) => health.trouble(event.event_id, now),
-                Some(Sign::Accepted) => {
-                    health.accepted();
-                    Trouble::OfOne
-                }
-                None => Trouble::OfOne,
-            }
-        };
-        let is_unreached = matches!(exchanged.end, End::Unreached | End::Forbidden);
-        match classify(exchanged.end, trouble) {
-            Verdict::Confirmed => Ok(Receipt::confirmed()),
-            Verdict::Refused { kind, only_topic } => {
-                let sizes = (kind == ErrorKind::Rejected).then(|| self.sizes(event)).flatten();
-                let mut error = exchanged.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
-                if only_topic {
-                    error = error.with_topic(self.topic(event));
-                }
-                if is_unreached {
-                    batch.set_unreached(&error);
-                }
-                Err(error)
-            }
+        if let Some(delay) = exchanged.wait() {
+            self.delays().request(&url, delay, Instant::now());
         }
+        let end = exchanged.end;
+        let Some(Verdict { kind, only_url, is_ambiguous }) = classify(end, is_template) else {
+            return Ok(Receipt::confirmed());
+        };
+        let sizes = (kind == ErrorKind::Rejected).then(|| self.sizes(event)).flatten();
+        let error = exchanged.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
+        if matches!(end, End::Unreached | End::Forbidden) {
+            batch.set_unreached(&error);
+        }
+        let error = if only_url { error.with_topic(url) } else { error };
+        Err(if is_ambiguous { error.ambiguous() } else { error })
     }
 
     /// The figures of a request that was too large for the endpoint.
@@ -289,7 +245,13 @@ impl Batch {
 #[async_trait]
 impl Publisher for WebhookPublisher {
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes)
+        let requests = self.config.max_in_flight;
+        let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
+        match self.topic {
+            Some(_) => capabilities.with_max_requests(requests),
+            // A URL that starts to hang under full load leaves a quarter of the connections to the others.
+            None => capabilities.with_max_requests(requests).with_max_requests_per_topic((requests * 3 / 4).max(1)),
+        }
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
@@ -327,13 +289,12 @@ impl Publisher for WebhookPublisher {
             && let Err(error) = connector.connect().await
         {
             let exchanged = Exchanged::unreached(error);
-            if let Verdict::Refused { kind, .. } = classify(exchanged.end, Trouble::OfOne) {
+            if let Some(Verdict { kind, .. }) = classify(exchanged.end, false) {
                 return Err(exchanged.into_error(kind, &self.rules.endpoint.origin(), None));
             }
         }
         self.token().await?;
-        let obstacle = self.health().against_checking(Instant::now());
-        obstacle.map_or(Ok(()), Err)
+        self.topic.as_ref().map_or(Ok(()), |url| self.delays().check(url, Instant::now()))
     }
 
     async fn close(&self) {

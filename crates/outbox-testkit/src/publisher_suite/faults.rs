@@ -1,10 +1,10 @@
 //! Checks against a broker that is unavailable, hangs or loses acknowledgements.
 
-use outbox_core::ErrorKind;
+use outbox_core::{ErrorKind, Publisher};
 
 use super::{
-    FAR, Fault, IMPATIENCE, PublisherHarness, arrived_ids, assert_all, event, events, ids, not_claimed, publish_all,
-    publish_until_confirmed, publish_within, sorted,
+    FAR, Fault, IMPATIENCE, PublisherHarness, arrived_ids, assert_all, event, events, ids, not_claimed,
+    partly_not_claimed, publish_all, publish_until_confirmed, publish_within, sorted,
 };
 
 /// If the broker is unavailable from the start, nothing is sent, and both `publish` and `check` fail in time.
@@ -108,5 +108,31 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
     let arrived = arrived_ids(&harness.arrived(confirmed.len()).await);
     for id in ids(&confirmed) {
         assert!(arrived.contains(&id), "confirmed, and yet it never arrived: {id}");
+    }
+}
+
+/// A fault that affects every event is never reported as proof against one, whether it is sent in a batch or alone.
+/// Earlier failures do not affect `check`. See [Blame](outbox_core::Publisher#blame).
+pub async fn an_outage_blames_no_event(harness: &dyn PublisherHarness) {
+    let publisher = harness.impatient().await;
+    publish_until_confirmed(&*publisher, &event("one", 1)).await;
+    if !harness.set_fault(Fault::Refuse).await {
+        return not_claimed("faults");
+    }
+    assert_no_blame(&*publisher).await;
+    harness.set_fault(Fault::None).await;
+    let Some(publisher) = harness.failing().await else { return partly_not_claimed("unexplained errors") };
+    assert_no_blame(&*publisher).await;
+    publisher.check().await.expect("the destination is reachable");
+}
+
+async fn assert_no_blame(publisher: &dyn Publisher) {
+    for count in [5, 1] {
+        for outcome in publish_within(super::PATIENCE, publisher, &events(count)).await {
+            let error = outcome.expect_err("the destination fails");
+            let is_proof =
+                error.kind() == ErrorKind::Rejected || error.kind() == ErrorKind::Failed && !error.is_ambiguous();
+            assert!(!is_proof, "an outage must not use attempts: {error}");
+        }
     }
 }

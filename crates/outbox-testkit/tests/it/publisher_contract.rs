@@ -93,6 +93,11 @@ impl PublisherHarness for InMemory {
         Some(Arc::new(lost))
     }
 
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        let error = PublishError::new(ErrorKind::Failed, "unexplained").ambiguous();
+        Some(Arc::new(MemoryPublisher::new().with_script(move |_, _| Scripted::Fail(error.clone()))))
+    }
+
     async fn arrived(&self, _count: usize) -> Vec<Arrived> {
         let shared = self.shared.lock().unwrap();
         let delivered = shared.publishers.iter().flat_map(|publisher| publisher.delivered());

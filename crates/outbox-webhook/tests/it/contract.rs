@@ -8,7 +8,7 @@ use outbox_core::{Capabilities, Publisher};
 use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
-use outbox_webhook::{WebhookConfig, WebhookPublisher};
+use outbox_webhook::{DEFAULT_MAX_IN_FLIGHT, WebhookConfig, WebhookPublisher};
 
 use crate::receiver::{Receiver, Reply, SECRET};
 
@@ -88,7 +88,7 @@ fn connect(config: WebhookConfig) -> Arc<dyn Publisher> {
 #[async_trait]
 impl PublisherHarness for Proxied {
     fn claims(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES)
+        Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES).with_max_requests(DEFAULT_MAX_IN_FLIGHT)
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {
@@ -104,6 +104,12 @@ impl PublisherHarness for Proxied {
         let mut config = self.config.clone();
         config.url = config.url.replacen(SECRET_PATH, "{event_type}", 1);
         Some(connect(config))
+    }
+
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        self.receiver
+            .answer(|request| Reply::status([422, 500][usize::from(request.body[request.body.len() - 2] % 2)]));
+        Some(connect(self.config.clone()))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {

@@ -13,6 +13,5 @@ mod oauth;
 mod outages;
 mod proxy;
 mod receiver;
-mod scope;
 mod tls;
 mod wire;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
-use outbox_core::{ErrorKind, Publisher};
+use outbox_core::ErrorKind;
 use outbox_webhook::{PrivateAddresses, WebhookConfig, WebhookPublisher};
 
 use crate::events::{config, event, events, kinds, publish, publish_one};

@@ -1,0 +1,53 @@
+//! The delays that the endpoint has requested with `Retry-After`, per URL. Pure.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use outbox_core::{ErrorKind, PublishError};
+use tokio::time::Instant;
+
+/// The longest delay that is honoured at a time, so that a mistaken value or a daily quota cannot hide a recovery.
+const MAX_DELAY: Duration = Duration::from_secs(300);
+
+/// The relay pauses at most this many URLs individually.
+const MAX_URLS: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(crate) struct Delays(HashMap<String, Instant>);
+
+impl Delays {
+    /// Starts or extends the delay of a URL.
+    pub(crate) fn request(&mut self, url: &str, delay: Duration, now: Instant) {
+        if self.0.len() >= MAX_URLS {
+            self.0.retain(|_, until| *until > now);
+        }
+        if self.0.len() < MAX_URLS || self.0.contains_key(url) {
+            let until = self.0.entry(url.to_owned()).or_insert(now);
+            *until = (*until).max(now + delay.min(MAX_DELAY));
+        }
+    }
+
+    /// Fails while the URL must not be contacted.
+    pub(crate) fn check(&self, url: &str, now: Instant) -> Result<(), PublishError> {
+        let Some(until) = self.0.get(url).filter(|until| **until > now) else { return Ok(()) };
+        let detail = format!("the endpoint requested a delay (Retry-After); paused for another {:.0?}", *until - now);
+        Err(PublishError::new(ErrorKind::Throttled, detail))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn delay_is_per_url_bounded_and_never_shortened() {
+        let (mut delays, now, second) = (Delays::default(), Instant::now(), Duration::from_secs(1));
+        delays.request("a", 10 * second, now);
+        delays.request("a", second, now);
+        assert!(delays.check("a", now).unwrap_err().report().contains("another 10s"));
+        assert!(delays.check("b", now).is_ok() && delays.check("a", now + 10 * second).is_ok());
+        delays.request("a", Duration::MAX, now);
+        assert!(delays.check("a", now + MAX_DELAY - second).is_err());
+        assert!(delays.check("a", now + MAX_DELAY).is_ok());
+    }
+}
