@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use outbox_pg::{SchemaName, migrate};
+use outbox_pg::{SchemaName, check, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use tokio::task::block_in_place;
 
@@ -116,4 +116,26 @@ async fn a_dump_is_restored_into_a_new_cluster() {
         assert!(verdict.holds_with(0), "{verdict}");
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn roles_script_revokes_functions_after_a_restore_without_privileges() {
+    const RESTORE: &str = r#"
+        pg_dump --no-acl --no-owner --schema=outbox --file=outbox.sql "$DATABASE"
+        (echo 'DROP SCHEMA outbox CASCADE;'; cat outbox.sql) | psql -X --set=ON_ERROR_STOP=1 --dbname="$DATABASE""#;
+    const CALLABLE: &str = "
+        SELECT count(*) FROM pg_proc
+         WHERE pronamespace = 'outbox'::regnamespace AND prosecdef
+           AND has_function_privilege('outbox_reader', oid, 'EXECUTE')";
+    let Some(mut db) = Database::own().await else { return };
+    let (directory, url, schema) = (tempfile::tempdir().unwrap(), db.url(), SchemaName::default());
+    shell(RESTORE, db.server(), directory.path(), &[("DATABASE", url.as_str())]);
+    let mut conn = db.connect().await;
+    migrate::up(&mut conn, &schema).await.unwrap();
+    let is_reported = |facts: check::Facts| facts.findings().iter().any(|found| found.text.contains("FROM PUBLIC"));
+    assert!(is_reported(check::facts(&mut conn, &schema).await.unwrap()));
+
+    db.psql(&migrate::roles_sql(&schema));
+    assert_eq!(db.number(CALLABLE).await, 0);
+    assert!(!is_reported(check::facts(&mut conn, &schema).await.unwrap()));
 }

@@ -70,6 +70,8 @@ pub struct TableFacts {
     pub unlogged: Vec<String>,
     /// Tables that a migration created but that no longer exist.
     pub missing: Vec<String>,
+    /// Signatures of the outbox's `SECURITY DEFINER` functions that `PUBLIC` can execute.
+    pub public_functions: Vec<String>,
 }
 
 impl TableFacts {
@@ -86,6 +88,7 @@ impl TableFacts {
             has_doorbell: row.try_get("has_doorbell")?,
             unlogged: row.try_get("unlogged")?,
             missing: row.try_get("missing")?,
+            public_functions: row.try_get("public_functions")?,
         })
     }
 }
@@ -319,6 +322,14 @@ impl Facts {
         for name in &table.unlogged {
             let text = format!(
                 "{schema}.{name} is unlogged, so a server crash empties it: ALTER TABLE {schema}.{name} SET LOGGED;"
+            );
+            add(Severity::Warning, text);
+        }
+        if !table.public_functions.is_empty() {
+            let text = format!(
+                "every role with access to {schema} can call SECURITY DEFINER functions that delete events or change \
+                 the history: apply `migrate roles`, or REVOKE ALL ON FUNCTION {} FROM PUBLIC;",
+                table.public_functions.join(", ")
             );
             add(Severity::Warning, text);
         }

@@ -126,3 +126,15 @@ async fn a_subscriber_is_refused_as_source() {
     only(&findings(&mut conn).await, Severity::Error, "logical subscription");
     run(&mut conn, &format!("DROP SUBSCRIPTION {name}")).await.unwrap();
 }
+
+#[tokio::test]
+async fn public_security_definer_functions_are_reported_with_a_working_fix() {
+    let Some(database) = Database::migrated("check_public_functions").await else { return };
+    let mut conn = database.connect().await;
+    run(&mut conn, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA outbox TO PUBLIC").await.unwrap();
+    let found = findings(&mut conn).await;
+    only(&found, Severity::Warning, "outbox.cancel(uuid), outbox.extend_history(boolean), outbox.purge_history(");
+    let text = &found[0].1;
+    run(&mut conn, &text[text.find("REVOKE").unwrap()..]).await.unwrap();
+    assert_eq!(findings(&mut conn).await, []);
+}

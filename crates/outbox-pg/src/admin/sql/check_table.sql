@@ -1,7 +1,7 @@
 -- Caller: check. The sequence of events, its primary key, what can stand between it and an INSERT or a DELETE (rules;
 -- triggers before each row), tables whose row-level security applies to us, whether a subscription writes into events,
--- whether the doorbell rings, tables that a crash would empty, and tables that are gone. $1 = schema. Catalog only,
--- without locks on our tables; no row when events is not there.
+-- whether the doorbell rings, tables that a crash would empty, tables that are gone, and our SECURITY DEFINER functions
+-- that PUBLIC can execute. $1 = schema. Catalog only, without locks on our tables; no row when events is not there.
 SELECT s.seqincrement AS sequence_increment, s.seqcache AS sequence_cache, coalesce(s.seqcycle, false) AS sequence_cycles,
        EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = e.oid AND i.indisprimary AND i.indisvalid) AS has_primary_key,
        ARRAY(SELECT quote_ident(r.rulename) FROM pg_rewrite AS r
@@ -21,7 +21,11 @@ SELECT s.seqincrement AS sequence_increment, s.seqcache AS sequence_cache, coale
        ARRAY(SELECT t.relname::text FROM pg_class AS t
               WHERE t.relnamespace = n.oid AND t.relkind = 'r' AND t.relpersistence = 'u' ORDER BY t.relname) AS unlogged,
        ARRAY(SELECT name FROM unnest('{retries,dead_letters,scheduled,history,buckets,relays,config_in_force,audit}'::text[]) AS name
-              WHERE NOT EXISTS (SELECT FROM pg_class AS t WHERE t.relnamespace = n.oid AND t.relname = name)) AS missing
+              WHERE NOT EXISTS (SELECT FROM pg_class AS t WHERE t.relnamespace = n.oid AND t.relname = name)) AS missing,
+       ARRAY(SELECT format('%I.%I(%s)', n.nspname, f.proname, oidvectortypes(f.proargtypes)) FROM pg_proc AS f
+              WHERE f.pronamespace = n.oid AND f.proname IN ('cancel', 'extend_history', 'purge_history') AND f.prosecdef
+                AND has_function_privilege('public', f.oid, 'EXECUTE')
+              ORDER BY f.proname) AS public_functions
   FROM pg_namespace AS n
   JOIN pg_class AS e ON e.relnamespace = n.oid AND e.relname = 'events' AND e.relkind = 'r'
   LEFT JOIN pg_class AS q ON q.relnamespace = n.oid AND q.relname = 'events_id_seq' AND q.relkind = 'S'

@@ -26,6 +26,10 @@ $roles$;
 GRANT USAGE ON SCHEMA {schema} TO {producer}, {relay}, {operator}, {reader};
 GRANT USAGE, CREATE ON SCHEMA {schema} TO {migrator};
 
+-- These functions are SECURITY DEFINER. The migrations revoke them too, but a restore without privileges undoes that.
+REVOKE ALL
+  ON FUNCTION {schema}.cancel(uuid), {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint) FROM PUBLIC;
+
 -- Producers can write events, but cannot read them or choose their position: id, bucket, created_at and the
 -- sequence are not granted. The enqueue functions run with the privileges of their caller.
 GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)
