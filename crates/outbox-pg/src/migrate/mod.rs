@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
 use thiserror::Error;
 
-pub use self::script::{sql, sql_from};
+pub use self::script::{sql, sql_from, sql_from_no_transaction, sql_no_transaction};
 use self::steps::{STEPS, Step};
 use crate::SchemaName;
 use crate::db::session;

@@ -6,29 +6,75 @@ use super::{CREATE_TABLE, WAIT_FOR_TABLES, search_path};
 use crate::SchemaName;
 use crate::migrate::steps::{STEPS, Step};
 
+const SAVE_SETTINGS: &str = include_str!("sql/script_save_settings.sql");
+const RESTORE_SETTINGS: &str = include_str!("sql/script_restore_settings.sql");
+
+/// Who begins and commits the transaction of a script.
+#[derive(Debug, Clone, Copy)]
+enum Transaction {
+    Script,
+    Caller,
+}
+
+impl Transaction {
+    /// `SET LOCAL` has no effect if the caller has no transaction, and the tables would be created in the wrong schema.
+    const fn set(self) -> &'static str {
+        match self {
+            Self::Script => "SET LOCAL",
+            Self::Caller => "SET",
+        }
+    }
+
+    fn enclose(self, schema: &SchemaName, body: &str) -> String {
+        match self {
+            Self::Script => format!("BEGIN;\n{body}COMMIT;\n"),
+            Self::Caller => format!("{}{body}\n{}", schema.sql(SAVE_SETTINGS), schema.sql(RESTORE_SETTINGS)),
+        }
+    }
+}
+
 /// Returns a script that does what [`up`](super::up) does in an empty database. A second run fails and changes nothing.
 #[must_use]
 pub fn sql(schema: &SchemaName) -> String {
-    let (quoted, path, table) = (schema.quoted(), search_path(schema), schema.sql(CREATE_TABLE));
-    script(
-        &format!("CREATE SCHEMA IF NOT EXISTS {quoted};\nSET LOCAL search_path TO {path};\n{};\n", table.trim_end()),
-        STEPS,
-    )
+    install(schema, Transaction::Script)
 }
 
 /// Returns a script that upgrades a schema whose latest migration is `version`, or `None` if that version is unknown.
 #[must_use]
 pub fn sql_from(schema: &SchemaName, version: i64) -> Option<String> {
-    let applied = STEPS.iter().position(|step| step.version == version)?;
-    let (path, wait) = (search_path(schema), WAIT_FOR_TABLES.as_millis());
-    Some(script(
-        &format!("SET LOCAL search_path TO {path};\nSET LOCAL lock_timeout TO '{wait}ms';\n"),
-        &STEPS[applied + 1..],
-    ))
+    upgrade(schema, version, Transaction::Script)
 }
 
-fn script(preamble: &str, steps: &[Step]) -> String {
-    let mut text = format!("BEGIN;\n{preamble}");
+/// Returns [`sql`] without `BEGIN` and `COMMIT`, for a migration tool that manages the transaction.
+///
+/// The script ends by restoring `search_path` and `lock_timeout`. Outside a transaction, it is not atomic.
+#[must_use]
+pub fn sql_no_transaction(schema: &SchemaName) -> String {
+    install(schema, Transaction::Caller)
+}
+
+/// Returns [`sql_from`] without `BEGIN` and `COMMIT`; see [`sql_no_transaction`].
+#[must_use]
+pub fn sql_from_no_transaction(schema: &SchemaName, version: i64) -> Option<String> {
+    upgrade(schema, version, Transaction::Caller)
+}
+
+fn install(schema: &SchemaName, transaction: Transaction) -> String {
+    let (quoted, path, table) = (schema.quoted(), search_path(schema), schema.sql(CREATE_TABLE));
+    let (set, table) = (transaction.set(), table.trim_end());
+    let preamble = format!("CREATE SCHEMA IF NOT EXISTS {quoted};\n{set} search_path TO {path};\n{table};\n");
+    transaction.enclose(schema, &(preamble + &migrations(STEPS)))
+}
+
+fn upgrade(schema: &SchemaName, version: i64, transaction: Transaction) -> Option<String> {
+    let applied = STEPS.iter().position(|step| step.version == version)?;
+    let (set, path, wait) = (transaction.set(), search_path(schema), WAIT_FOR_TABLES.as_millis());
+    let preamble = format!("{set} search_path TO {path};\n{set} lock_timeout TO '{wait}ms';\n");
+    Some(transaction.enclose(schema, &(preamble + &migrations(&STEPS[applied + 1..]))))
+}
+
+fn migrations(steps: &[Step]) -> String {
+    let mut text = String::new();
     for step @ Step { version, name, up, .. } in steps {
         let checksum: String = step.checksum().iter().map(|byte| format!("{byte:02x}")).collect();
         // tidy: this text is printed, not executed
@@ -39,5 +85,5 @@ fn script(preamble: &str, steps: &[Step]) -> String {
              VALUES ({version}, '{name}', true, decode('{checksum}', 'hex'), -1);\n{up}"
         );
     }
-    text + "COMMIT;\n"
+    text
 }

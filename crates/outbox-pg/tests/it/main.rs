@@ -16,6 +16,7 @@ mod inbox;
 mod kept_plans;
 mod lane;
 mod late_commits;
+mod migration_scripts;
 mod migrations;
 mod migrations_live;
 mod migrations_rows;

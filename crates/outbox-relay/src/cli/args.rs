@@ -12,6 +12,7 @@ use super::enqueue::EnqueueArgs;
 use super::events::EventsCommand;
 use super::generate::{Generate, version};
 use super::history::PurgeArgs;
+use super::migrate::SqlArgs;
 use super::output::Output;
 use super::retries::RetriesCommand;
 use super::routes::RoutesCommand;
@@ -180,14 +181,7 @@ pub(crate) enum Migrate {
     Status,
     /// Print the migration SQL without connecting to the database
     #[command(after_help = "Example:\n  outbox-relay migrate sql | psql -v ON_ERROR_STOP=1 app")]
-    Sql {
-        /// Print only the upgrade from VERSION, the latest applied migration in `migrate status`
-        #[arg(long, value_name = "VERSION")]
-        from: Option<i64>,
-        /// Omit the doorbell, the trigger that notifies idle relays
-        #[arg(long)]
-        no_doorbell: bool,
-    },
+    Sql(SqlArgs),
     /// Print the SQL for database roles and privileges without connecting to the database
     ///
     /// The roles are outbox_producer, outbox_relay, outbox_operator, outbox_reader and outbox_migrator; the prefix is

@@ -1,5 +1,6 @@
 //! `migrate up`, `migrate status`, `migrate sql` and `migrate roles`.
 
+use clap::Args;
 use outbox_pg::migrate::{self, MigrateError, MigrationStatus};
 use serde::Serialize;
 use serde_json::json;
@@ -9,6 +10,19 @@ use crate::admin::AdminService;
 use crate::admin::response::Items;
 use crate::failure::Failure;
 use crate::settings::Settings;
+
+#[derive(Debug, Args)]
+pub(crate) struct SqlArgs {
+    /// Print only the upgrade from VERSION, the latest applied migration in `migrate status`
+    #[arg(long, value_name = "VERSION")]
+    from: Option<i64>,
+    /// Omit the doorbell, the trigger that notifies idle relays
+    #[arg(long)]
+    no_doorbell: bool,
+    /// Omit BEGIN and COMMIT, for a tool that manages the transaction, such as Alembic or Liquibase
+    #[arg(long)]
+    no_transaction: bool,
+}
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Migration {
@@ -59,14 +73,16 @@ pub(crate) fn roles(settings: &Settings, output: Output) -> Result<(), Failure> 
     print(output, &sql, &json!({ "sql": sql }))
 }
 
-pub(crate) fn sql(settings: &Settings, from: Option<i64>, no_doorbell: bool, output: Output) -> Result<(), Failure> {
+pub(crate) fn sql(settings: &Settings, args: &SqlArgs, output: Output) -> Result<(), Failure> {
     let schema = &settings.database.schema;
-    let mut sql = match from {
-        None => migrate::sql(schema),
-        Some(version) => migrate::sql_from(schema, version)
-            .ok_or_else(|| Failure::Usage(format!("--from: unknown migration {version}; see `migrate status`")))?,
+    let unknown = |version: i64| Failure::Usage(format!("--from: unknown migration {version}; see `migrate status`"));
+    let mut sql = match (args.from, args.no_transaction) {
+        (None, false) => migrate::sql(schema),
+        (None, true) => migrate::sql_no_transaction(schema),
+        (Some(version), false) => migrate::sql_from(schema, version).ok_or_else(|| unknown(version))?,
+        (Some(version), true) => migrate::sql_from_no_transaction(schema, version).ok_or_else(|| unknown(version))?,
     };
-    if no_doorbell {
+    if args.no_doorbell {
         sql.push('\n');
         sql.push_str(&migrate::no_doorbell_sql(schema));
     }

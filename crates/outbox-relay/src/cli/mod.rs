@@ -87,7 +87,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
     };
     let needs = match &command {
         Command::Run | Command::Check { .. } => Needs { database: true, route: true },
-        Command::Migrate(Migrate::Sql { .. } | Migrate::Roles) => Needs { database: false, route: false },
+        Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => Needs { database: false, route: false },
         _ => Needs { database: true, route: false },
     };
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
@@ -105,7 +105,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
                 migrate::up(admin, &settings, wanted, output).await
             }
             Command::Migrate(Migrate::Status) => migrate::status(admin, &settings, output).await,
-            Command::Migrate(Migrate::Sql { from, no_doorbell }) => migrate::sql(&settings, from, no_doorbell, output),
+            Command::Migrate(Migrate::Sql(script)) => migrate::sql(&settings, &script, output),
             Command::Migrate(Migrate::Roles) => migrate::roles(&settings, output),
             Command::Check { connect, show } => check::run(admin, &settings, connect, show, output).await,
             Command::Status => status::run(admin, &settings, output).await,

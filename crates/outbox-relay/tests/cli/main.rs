@@ -20,6 +20,7 @@ mod history;
 mod init;
 mod kubernetes;
 mod lifecycle;
+mod migrate_sql;
 mod released;
 mod roles;
 mod run;
