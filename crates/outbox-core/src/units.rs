@@ -1,9 +1,12 @@
-//! Parsers for durations, sizes and lists in configuration files, for use with `#[serde(deserialize_with = "…")]`.
+//! Parsers for the durations, times, sizes and lists that operators write, with adapters for
+//! `#[serde(deserialize_with = "…")]`.
 
 use std::fmt;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::de::{Deserializer, Error, SeqAccess, Visitor};
+
+use crate::timestamp::parse_rfc3339;
 
 const DURATION_UNITS: &[(&str, u64)] = &[("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
 const SIZE_UNITS: &[(&str, u64)] = &[
@@ -16,12 +19,31 @@ const SIZE_UNITS: &[(&str, u64)] = &[
     ("GiB", 1 << 30),
 ];
 
-/// Parses a duration such as `50ms`, `2s`, `5m`, `1h` or `7d`.
+/// Parses a duration such as `50ms`, `2s`, `5m`, `1h` or `7d`, or a sum such as `1h30m`.
 ///
 /// # Errors
 /// Returns a message if the number or unit is missing or invalid, or the value overflows.
 pub fn parse_duration(text: &str) -> Result<Duration, String> {
     parse(text, DURATION_UNITS, "50ms").map(Duration::from_millis)
+}
+
+/// Parses a date (`2026-12-01`), an RFC 3339 timestamp, or a timestamp as PostgreSQL prints it
+/// (`2026-12-01 18:00:00+00`). Seconds are optional, and a value without an offset is UTC. Returns `None` for anything
+/// else, including time zone names other than `UTC`.
+#[must_use]
+pub fn parse_time(text: &str) -> Option<SystemTime> {
+    let text = text.trim();
+    let (date, time) = text.split_once(['T', 't', ' ']).unwrap_or((text, "00:00"));
+    let zone = time.trim_start_matches(|c: char| c.is_ascii_digit() || c == ':' || c == '.');
+    let clock = time.strip_suffix(zone)?;
+    let seconds = if clock.matches(':').count() == 1 { ":00" } else { "" };
+    let (hours, minutes) = match zone.trim_start() {
+        "" | "Z" | "z" | "UTC" => ("+00", ""),
+        offset if offset.starts_with(['+', '-']) => offset.split_at_checked("+00".len())?,
+        _ => return None,
+    };
+    let minutes = if minutes.is_empty() { "00" } else { minutes.strip_prefix(':').unwrap_or(minutes) };
+    parse_rfc3339(&format!("{date}T{clock}{seconds}{hours}:{minutes}"))
 }
 
 /// Parses a size such as `512B`, `64KiB`, `16MiB` or `1GiB`. Also accepts the decimal units `KB`, `MB` and `GB`.
@@ -43,23 +65,32 @@ pub fn format_size(bytes: usize) -> String {
     format!("{}{unit}", bytes / factor)
 }
 
+/// Sums one or more terms, each a whole number and a unit.
 fn parse(text: &str, units: &[(&str, u64)], example: &str) -> Result<u64, String> {
     let text = text.trim();
-    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '_').len();
-    let (number, unit) = text.split_at(digits);
-    let unit = unit.trim_start();
     let names = || units.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", ");
-    if number.is_empty() {
-        return Err(format!("`{text}` is not a whole number with a unit; write for example `{example}`"));
+    let (mut rest, mut total) = (text, 0_u64);
+    loop {
+        let (number, tail) = rest.split_at(rest.find(|c: char| !c.is_ascii_digit() && c != '_').unwrap_or(rest.len()));
+        let (unit, tail) = tail.split_at(tail.find(|c: char| c.is_ascii_digit()).unwrap_or(tail.len()));
+        let unit = unit.trim();
+        if number.is_empty() {
+            return Err(format!("`{text}` is not a whole number with a unit; write for example `{example}`"));
+        }
+        if unit.is_empty() {
+            return Err(format!("`{text}` has no unit; use one of {}, for example `{example}`", names()));
+        }
+        let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
+            return Err(format!("`{text}` has an unknown unit; use a whole number and one of {}", names()));
+        };
+        let number: Option<u64> = number.replace('_', "").parse().ok();
+        let sum = number.and_then(|number| number.checked_mul(*factor)?.checked_add(total));
+        total = sum.ok_or_else(|| format!("`{text}` is too large"))?;
+        if tail.is_empty() {
+            return Ok(total);
+        }
+        rest = tail;
     }
-    if unit.is_empty() {
-        return Err(format!("`{text}` has no unit; use one of {}, for example `{example}`", names()));
-    }
-    let Some((_, factor)) = units.iter().find(|(name, _)| *name == unit) else {
-        return Err(format!("`{text}` has an unknown unit; use a whole number and one of {}", names()));
-    };
-    let number: Option<u64> = number.replace('_', "").parse().ok();
-    number.and_then(|number| number.checked_mul(*factor)).ok_or_else(|| format!("`{text}` is too large"))
 }
 
 /// Deserializes a duration with [`parse_duration`].
@@ -157,6 +188,57 @@ mod tests {
         check("5m", 300_000);
         check("1_0h", 36_000_000);
         check("7d", 604_800_000);
+    }
+
+    #[test]
+    fn duration_terms_are_summed() {
+        for (text, millis) in [("1h30m", 5_400_000), ("1d 12h", 129_600_000), ("1m1s1ms", 61_001)] {
+            assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)), "{text}");
+        }
+        for (text, problem) in [
+            ("1h30", "no unit"),
+            ("1 30m", "no unit"),
+            ("1h-30m", "unknown unit"),
+            ("1h30x", "unknown unit"),
+            ("18446744073709551615ms1ms", "too large"),
+        ] {
+            assert!(parse_duration(text).unwrap_err().contains(problem), "{text}");
+        }
+    }
+
+    #[test]
+    fn dates_and_postgresql_timestamps_are_times() {
+        let midnight = parse_rfc3339("2026-12-01T00:00:00Z").unwrap();
+        for text in [
+            "2026-12-01",
+            " 2026-12-01\n",
+            "2026-12-01T00:00",
+            "2026-12-01 00:00:00",
+            "2026-12-01t00:00:00z",
+            "2026-12-01 00:00:00 UTC",
+            "2026-12-01 00:00:00+00",
+            "2026-12-01 05:30:00.000000+05:30",
+            "2026-12-01 05:30:00 +0530",
+            "2026-11-30 16:00-08",
+        ] {
+            assert_eq!(parse_time(text), Some(midnight), "{text}");
+        }
+        for text in [
+            "",
+            "2026-12",
+            "2026-02-30",
+            "01/12/2026",
+            "2026-12-01T",
+            "2026-12-01 18",
+            "2026-12-01 00:00:00 CET",
+            "2026-12-01 00:00:00+1",
+            "2026-12-01 00:00:00+01:",
+            "2026-12-01 00:00:00+0ü",
+            // An unescaped `+` in a query string arrives as a space.
+            "2026-12-01T00:00:00 02:00",
+        ] {
+            assert_eq!(parse_time(text), None, "{text}");
+        }
     }
 
     #[test]

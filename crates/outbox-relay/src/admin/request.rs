@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use outbox_core::units::parse_time;
 use outbox_core::{EventId, parse_rfc3339};
 use outbox_pg::events::{Cursor, State};
 use outbox_pg::operator::Selector;
@@ -24,7 +25,7 @@ pub(crate) struct Filter {
     pub(crate) kind: Option<String>,
     /// The exact text of the last error.
     pub(crate) error: Option<String>,
-    /// An age or an RFC 3339 timestamp, like `before`.
+    /// An age, a date or a timestamp, like `before`.
     pub(crate) since: Option<String>,
     pub(crate) before: Option<String>,
     /// Confirms that a change without conditions is intended.
@@ -111,12 +112,16 @@ impl Filter {
             let hint = hint.unwrap_or_else(|| format!("use one of {}", ERROR_KINDS.join(", ")));
             return Err(AdminError::invalid("kind", format!("`{}` is not a valid error kind; {hint}", excerpt(kind))));
         }
+        // Only the syntax is checked here; ages are resolved later, by the database clock.
+        time("since", self.since.as_deref(), SystemTime::UNIX_EPOCH)?;
+        time("before", self.before.as_deref(), SystemTime::UNIX_EPOCH)?;
         ensure(!(self.all && self.has_conditions()), "all", "conflicts with other filters; use either `all` or filters")
     }
 
     /// Resolves ages against `now`, so that the selection stays fixed while a job runs.
     pub(super) fn resolve(self, now: SystemTime) -> Result<Selector> {
-        let (since, before) = (time("since", self.since, now)?, time("before", self.before, now)?);
+        let since = time("since", self.since.as_deref(), now)?;
+        let before = time("before", self.before.as_deref(), now)?;
         let is_ordered = since.zip(before).is_none_or(|(since, before)| since < before);
         ensure(is_ordered, "since", "must be earlier than `before`")?;
         let mut selector = Selector::default().with_event_ids(self.event_ids);
@@ -172,9 +177,11 @@ pub(super) fn ensure(condition: bool, field: &'static str, message: &str) -> Res
     if condition { Ok(()) } else { Err(AdminError::invalid(field, message)) }
 }
 
-fn time(field: &'static str, text: Option<String>, now: SystemTime) -> Result<Option<SystemTime>> {
+fn time(field: &'static str, text: Option<&str>, now: SystemTime) -> Result<Option<SystemTime>> {
     let Some(text) = text else { return Ok(None) };
-    let age = || Some(now.checked_sub(parse_duration(&text).ok()?).unwrap_or(SystemTime::UNIX_EPOCH));
-    let message = || format!("`{}` is neither an age like 2h nor a time like 2026-12-24T18:00:00Z", excerpt(&text));
-    parse_rfc3339(&text).or_else(age).map(Some).ok_or_else(|| AdminError::invalid(field, message()))
+    let age = || Some(now.checked_sub(parse_duration(text).ok()?).unwrap_or(SystemTime::UNIX_EPOCH));
+    let message = || {
+        format!("`{}` is neither an age like 1h30m nor a time like 2026-12-24 or 2026-12-24T18:00:00Z", excerpt(text))
+    };
+    parse_time(text).or_else(age).map(Some).ok_or_else(|| AdminError::invalid(field, message()))
 }

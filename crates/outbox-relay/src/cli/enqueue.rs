@@ -8,7 +8,8 @@ use std::time::{Duration, SystemTime};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use clap::Args;
-use outbox_core::{EventId, NewEvent, Payload, parse_headers, parse_rfc3339};
+use outbox_core::units::parse_time;
+use outbox_core::{EventId, NewEvent, Payload, parse_headers};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::value::RawValue;
 use uuid::Uuid;
@@ -66,10 +67,10 @@ pub(crate) struct EnqueueArgs {
     /// Event id [default: a new UUIDv7]
     #[arg(long, value_name = "UUID")]
     event_id: Option<Uuid>,
-    /// Schedule delivery after a delay by the database clock, such as 10m, 2h or 7d
+    /// Schedule delivery after a delay by the database clock, such as 10m, 1h30m or 7d
     #[arg(long = "in", value_parser = parse_duration, value_name = "DELAY")]
     delay: Option<Duration>,
-    /// Schedule delivery at a time, such as 2026-12-24T18:00:00Z
+    /// Schedule delivery at a time, such as 2026-12-24 or 2026-12-24T18:00:00+01:00; UTC unless it has an offset
     #[arg(long, conflicts_with = "delay", value_name = "TIME")]
     at: Option<String>,
     /// Read events from stdin, one JSON object per line
@@ -118,7 +119,7 @@ pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Out
 
 fn time(text: &str) -> Result<SystemTime, Failure> {
     let wrong = || Failure::Usage(format!("--at: `{text}` is not a timestamp like 2026-12-24T18:00:00Z"));
-    parse_rfc3339(text).ok_or_else(wrong)
+    parse_time(text).ok_or_else(wrong)
 }
 
 fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, Failure> {

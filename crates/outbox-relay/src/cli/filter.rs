@@ -21,7 +21,7 @@ pub(crate) struct FilterArgs {
     #[arg(long, value_name = "NAME")]
     event_type: Option<String>,
     /// Select events that last failed (scheduled: were written; replay: were published) since TIME: an age by the
-    /// database clock (2h) or a timestamp (2026-12-24T18:00:00Z)
+    /// database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC unless it has an offset
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Select events before TIME (see --since)

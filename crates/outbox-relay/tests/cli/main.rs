@@ -26,6 +26,7 @@ mod roles;
 mod run;
 mod running;
 mod scheduled;
+mod times;
 mod usage;
 mod wal;
 #[cfg(feature = "webhook")]

@@ -27,8 +27,9 @@ macro_rules! filtered {
             event_type: Option<String>,
             $(#[schema(schema_with = error_kind)] #[param(schema_with = error_kind)] $kind: Option<String>,)?
             $(#[doc = "Exact text of the last error."] #[schema(nullable = false)] $error: Option<String>,)?
-            /// A timestamp, or an age such as `2h` by the database clock. Applies to the last failure, the insertion
-            /// of a scheduled event, or the publication of an event in the history.
+            /// A date or timestamp, in UTC unless it has an offset, or an age such as `1h30m` by the database clock.
+            /// Applies to the last failure, the insertion of a scheduled event, or the publication of an event in the
+            /// history.
             #[schema(nullable = false)]
             since: Option<String>,
             /// Exclusive upper bound, in the same format as `since`.
@@ -178,7 +179,7 @@ pub(super) struct NoFields {}
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Purge {
-    /// Select events published before this time: a timestamp, or an age such as `30d` by the database clock.
+    /// Select events published before this time: a date, a timestamp, or an age such as `30d` by the database clock.
     #[schema(required, nullable = false)]
     before: Option<String>,
     /// The `next` value from the previous response.

@@ -22,6 +22,7 @@ fn query_values_are_converted_and_bounded() {
         ("limit=1001", "limit: must be an integer from 1 to 1000, got 1001; "),
         ("limit=0", "limit: must be an integer from 1 to 1000, got 0; "),
         ("after=-1", "after: must be an integer from 0 to "),
+        ("since=2026-12-01T00:00:00+02:00", "since: `2026-12-01T00:00:00 02:00` is neither an age"),
         ("all=yes", "all: must be a boolean"),
     ] {
         let error = list(query).unwrap_err().error;

@@ -63,7 +63,7 @@ pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
         form.filters action={ "/ui/" (page) } {
             @if let Some(state) = params.get("state") { input type="hidden" name="state" value=(state); }
             @for (key, label) in FILTERS {
-                @let example = matches!(key, "since" | "before").then_some("2h or a timestamp");
+                @let example = matches!(key, "since" | "before").then_some("1h30m or 2026-12-24");
                 @if params.get(key).is_some() || !matches!(key, "event_id" | "kind" | "error") {
                     label { (label) input name=(key) value=[params.get(key)] placeholder=[example] readonly[key == "error"]; }
                 }
