@@ -9,6 +9,7 @@ use toml::de::{DeArray, DeTable, DeValue};
 use super::keys::{Key, Kind, Place, later_key};
 use super::path::{Path, place};
 use super::registry::Registry;
+use super::secret_file;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
 
 /// The prefix of all variables that are read.
@@ -104,6 +105,8 @@ impl Layers {
     }
 
     /// Reads the environment: every variable that begins with [`ENV_PREFIX`], and no other.
+    ///
+    /// Values are trimmed like secret files, because variables are often filled from such files.
     pub(crate) fn add_env(&mut self, variables: impl IntoIterator<Item = (OsString, OsString)>) {
         let mut layer = Vec::new();
         for (name, value) in variables {
@@ -117,7 +120,7 @@ impl Layers {
                     continue;
                 }
             };
-            match value.into_string() {
+            match value.into_string().map(|text| secret_file::trim(&text).to_owned()) {
                 Ok(text) if text.trim().is_empty() => {
                     let problem = Problem::new(name, "is set but empty");
                     self.problems.push(problem.remedy("give it a value or unset it"));

@@ -16,8 +16,13 @@ pub(super) fn read(path: &str) -> Result<String, String> {
         return Err(format!("exceeds {MAX_SECRET_BYTES} bytes"));
     }
     let text = String::from_utf8(bytes).map_err(|_| "is not valid UTF-8")?;
-    let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
+    let text = trim(&text);
     if text.is_empty() { Err("is empty".to_owned()) } else { Ok(text.to_owned()) }
+}
+
+/// Removes what editors and `echo` add to a value: a byte order mark and trailing line breaks.
+pub(super) fn trim(text: &str) -> &str {
+    text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
 }
 
 /// Rereads the file on every use. The last value remains in effect while the file is missing or empty, as it briefly is

@@ -218,6 +218,20 @@ fn the_api_has_a_token_and_a_login_of_its_own() {
 }
 
 #[test]
+fn trailing_line_breaks_in_variables_are_ignored() {
+    let env = [
+        ("OUTBOX__DATABASE__URL", "postgres://relay:geheim@localhost/app\n"),
+        ("OUTBOX__ADMIN__TOKEN", "geheim-0123456789\r\n"),
+        ("OUTBOX__RELAY__WINDOW", "7\n"),
+        ("OUTBOX__RELAY__NAME", " spaces stay \n\n"),
+    ];
+    let settings = load_text(VALID, &env, &[]).unwrap();
+    assert_eq!(settings.database.pg.as_ref().unwrap().url, "postgres://relay:geheim@localhost/app");
+    assert!(settings.admin.token.as_ref().unwrap().is(b"geheim-0123456789"));
+    assert_eq!((settings.routes[0].config.window, settings.name.as_str()), (7, " spaces stay "));
+}
+
+#[test]
 fn the_environment_is_checked_as_strictly() {
     let check = |name: &str, value: &str, expected: &str| {
         assert_eq!(problems(VALID, &[(name, value)], &[]), [expected]);
