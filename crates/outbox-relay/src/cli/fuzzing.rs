@@ -19,10 +19,12 @@ pub fn config(file: &str, variables: &[(&str, &str)]) -> Vec<String> {
     std::fs::write(&path, file).expect("the config file can be written");
     let env = variables.iter().map(|(name, value)| (OsString::from(name), OsString::from(value))).collect();
     let inputs = Inputs { file: Some(path), env, flags: Vec::new() };
-    match settings::load(&inputs, Needs { database: true, route: true }, crate::brokers::ALL) {
+    let mut shown = match settings::load(&inputs, Needs { database: true, route: true }, crate::brokers::ALL) {
         Ok(settings) => vec![format!("{settings:?}")],
         Err(problems) => problems.iter().map(ToString::to_string).collect(),
-    }
+    };
+    shown.extend(settings::near_miss::variables(&inputs.env, crate::brokers::ALL).iter().map(ToString::to_string));
+    shown
 }
 
 /// The errors that API requests return for a query or body.

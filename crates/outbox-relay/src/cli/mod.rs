@@ -91,8 +91,13 @@ fn dispatch(args: Args) -> Result<(), Failure> {
         _ => Needs { database: true, route: false },
     };
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
-    let settings = settings::load(&inputs, needs, crate::brokers::ALL).map_err(Failure::Config)?;
+    let hints = settings::near_miss::variables(&inputs.env, crate::brokers::ALL);
+    let settings = settings::load(&inputs, needs, crate::brokers::ALL)
+        .map_err(|problems| Failure::Config(problems.into_iter().chain(hints.iter().cloned()).collect()))?;
     logging::start(settings.log);
+    for hint in hints {
+        tracing::warn!("{hint}");
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(workers()).enable_all().build();
     let runtime = runtime.map_err(|error| Failure::Failed(format!("cannot start the runtime: {error}")))?;
     let output = args.output;

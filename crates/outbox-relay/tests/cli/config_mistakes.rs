@@ -18,6 +18,26 @@ fn only_the_first_of_many_problems_are_reported() {
 }
 
 #[test]
+fn near_miss_variable_gets_a_hint_whether_or_not_the_configuration_is_valid() {
+    let directory = tempfile::tempdir().unwrap();
+    let check = |variable: &str, code: i32| {
+        let env = [
+            (variable, "postgres://localhost/unused"),
+            ("OUTBOX__ROUTE__0__STDOUT", "{}"),
+            ("OUTBOX_ADMIN_TOKEN", "s3cret-0123456789"),
+        ];
+        let done = relay(directory.path(), &["check"], &env, "");
+        assert!(done.code == Some(code) && !format!("{done:?}").contains("s3cret"), "{done:?}");
+        assert!(
+            done.stderr.contains("OUTBOX_ADMIN_TOKEN: is ignored; did you mean `OUTBOX__ADMIN__TOKEN`?"),
+            "{done:?}"
+        );
+    };
+    check("OUTBOX__DATABASE__URL", 0);
+    check("OUTBOX_DATABASE_URL", 2);
+}
+
+#[test]
 fn duplicate_key_is_named() {
     let refused = check("[admin]\ntoken = 's3cret'\ntoken = 's3cret'").stderr;
     assert!(refused.contains("duplicate key `token`") && !refused.contains("s3cret"), "{refused}");
