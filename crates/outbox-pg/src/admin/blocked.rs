@@ -89,7 +89,14 @@ pub async fn skip(
 }
 
 const fn blocked(action: &'static str, change: &'static str) -> Change {
-    Change { action, choose: include_str!("sql/blocked_lock.sql"), change, option: None, most: MAX_CHANGED }
+    Change {
+        action,
+        choose: include_str!("sql/blocked_lock.sql"),
+        last_id: None,
+        change,
+        option: None,
+        most: MAX_CHANGED,
+    }
 }
 
 impl Blocked {

@@ -161,6 +161,7 @@ pub async fn redrive(
     let change = Change {
         action: "dead-letters redrive",
         choose: include_str!("sql/dead_letters_lock.sql"),
+        last_id: None,
         change: include_str!("sql/dead_letters_redrive.sql"),
         option: Some(redriven == Redriven::NewId),
         most: most.clamp(1, MAX_CHANGED),
@@ -186,6 +187,7 @@ pub async fn discard(
             None => include_str!("sql/dead_letters_discard_lock.sql"),
             Some(_) => include_str!("sql/dead_letters_lock.sql"),
         },
+        last_id: None,
         change: include_str!("sql/dead_letters_discard.sql"),
         option: None,
         most: MAX_CHANGED,

@@ -1,4 +1,4 @@
-//! Selection and auditing for changes to dead letters and to blocked, scheduled and published events.
+//! Selection and auditing for changes to dead letters and to undelivered, scheduled and published events.
 //!
 //! Each change is one transaction with a row in `audit`. Changes are serialized, which preserves event order.
 
@@ -221,6 +221,8 @@ pub(crate) struct Change {
     pub(crate) action: &'static str,
     /// Chooses and locks them.
     pub(crate) choose: &'static str,
+    /// The parameter $11 of `choose`, if it has one: the highest id to scan.
+    pub(crate) last_id: Option<i64>,
     /// Changes them; returns how many.
     pub(crate) change: &'static str,
     /// The parameter $3 of `change`, if it has one.
@@ -256,7 +258,10 @@ impl Change {
         after: i64,
     ) -> Result<Changed, sqlx::Error> {
         let mut transaction = begin(conn, schema).await?;
-        let arguments = selector.arguments(after, self.most)?;
+        let mut arguments = selector.arguments(after, self.most)?;
+        if let Some(last_id) = self.last_id {
+            arguments.add(last_id).map_err(sqlx::Error::Encode)?;
+        }
         let mut chosen: Vec<(i64, Uuid, i64)> = sqlx::query_as_with(AssertSqlSafe(schema.sql(self.choose)), arguments)
             .persistent(false)
             .fetch_all(&mut *transaction)

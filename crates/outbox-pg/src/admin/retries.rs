@@ -69,6 +69,7 @@ pub async fn retry_now(
     let change = Change {
         action: "retries now",
         choose: include_str!("sql/retries_lock.sql"),
+        last_id: None,
         change: include_str!("sql/retries_now.sql"),
         option: None,
         most: MAX_CHANGED,

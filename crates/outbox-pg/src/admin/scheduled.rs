@@ -61,6 +61,7 @@ pub async fn cancel(
     let change = Change {
         action: "scheduled cancel",
         choose: include_str!("sql/scheduled_lock.sql"),
+        last_id: None,
         change: include_str!("sql/scheduled_cancel.sql"),
         option: None,
         most: MAX_CHANGED,

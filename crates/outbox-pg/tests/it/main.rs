@@ -8,6 +8,7 @@ mod check;
 mod connecting;
 mod database;
 mod dead_letters;
+mod discard;
 mod encodings;
 mod enqueued;
 mod history;

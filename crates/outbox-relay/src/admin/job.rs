@@ -7,7 +7,7 @@ use outbox_core::{Bisect, EventId, rfc3339_micros};
 use outbox_pg::dead_letters::Redriven;
 use outbox_pg::history::Published;
 use outbox_pg::operator::{Changed, Operator, Selector};
-use outbox_pg::{SchemaName, blocked, dead_letters, history, retention, retries, scheduled};
+use outbox_pg::{SchemaName, blocked, dead_letters, events, history, retention, retries, scheduled};
 
 use super::database::{Database, TIMEOUT, query, read, within};
 use super::error::{AdminError, ErrorCode, Result};
@@ -128,6 +128,7 @@ impl Job {
                 let limit = dead_letters::MAX_CHANGED;
                 counted(&read!(self.database, dead_letters::list, selector, after, limit), limit, |row| row.id)
             }
+            Action::DiscardEvents => read!(self.database, events::count_undelivered, selector, after),
             Action::CancelScheduled => {
                 let limit = scheduled::MAX_CHANGED;
                 counted(&read!(self.database, scheduled::list, selector, after, limit), limit, |row| row.id)
@@ -149,6 +150,7 @@ impl Job {
             Action::RetryBlocked => query(schema, blocked::retry(conn, schema, selector, operator, after)).await,
             Action::SkipBlocked => query(schema, blocked::skip(conn, schema, selector, operator, after)).await,
             Action::Discard => query(schema, dead_letters::discard(conn, schema, selector, operator, after)).await,
+            Action::DiscardEvents => query(schema, events::discard(conn, schema, selector, operator, after)).await,
             Action::CancelScheduled => query(schema, scheduled::cancel(conn, schema, selector, operator, after)).await,
             Action::Redrive => self.redrive(after).await,
             Action::Replay => self.replay(after).await,

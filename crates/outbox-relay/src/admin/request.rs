@@ -45,6 +45,7 @@ pub(crate) enum Action {
     SkipBlocked,
     Redrive,
     Discard,
+    DiscardEvents,
     CancelScheduled,
     Replay,
     PurgeHistory,
@@ -144,8 +145,16 @@ impl Change {
         ensure(action != Action::Replay || filter.kind.is_none(), "kind", "published events have no error kind")?;
         ensure(action != Action::Replay || filter.error.is_none(), "error", "published events have no error")?;
         ensure(filter.all || filter.has_conditions(), "all", "is required when no event filter is given")?;
-        let has_reason = action != Action::Discard || self.reason.is_some() || self.dry_run;
-        ensure(has_reason, "reason", "is missing; give a reason for permanently deleting dead letters")
+        let has_reason = self.reason.is_some() || self.dry_run;
+        match action {
+            Action::Discard => {
+                ensure(has_reason, "reason", "is missing; give a reason for permanently deleting dead letters")
+            }
+            Action::DiscardEvents => {
+                ensure(has_reason, "reason", "is missing; give a reason for permanently deleting events")
+            }
+            _ => Ok(()),
+        }
     }
 
     pub(super) fn until(&self) -> Result<Option<SystemTime>> {

@@ -105,7 +105,7 @@ pub(crate) enum Command {
     #[command(after_help = "Example:\n  outbox-relay status --output json")]
     Status,
 
-    /// Find events in any state and show why they are waiting
+    /// Find events in any state, show why they are waiting, or discard undelivered ones
     #[command(subcommand, after_help = super::events::EXAMPLES)]
     Events(EventsCommand),
 

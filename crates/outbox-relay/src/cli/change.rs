@@ -23,7 +23,7 @@ pub(crate) struct ChangeArgs<F: Args = FailedFilterArgs> {
     /// Count matching events without changing them
     #[arg(long)]
     dry_run: bool,
-    /// Reason to record in the `audit` table; required to delete dead letters
+    /// Reason to record in the `audit` table; required to discard events or dead letters
     #[arg(long, value_name = "TEXT")]
     reason: Option<String>,
 }
@@ -107,7 +107,7 @@ fn summary(job: &Job, action: Action, dry_run: bool) -> String {
         Action::RetryBlocked | Action::Redrive | Action::Replay => ("would be sent again", "will be sent again"),
         Action::RetryNow => ("would be retried now", "will be retried now"),
         Action::SkipBlocked => ("would become dead letters", "became dead letters"),
-        Action::Discard => ("would be deleted", "deleted"),
+        Action::Discard | Action::DiscardEvents => ("would be deleted", "deleted"),
         Action::CancelScheduled => ("would be cancelled", "cancelled"),
         Action::PurgeHistory => ("published events would be removed", "published events removed"),
     };

@@ -1,14 +1,15 @@
-//! `events list|show`.
+//! `events list|show|discard`.
 
 use clap::{Args, Subcommand};
 use outbox_core::EventId;
 use uuid::Uuid;
 
-use super::filter::FailedFilterArgs;
+use super::change::{ChangeArgs, apply};
+use super::filter::{FailedFilterArgs, FilterArgs};
 use super::output::{Output, print};
 use crate::admin::events::{EventDetail, EventList};
 use crate::admin::response::EventSummary;
-use crate::admin::{AdminService, EventQuery};
+use crate::admin::{Action, AdminService, EventQuery};
 use crate::escape::{multiline, one_line};
 use crate::failure::Failure;
 use crate::settings::Settings;
@@ -18,6 +19,11 @@ Examples:
   outbox-relay events show 0191d1a2-0000-7000-8000-000000000001
   outbox-relay events list --aggregate-type order --aggregate-id 17
   outbox-relay events list --state published --since 10m";
+
+const DISCARD_EXAMPLES: &str = "\
+Examples:
+  outbox-relay events discard --aggregate-type test --dry-run
+  outbox-relay events discard --aggregate-type customer --aggregate-id 17 --reason 'erasure request'";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum EventsCommand {
@@ -32,6 +38,12 @@ pub(crate) enum EventsCommand {
         /// Event id
         event_id: Uuid,
     },
+    /// Permanently delete undelivered events: pending, unrouted, retrying or blocked
+    ///
+    /// A running route may still publish events that it has already read; to prevent that, run `routes pause` first.
+    /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
+    #[command(after_help = DISCARD_EXAMPLES)]
+    Discard(Box<ChangeArgs<FilterArgs>>),
 }
 
 #[derive(Debug, Args)]
@@ -70,6 +82,7 @@ pub(super) async fn run(
             let found = admin.event(settings, EventId::from_uuid(event_id), None).await?;
             print(output, &details(&found), &found)
         }
+        EventsCommand::Discard(args) => Box::pin(apply(admin, Action::DiscardEvents, (*args).into(), output)).await,
     }
 }
 

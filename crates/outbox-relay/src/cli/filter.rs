@@ -20,8 +20,9 @@ pub(crate) struct FilterArgs {
     /// Filter by event type
     #[arg(long, value_name = "NAME")]
     event_type: Option<String>,
-    /// Select events that last failed (scheduled: were written; replay: were published) since TIME: an age by the
-    /// database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC unless it has an offset
+    /// Select events that last failed (scheduled, events discard: were written; replay: were published) since TIME: an
+    /// age by the database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC unless it has an
+    /// offset
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
     /// Select events before TIME (see --since)

@@ -5,6 +5,7 @@ mod key_table;
 pub(crate) mod keys;
 mod layers;
 mod model;
+pub(crate) mod near_miss;
 mod path;
 #[cfg(test)]
 mod reference;

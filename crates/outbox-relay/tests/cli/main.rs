@@ -14,6 +14,7 @@ mod config_mistakes;
 #[cfg(feature = "webhook")]
 mod console;
 mod deploy;
+mod discard;
 mod events;
 mod help;
 mod history;

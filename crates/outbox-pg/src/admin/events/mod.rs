@@ -1,12 +1,13 @@
-//! Finds events in any state.
+//! Finds events in any state, and discards undelivered ones.
 //!
 //! The backlog and the history have no index on event or aggregate ids, because it would slow down every write. A search
 //! therefore scans them in chunks, newest first, until its page is full or its time is up, and returns a [`Cursor`] to
-//! continue from. Call these functions inside a [`snapshot`].
+//! continue from. Call the search functions inside a [`snapshot`].
 
 mod chunk;
 mod cursor;
 mod record;
+mod undelivered;
 
 use std::time::{Duration, Instant};
 
@@ -17,6 +18,7 @@ use self::chunk::Chunk;
 use self::cursor::Table;
 pub use self::cursor::{Cursor, InvalidCursor};
 pub use self::record::{Content, Record, State};
+pub use self::undelivered::{count_undelivered, discard};
 use crate::SchemaName;
 use crate::admin::operator::Selector;
 

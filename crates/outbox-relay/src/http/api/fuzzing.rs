@@ -2,7 +2,7 @@
 
 use super::error::ApiError;
 use super::extract::{from_json, from_query};
-use super::request::{Cancel, Change, Discard, ListFailed, Purge, Redrive, Replay};
+use super::request::{Cancel, Change, Discard, DiscardEvents, ListFailed, Purge, Redrive, Replay};
 use crate::admin::{self, Action, Filter, Page};
 
 pub(super) fn list(query: &str) -> Result<(Filter, Page), ApiError> {
@@ -14,6 +14,7 @@ pub(super) fn change(action: Action, body: &[u8]) -> Result<admin::Change, ApiEr
         Action::RetryNow | Action::RetryBlocked | Action::SkipBlocked => from_json::<Change>(body)?.into(),
         Action::Redrive => from_json::<Redrive>(body)?.into(),
         Action::Discard => from_json::<Discard>(body)?.into(),
+        Action::DiscardEvents => from_json::<DiscardEvents>(body)?.into(),
         Action::CancelScheduled => from_json::<Cancel>(body)?.into(),
         Action::Replay => from_json::<Replay>(body)?.into(),
         Action::PurgeHistory => from_json::<Purge>(body)?.into(),
@@ -27,7 +28,8 @@ pub(super) fn change(action: Action, body: &[u8]) -> Result<admin::Change, ApiEr
 #[cfg(feature = "fuzzing")]
 pub(crate) fn errors(query: &str, body: &[u8]) -> Vec<String> {
     use Action as A;
-    let actions = [A::RetryBlocked, A::Redrive, A::Discard, A::CancelScheduled, A::Replay, A::PurgeHistory];
+    let actions =
+        [A::RetryBlocked, A::Redrive, A::Discard, A::DiscardEvents, A::CancelScheduled, A::Replay, A::PurgeHistory];
     let errors = actions.into_iter().filter_map(|action| change(action, body).err());
     errors.chain(list(query).err()).map(|error| error.error).collect()
 }

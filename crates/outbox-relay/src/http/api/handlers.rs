@@ -13,8 +13,8 @@ use super::error::ApiError;
 use super::extract::{Body, Query};
 use super::openapi;
 use super::request::{
-    Cancel, Change, ChangeRoute, Discard, GroupFailed, ListAudit, ListEvents, ListFailed, ListScheduled, NoFields,
-    Purge, Redrive, Replay, ShowEvent,
+    Cancel, Change, ChangeRoute, Discard, DiscardEvents, GroupFailed, ListAudit, ListEvents, ListFailed, ListScheduled,
+    NoFields, Purge, Redrive, Replay, ShowEvent,
 };
 use crate::admin::Action;
 use crate::admin::events::{EventDetail, EventList};
@@ -43,6 +43,7 @@ routes! {
     get "/status" => status,
     get "/events" => list_events,
     get "/events/{event_id}" => show_event,
+    post "/events/discard" => discard_events,
     get "/routes" => list_routes,
     post "/routes/pause" => pause_route,
     post "/routes/resume" => resume_route,
@@ -92,6 +93,15 @@ async fn list_events(call: Call, Query(query): Query<ListEvents>) -> Reply<Event
 async fn show_event(call: Call, uri: Uri, Query(query): Query<ShowEvent>) -> Reply<EventDetail> {
     let id = event_id(&uri)?;
     call.run(call.admin().event(call.settings(), id, query.at.as_deref())).await
+}
+
+/// Permanently delete undelivered events: pending, unrouted, retrying or blocked
+///
+/// `reason` is required unless `dry_run` is set. `since` and `before` apply to the creation time. A response can contain
+/// `next` although no event matched. A running route that is not paused may still publish events that it has already read.
+#[utoipa::path(post, path = "/events/discard", request_body = DiscardEvents, responses((status = OK, body = Changed)))]
+async fn discard_events(call: Call, Body(body): Body<DiscardEvents>) -> Reply<Changed> {
+    call.change(Action::DiscardEvents, body.into()).await
 }
 
 /// List routes, and the events that no route matches

@@ -117,6 +117,7 @@ list! { ListScheduled [] }
 change! { Change [kind error] }
 change! { Discard [kind error] }
 change! { Redrive [kind error] new_id }
+change! { DiscardEvents [] }
 change! { Cancel [] }
 change! { Replay [] new_id }
 filtered! { GroupFailed [kind error] }

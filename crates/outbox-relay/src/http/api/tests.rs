@@ -1,7 +1,9 @@
 //! Request parsing and validation.
 
 use super::fuzzing::{change, list};
-use crate::admin::Action::{CancelScheduled, Discard, PurgeHistory, Redrive, Replay, RetryBlocked, SkipBlocked};
+use crate::admin::Action::{
+    CancelScheduled, Discard, DiscardEvents, PurgeHistory, Redrive, Replay, RetryBlocked, SkipBlocked,
+};
 
 fn check(action: crate::admin::Action, body: &str, expected: &str) {
     let error = change(action, body.as_bytes()).err().map(|error| error.error).unwrap_or_default();
@@ -57,6 +59,10 @@ fn changes_require_an_explicit_selection() {
     check(Discard, r#"{"all":true,"dry_run":true}"#, "");
     check(Discard, r#"{"all":true,"reason":"test data"}"#, "");
     check(Discard, r#"{"all":true}"#, "reason: is missing");
+    check(DiscardEvents, r#"{"aggregate_id":"17","reason":"erasure"}"#, "");
+    check(DiscardEvents, r#"{"aggregate_id":"17"}"#, "reason: is missing");
+    check(DiscardEvents, r#"{"reason":"erasure"}"#, "all: is required when no event filter");
+    check(DiscardEvents, r#"{"kind":"failed","reason":"erasure"}"#, "kind: unknown field");
     check(Redrive, "{}", "all: is required when no event filter");
     check(Redrive, r#"{"all":false}"#, "all: is required when no event filter");
     check(Redrive, r#"{"all":true,"kind":"failed"}"#, "all: conflicts");

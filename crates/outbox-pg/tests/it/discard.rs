@@ -1,0 +1,52 @@
+//! Discarding undelivered events.
+
+use outbox_pg::events::{count_undelivered, discard};
+use outbox_pg::operator::{Changed, Operator, Selector};
+use outbox_pg::{SchemaName, migrate};
+
+use crate::database::{Database, event_types, number, run};
+
+#[tokio::test]
+async fn operator_discards_matching_events_with_their_retry_rows() {
+    let Some(database) = Database::migrated("discard_events").await else { return };
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    let events = "
+        INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+        VALUES ('user', '1', 'blocked', '1'), ('user', '1', 'retrying', '1'), ('user', '1', 'pending', '1'),
+               ('user', '2', 'blocked', '1'), ('order', '1', 'pending', '1');
+        INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, blocked)
+        SELECT id, event_id, bucket, aggregate_type, aggregate_id, event_type = 'blocked'
+          FROM outbox.events WHERE event_type <> 'pending'";
+    run(&mut conn, events).await.unwrap();
+    run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
+    run(&mut conn, "SET SESSION AUTHORIZATION outbox_operator").await.unwrap();
+
+    let selector = Selector::default().with_aggregate_type("user").with_aggregate_id("1");
+    let operator = Operator::default().with_reason("erasure");
+    assert_eq!(count_undelivered(&mut conn, &schema, &selector, 0).await.unwrap(), Changed::new(3, None));
+    assert_eq!(discard(&mut conn, &schema, &selector, &operator, 0).await.unwrap(), Changed::new(3, None));
+    assert_eq!(discard(&mut conn, &schema, &selector, &operator, 0).await.unwrap(), Changed::new(0, None));
+    assert_eq!(event_types(&mut conn).await, ["blocked", "pending"]);
+    assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM outbox.retries").await, 4);
+    let audited =
+        "SELECT count(*) FROM outbox.audit WHERE (action, affected, reason) = ('events discard', 3, 'erasure')";
+    assert_eq!(number(&mut conn, audited).await, 1);
+}
+
+#[tokio::test]
+async fn discard_pages_are_bounded_by_matches_and_by_scanned_rows() {
+    let Some(database) = Database::migrated("discard_pages").await else { return };
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    let backlog = "
+        INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+        SELECT 'order', '1', CASE WHEN n <= 10001 OR n >= 110000 THEN 'unwanted' ELSE 'wanted' END, '1'
+          FROM generate_series(1, 110001) AS n";
+    run(&mut conn, backlog).await.unwrap();
+    let (selector, operator) = (Selector::default().with_event_type("unwanted"), Operator::default());
+    for (after, affected, next) in [(0, 10_000, Some(10_000)), (10_000, 2, Some(110_000)), (110_000, 1, None)] {
+        let expected = Changed::new(affected, next);
+        assert_eq!(count_undelivered(&mut conn, &schema, &selector, after).await.unwrap(), expected);
+        assert_eq!(discard(&mut conn, &schema, &selector, &operator, after).await.unwrap(), expected);
+    }
+    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 99_998);
+}
