@@ -1,12 +1,37 @@
 //! Certificates for TLS tests: valid, expired, for another host, or from another CA.
 
+use std::fs;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
+use outbox_services::postgres::{Mode, Postgres};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
     date_time_ymd,
 };
 use uuid::Uuid;
+
+/// rcgen cannot write version 1. Made with `openssl x509 -req` of OpenSSL 3.0, without extensions.
+const VERSION_1_CERTIFICATE: &str = "\
+-----BEGIN CERTIFICATE-----
+MIIBJDCBywIUZa7qO43qciqc7LItctddDHma8pMwCgYIKoZIzj0EAwIwFDESMBAG
+A1UEAwwJbG9jYWxob3N0MCAXDTI2MTIyNjA2NDY0MloYDzIxMjYxMjAyMDY0NjQy
+WjAUMRIwEAYDVQQDDAlsb2NhbGhvc3QwWTATBgcqhkjOPQIBBggqhkjOPQMBBwNC
+AASbxjVP5l5TuGzDokWgPnzd6QZ0qBbg2B+YV6QAqhq+5dvfntaLG5NZKsqd7dUB
+3XxiolZEHAF4A/uJsvhQv24AMAoGCCqGSM49BAMCA0gAMEUCIFn8ulDbTrhQfPEQ
+iVOvUhff31rkoO5b+0h8PKV1oy6aAiEAxeX+IwqklJhDKLLRDOas/0jq+NYjcIbS
+IWniWoANnPY=
+-----END CERTIFICATE-----
+";
+
+/// Used only by test servers.
+const VERSION_1_KEY: &str = "\
+-----BEGIN PRIVATE KEY-----
+MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgboDxq7CjRPPeB6mv
++G7bBmWXkPGuoMHz98o8SU0Gp0ihRANCAASbxjVP5l5TuGzDokWgPnzd6QZ0qBbg
+2B+YV6QAqhq+5dvfntaLG5NZKsqd7dUB3XxiolZEHAF4A/uJsvhQv24A
+-----END PRIVATE KEY-----
+";
 
 /// A private certificate authority (CA), trusted only where a test configures it.
 pub struct Authority {
@@ -69,12 +94,49 @@ impl Authority {
             Ok(address) => rcgen::SanType::IpAddress(address),
             Err(_) => rcgen::SanType::DnsName(host.try_into().expect("a name in ASCII")),
         }];
+        self.sign(params)
+    }
+
+    /// Issues a certificate that names `host` only as its common name, without a subject alternative name.
+    ///
+    /// # Panics
+    /// If certificate generation fails, which is a bug in this module.
+    #[must_use]
+    pub fn issue_common_name_only(&self, host: &str) -> Identity {
+        let mut params = params(Validity::Valid);
+        params.distinguished_name.push(DnType::CommonName, host);
+        self.sign(params)
+    }
+
+    fn sign(&self, mut params: CertificateParams) -> Identity {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
         let key = KeyPair::generate().expect("a key");
         let cert = params.signed_by(&key, &self.issuer).expect("a certificate");
         Identity { cert_pem: cert.pem(), key_pem: key.serialize_pem() }
+    }
+}
+
+impl Identity {
+    /// Returns a self-signed X.509 version 1 certificate for `localhost`, which OpenSSL accepts and rustls does not.
+    #[must_use]
+    pub fn version_1() -> Self {
+        Self { cert_pem: VERSION_1_CERTIFICATE.to_owned(), key_pem: VERSION_1_KEY.to_owned() }
+    }
+
+    /// Restarts a PostgreSQL server with TLS and this certificate.
+    ///
+    /// # Panics
+    /// If the files cannot be written or the server does not restart.
+    pub fn install(&self, server: &mut Postgres) {
+        let data = PathBuf::from(server.psql("SHOW data_directory").expect("the data directory").trim());
+        server.psql("ALTER SYSTEM SET ssl = on").expect("TLS is enabled");
+        // Reuse a file that each start recreates, because it has the owner and mode that the server demands of a key.
+        fs::rename(data.join("postmaster.opts"), data.join("server.key")).expect("a key file");
+        fs::write(data.join("server.key"), &self.key_pem).expect("the key is written");
+        fs::write(data.join("server.crt"), &self.cert_pem).expect("the certificate is written");
+        server.restart(Mode::Fast).expect("the server restarts");
     }
 }
 

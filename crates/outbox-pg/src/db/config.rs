@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use outbox_core::{ConfigError, Routes, SecretSource, StoreError};
-use sqlx::postgres::{PgConnectOptions, PgConnection};
+use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 
 use crate::SchemaName;
 use crate::db::connect::Connector;
@@ -34,7 +34,7 @@ pub(crate) fn default_connections(routes: &Routes) -> u32 {
 /// # Encryption
 /// The certificate and the host name are verified whenever the server is not on this machine: `sslmode` `allow`,
 /// `prefer` (the default) and `require` count as `verify-full` there. `sslmode=disable` in the URL turns encryption
-/// off, `verify-ca` leaves out the host name.
+/// off, `verify-ca` leaves out the host name (see [`tls_warning`](Self::tls_warning)). Unix sockets never use TLS.
 #[derive(Clone, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -57,8 +57,8 @@ pub struct PgConfig {
     /// Maximum connections per process, 3 to 100. The minimum is three per route, plus one if some events may match no
     /// route. A low value makes reads, deletes and retries contend. Default `None`: the minimum plus two.
     pub max_connections: Option<u32>,
-    /// PEM file of trusted CA certificates. Also enables verification for local servers. Default: the system's CA
-    /// certificates.
+    /// PEM file of trusted CA certificates. Also enables verification for loopback hosts. The replication connection
+    /// trusts only this file; sqlx adds it to the system's CA certificates. Default: the system's CA certificates.
     pub ca_file: Option<PathBuf>,
 }
 
@@ -143,6 +143,17 @@ impl PgConfig {
         first_host(if is_set { "listen_url" } else { "url" }, &self.listen_connector())
     }
 
+    /// Returns a warning if [`url`](Self::url) verifies less than it would with libpq. Log it at startup.
+    #[must_use]
+    pub fn tls_warning(&self) -> Option<&'static str> {
+        let hosts = self.connector().target().ok()?.hosts;
+        hosts.iter().any(|host| matches!(host.get_ssl_mode(), PgSslMode::VerifyCa)).then_some(
+            "`sslmode=verify-ca` also accepts any host's certificate from a CA in the system trust store, because the \
+             driver cannot exclude that store; use `sslmode=verify-full`, or set both `database.ca_file` and \
+             SSL_CERT_FILE, which replaces the store for the whole process, to the private CA's file",
+        )
+    }
+
     /// Opens a connection to the first usable host. Cancel safe.
     ///
     /// # Errors
@@ -214,7 +225,7 @@ mod tests {
         check("postgres://u@localhost/a", None, "Prefer");
         check("postgres://u@127.0.0.1:1/a", None, "Prefer");
         check("postgres://u@[::1]/a", None, "Prefer");
-        check("postgres://u@localhost/a?host=/run/postgresql", None, "Prefer");
+        check("postgres://u@localhost/a?host=/run/postgresql", None, "Disable");
         check("postgres://u@localhost/a", Some("ca.pem"), "VerifyFull");
         check("postgres://u@db.example/a", None, "VerifyFull");
         check("postgres://u@db.example/a?sslmode=require", None, "VerifyFull");

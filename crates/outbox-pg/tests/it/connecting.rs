@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use outbox_core::{SecretSource, Selection, Store as _};
 use outbox_pg::{PgConfig, PgStore};
+use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Options};
 
@@ -72,4 +73,61 @@ async fn self_signed_certificate_is_trusted_or_refused_with_a_working_remedy() {
     install(rcgen::IsCa::ExplicitNoCa);
     connect("server.crt").await.unwrap();
     assert!(connect("other.crt").await.unwrap_err().to_string().contains("invalid peer certificate"));
+}
+
+#[tokio::test]
+async fn tls_errors_state_the_requirement_and_a_working_remedy() {
+    let Some(mut server) = silent(Options::default()) else { return };
+    let (authority, url, ca_file) = (Authority::new(), server.url(), server.log().with_file_name("ca.pem"));
+    std::fs::write(&ca_file, authority.pem()).unwrap();
+    let config = |mode: &str| PgConfig::new(format!("{url}?sslmode={mode}"));
+    let trusting = |mode: &str| config(mode).with_ca_file(&ca_file);
+    let refused = async |config: PgConfig, remedy: &str| {
+        let error = config.connect().await.unwrap_err().to_string();
+        assert!(error.contains("verification is required") && error.contains(remedy), "{error}");
+    };
+
+    refused(trusting("prefer"), "`sslmode=disable`").await;
+    trusting("disable").connect().await.unwrap();
+
+    authority.issue("127.0.0.1", Validity::Valid).install(&mut server);
+    refused(config("verify-full"), "set `database.ca_file`").await;
+    refused(config("verify-full").with_ca_file(ca_file.with_extension("missing")), "check the paths").await;
+    trusting("verify-full").connect().await.unwrap();
+
+    for (identity, remedy) in [
+        (authority.issue("other.example", Validity::Valid), "a name that the certificate lists"),
+        (authority.issue_common_name_only("127.0.0.1"), "subjectAltName=DNS:<host>"),
+    ] {
+        identity.install(&mut server);
+        refused(trusting("require"), remedy).await;
+        trusting("verify-ca").connect().await.unwrap();
+    }
+    for (identity, remedy) in
+        [(authority.issue("127.0.0.1", Validity::Expired), "renew"), (Identity::version_1(), "version 3")]
+    {
+        identity.install(&mut server);
+        refused(trusting("verify-ca"), remedy).await;
+    }
+}
+
+#[tokio::test]
+async fn unix_socket_ignores_sslmode() {
+    let Some(server) = silent(Options::default()) else { return };
+    let directory = server.psql("SHOW unix_socket_directories").unwrap();
+    for mode in ["require", "verify-ca", "verify-full"] {
+        let url = format!("host={} port={} user=postgres sslmode={mode}", directory.trim(), server.port());
+        PgConfig::new(&url).connect().await.unwrap();
+        PgConfig::new(url).with_ca_file("unused.pem").connect().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn only_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
+    let Some(mut server) = silent(Options::default()) else { return };
+    Identity::version_1().install(&mut server);
+    PgConfig::new(server.url()).connect().await.unwrap();
+    let required = PgConfig::new(format!("{}?sslmode=require", server.url()));
+    let error = required.connect().await.unwrap_err().to_string();
+    assert!(error.contains("TLS is required") && error.contains("version 3"), "{error}");
 }

@@ -1,9 +1,12 @@
-//! Route configurations that are valid but probably not what the author meant.
+//! Configurations that are valid but probably not what the author meant.
+
+use outbox_pg::PgConfig;
 
 use crate::settings::{RouteSettings, Settings};
 
 pub(crate) fn all(settings: &Settings) -> Vec<String> {
     let mut warnings = of_routes(&settings.routes);
+    warnings.extend(of_database_tls(settings));
     let marks_nulls = settings
         .capture
         .iter()
@@ -18,6 +21,33 @@ pub(crate) fn all(settings: &Settings) -> Vec<String> {
         );
     }
     warnings
+}
+
+/// One warning for all connection strings that verify less than they would with libpq.
+fn of_database_tls(settings: &Settings) -> Option<String> {
+    let database = settings.database.pg.as_ref()?;
+    // These variables replace the system trust store.
+    let trusts_only = |file: &std::path::Path| {
+        std::env::var_os("SSL_CERT_FILE").is_some_and(|store| store == file.as_os_str())
+            && std::env::var_os("SSL_CERT_DIR").is_none()
+    };
+    if database.ca_file.as_deref().is_some_and(trusts_only) {
+        return None;
+    }
+    let admin_url = settings.admin.pg.as_ref().map(|admin| admin.url.clone());
+    let urls = [
+        ("database.url", Some(database.url.clone())),
+        ("database.listen_url", database.listen_url.clone()),
+        ("admin.database_url", admin_url.filter(|url| *url != database.url)),
+        ("wal.url", settings.wal_url.as_ref().map(outbox_core::SecretSource::current)),
+    ];
+    let affected = urls.into_iter().filter_map(|(key, url)| {
+        let mut config = PgConfig::new(url?);
+        config.ca_file.clone_from(&database.ca_file);
+        Some((key, config.tls_warning()?))
+    });
+    let (keys, warnings): (Vec<&str>, Vec<&str>) = affected.unzip();
+    Some(format!("{}: {}", keys.join(", "), warnings.first()?))
 }
 
 fn of_routes(routes: &[RouteSettings]) -> Vec<String> {

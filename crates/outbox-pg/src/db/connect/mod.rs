@@ -2,13 +2,14 @@
 
 mod conninfo;
 mod target;
+pub(crate) mod tls;
 
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use outbox_core::{SecretSource, StoreError, StoreErrorKind};
-use sqlx::postgres::PgConnectOptions;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{ConnectOptions as _, Executor as _, PgConnection, Row as _};
 
 pub(crate) use self::target::Target;
@@ -17,8 +18,8 @@ use crate::db::error::store_error;
 /// Divided among the hosts when `connect_timeout` is not set. Also its maximum, because store calls have deadlines.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-const SELF_SIGNED: &str = "; the driver does not accept a CA certificate as the server's certificate: create it again with \
-    `openssl req -x509 -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:<host>` and use that as the root";
+/// A connection, and the options that open another one to the same host.
+type Connected = (PgConnection, PgConnectOptions);
 
 #[derive(Debug)]
 pub(crate) struct Connector {
@@ -43,7 +44,7 @@ impl Connector {
     }
 
     /// Connects to the first usable host, and also returns its options. Cancel safe.
-    pub(crate) async fn select_host(&self) -> Result<(PgConnection, PgConnectOptions), StoreError> {
+    pub(crate) async fn select_host(&self) -> Result<Connected, StoreError> {
         let invalid = |problem| StoreError::new(StoreErrorKind::Unprepared, format!("database URL: {problem}"));
         let target = self.target().map_err(invalid)?;
         let count = target.hosts.len();
@@ -52,18 +53,15 @@ impl Connector {
         let (mut kind, mut failures) = (StoreErrorKind::Unavailable, Vec::new());
         for (index, host) in target.hosts.iter().enumerate().cycle().skip(self.preferred.load(Relaxed)).take(count) {
             let mut next = PreferOnDrop { preferred: &self.preferred, index: index + 1 };
-            let error = match tokio::time::timeout(limit, open(host, target.needs_writable)).await {
-                Ok(Ok(Some(connection))) => {
+            let error = match Box::pin(open_within(limit, host.clone(), target.needs_writable)).await {
+                Ok(connected) => {
                     next.index = index;
-                    return Ok((connection, host.clone()));
+                    return Ok(connected);
                 }
-                Ok(Ok(None)) => unavailable("the server is a replica or read-only; a relay needs the primary"),
-                Ok(Err(error)) => store_error("connecting to the database", error),
-                Err(_) => unavailable(format!("no connection to the database within {limit:?}")),
+                Err(error) => error,
             };
             let text = error.to_string();
-            let hint = if text.contains("CaUsedAsEndEntity") { SELF_SIGNED } else { "" };
-            let explained = target.redactor.redact(&text) + hint;
+            let explained = tls::explain(&target.redactor.redact(&text), host.get_ssl_mode());
             if count == 1 && explained == text {
                 return Err(error);
             }
@@ -88,12 +86,33 @@ impl Drop for PreferOnDrop<'_> {
     }
 }
 
-/// Returns `None` if the server must be writable and is not.
-async fn open(host: &PgConnectOptions, needs_writable: bool) -> Result<Option<PgConnection>, sqlx::Error> {
-    let mut connection = Box::pin(host.connect()).await?;
-    let query = sqlx::raw_sql(include_str!("../sql/is_writable.sql"));
-    let usable = !needs_writable || connection.fetch_one(query).await?.try_get(0)?;
-    Ok(usable.then_some(connection))
+async fn open_within(limit: Duration, host: PgConnectOptions, needs_writable: bool) -> Result<Connected, StoreError> {
+    let opened = tokio::time::timeout(limit, Box::pin(open(host, needs_writable))).await;
+    opened.map_err(|_| unavailable(format!("no connection to the database within {limit:?}")))?
+}
+
+async fn open(mut host: PgConnectOptions, needs_writable: bool) -> Result<Connected, StoreError> {
+    let first = Box::pin(host.connect()).await;
+    let mut connection = match first {
+        Err(handshake) if tls::may_fall_back(&handshake, host.get_ssl_mode()) => {
+            host = host.ssl_mode(PgSslMode::Disable);
+            let doing = format!("TLS failed ({handshake}), and connecting without TLS");
+            Box::pin(host.connect()).await.map_err(|error| store_error(&doing, error))?
+        }
+        other => other.map_err(failed)?,
+    };
+    if needs_writable {
+        let row = connection.fetch_one(sqlx::raw_sql(include_str!("../sql/is_writable.sql"))).await.map_err(failed)?;
+        let is_writable: bool = row.try_get(0).map_err(failed)?;
+        if !is_writable {
+            return Err(unavailable("the server is a replica or read-only; a relay needs the primary"));
+        }
+    }
+    Ok((connection, host))
+}
+
+fn failed(error: sqlx::Error) -> StoreError {
+    store_error("connecting to the database", error)
 }
 
 fn address(host: &PgConnectOptions) -> String {

@@ -181,12 +181,15 @@ fn with_tls(
     let mode = last(parameters, SSL_MODE).unwrap_or(default).parse();
     let mode = mode.map_err(|_| "`sslmode` must be disable, allow, prefer, require, verify-ca or verify-full")?;
     let (root, host) = (last(parameters, SSL_ROOT), options.get_host());
-    let local = host == "localhost" || host.starts_with('/') || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
+    let is_socket = options.get_socket().is_some() || host.starts_with('/');
+    let local = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback());
     let verify = !local || ca_file.is_some() || root == Some("system");
     let options = options.ssl_mode(match mode {
         PgSslMode::Disable | PgSslMode::VerifyCa if root == Some("system") => {
             return Err("`sslrootcert=system` requires `sslmode=verify-full`");
         }
+        // The server never offers TLS on a Unix socket, so libpq ignores the mode there.
+        _ if is_socket => PgSslMode::Disable,
         PgSslMode::Allow | PgSslMode::Prefer | PgSslMode::Require if verify => PgSslMode::VerifyFull,
         PgSslMode::Require if root.is_some() => PgSslMode::VerifyCa,
         mode => mode,
@@ -219,8 +222,8 @@ mod tests {
             ("postgres://app:pw@a:1/db?connect_timeout=10&keepalives=1&channel_binding=prefer", "a:1 VerifyFull"),
             ("postgres://app@localhost:1/db?sslrootcert=system", "localhost:1 VerifyFull"),
             ("postgres://app@localhost:1/db?ssl=true", "localhost:1 Require"),
-            ("postgresql://app:pw@/db?host=/run/pg&port=1", "/run/pg:1 Prefer"),
-            ("postgresql://app@%2Frun%2Fpg:1/db", "/run/pg:1 Prefer"),
+            ("postgresql://app:pw@/db?host=/run/pg&port=1", "/run/pg:1 Disable"),
+            ("postgresql://app@%2Frun%2Fpg:1/db", "/run/pg:1 Disable"),
             ("postgresql://app:p,w@a:1,[::1]:2/db?target_session_attrs=read-write", "a:1 VerifyFull, ::1:2 Prefer"),
             ("postgres:///db?host=a,b&port=1&user=app&sslmode=disable", "a:1 Disable, b:1 Disable"),
             (r"host=a,b port = 1,2 password='p \' w' user=app dbname='db'", "a:1 VerifyFull, b:2 VerifyFull"),

@@ -1,4 +1,4 @@
-//! Opens the socket and negotiates TLS with the same options, and the same verification, as the driver.
+//! Opens the socket and negotiates TLS with the same options as the driver.
 
 use std::fmt::Display;
 use std::sync::Arc;
@@ -19,6 +19,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 
+use crate::db::connect::tls;
 use crate::wal::error::{CaptureError, Result};
 
 pub(super) trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
@@ -61,10 +62,11 @@ pub(super) async fn open(options: &PgConnectOptions, credentials: &Credentials) 
         b'S' => {
             let name = ServerName::try_from(options.get_host().to_owned()).map_err(tls_error)?;
             let connector = TlsConnector::from(Arc::new(client_config(mode, credentials)?));
-            Ok(Box::new(connector.connect(name, socket).await?))
+            let explained = |error: std::io::Error| std::io::Error::other(tls::explain(&error.to_string(), mode));
+            Ok(Box::new(connector.connect(name, socket).await.map_err(explained)?))
         }
         b'N' if matches!(mode, PgSslMode::Prefer) => Ok(socket),
-        _ => Err(tls_error("the server does not support it")),
+        _ => Err(tls_error(tls::explain("the server does not support TLS", mode))),
     }
 }
 
@@ -83,8 +85,11 @@ fn client_config(mode: PgSslMode, credentials: &Credentials) -> Result<ClientCon
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
     if matches!(mode, PgSslMode::VerifyCa | PgSslMode::VerifyFull) {
-        roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
-        roots.add_parsable_certificates(pem::<CertificateDer<'_>>("sslrootcert", credentials.root.as_deref())?);
+        // As in libpq, a CA file replaces the system trust store.
+        roots.add_parsable_certificates(match credentials.root.as_deref() {
+            Some(root) => pem::<CertificateDer<'static>>("sslrootcert", Some(root))?,
+            None => rustls_native_certs::load_native_certs().certs,
+        });
     }
     let verifier = Verifier { mode, roots, algorithms: provider.signature_verification_algorithms };
     let builder = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();

@@ -1,0 +1,64 @@
+//! Explains TLS failures, and decides when a connection may continue without TLS.
+
+use std::io::ErrorKind;
+
+use sqlx::postgres::PgSslMode;
+
+/// Remedies by a part of the error's text, because sqlx exposes no typed TLS errors. The first match applies.
+const REMEDIES: &[(&[&str], &str)] = &[
+    (
+        &["server does not support TLS"],
+        "set `ssl = on` on the server, or add `sslmode=disable` to the connection string if the network is trusted",
+    ),
+    (
+        &["UnknownIssuer", "BadSignature"],
+        "set `database.ca_file` or `sslrootcert` to a PEM file with the certificate of the CA that signed the server's",
+    ),
+    (
+        &["not valid for any names"],
+        "the common name is ignored: reissue the certificate with `subjectAltName=DNS:<host>`, or use \
+         `sslmode=verify-ca` with `database.ca_file` to skip the host name check",
+    ),
+    (
+        &["not valid for name", "NotValidForName"],
+        "connect by a name that the certificate lists, or use `sslmode=verify-ca` with `database.ca_file` to skip the \
+         host name check",
+    ),
+    (
+        &["UnsupportedCertVersion"],
+        "X.509 version 1 certificates are not supported: reissue it with the extension `subjectAltName=DNS:<host>` \
+         (`openssl x509 -req -extfile`), which makes it version 3",
+    ),
+    (
+        &["CaUsedAsEndEntity"],
+        "the driver does not accept a CA certificate as the server's certificate: create it again with `openssl req \
+         -x509 -addext basicConstraints=critical,CA:FALSE -addext subjectAltName=DNS:<host>` and use that as the root",
+    ),
+    (&["certificate expired", "certificate not valid yet"], "renew the server's certificate, or correct this clock"),
+    (&["invalid peer certificate"], "reissue the server's certificate for TLS server authentication"),
+    (&["No such file or directory"], "check the paths in `database.ca_file`, `sslrootcert`, `sslcert` and `sslkey`"),
+];
+
+/// Appends the requirement and the remedy to a TLS error. Returns other errors unchanged.
+pub(crate) fn explain(error: &str, mode: PgSslMode) -> String {
+    let requirement = match mode {
+        PgSslMode::Disable | PgSslMode::Allow => return error.to_owned(),
+        PgSslMode::Prefer => "",
+        PgSslMode::Require => "TLS is required (`sslmode=require`); ",
+        PgSslMode::VerifyCa => "certificate verification is required (`sslmode=verify-ca`); ",
+        PgSslMode::VerifyFull => {
+            "certificate verification is required (`sslmode=verify-full`, implied for remote hosts and by a CA file); "
+        }
+    };
+    match REMEDIES.iter().find(|(symptoms, _)| symptoms.iter().any(|symptom| error.contains(symptom))) {
+        Some((_, remedy)) => format!("{error}; {requirement}{remedy}"),
+        None => error.to_owned(),
+    }
+}
+
+/// As in libpq, `prefer` retries without TLS after a failed handshake. Only loopback hosts have this mode.
+pub(super) fn may_fall_back(error: &sqlx::Error, mode: PgSslMode) -> bool {
+    // rustls reports its errors as invalid data.
+    matches!(mode, PgSslMode::Prefer)
+        && matches!(error, sqlx::Error::Io(cause) if cause.kind() == ErrorKind::InvalidData)
+}
