@@ -9,6 +9,7 @@ use sqlx::postgres::{PgConnectOptions, PgConnection, PgSslMode};
 
 use crate::SchemaName;
 use crate::db::connect::Connector;
+use crate::db::password::PasswordSource;
 use crate::db::session::{PER_ROUTE, SHARED};
 
 /// What [`PgConfig::max_connections`] may be: a route needs three, as [`least_connections`] says; more than a hundred
@@ -49,6 +50,10 @@ pub struct PgConfig {
     /// Replaces `listen_url` in the same way. Default `None`.
     #[serde(skip)]
     pub listen_url_source: Option<SecretSource>,
+    /// Supplies the password for every connection string that contains none, including `listen_url` and capture's. It
+    /// takes precedence over `PGPASSWORD` and the password file. Default `None`.
+    #[serde(skip)]
+    pub password_source: Option<PasswordSource>,
     /// A direct connection to the same database for the [`Doorbell`](crate::Doorbell) and crash detection. Set it when
     /// `url` points to a pooler in transaction mode. Redacted like `url`. Default: `url`.
     pub listen_url: Option<String>,
@@ -79,6 +84,13 @@ impl PgConfig {
     #[must_use]
     pub fn with_url_source(mut self, source: SecretSource) -> Self {
         self.url_source = Some(source);
+        self
+    }
+
+    /// Obtains short-lived passwords from `source`.
+    #[must_use]
+    pub fn with_password_source(mut self, source: PasswordSource) -> Self {
+        self.password_source = Some(source);
         self
     }
 
@@ -121,7 +133,8 @@ impl PgConfig {
 
     /// Validates the configuration and returns the driver's options for the first host. Does not connect.
     ///
-    /// Never log the result: its `Debug` output includes the password.
+    /// Never log the result: its `Debug` output includes the password. [`password_source`](Self::password_source) is
+    /// not called; only [`connect`](Self::connect) uses it.
     ///
     /// # Errors
     /// Returns a [`ConfigError`] that names the invalid field.
@@ -163,12 +176,17 @@ impl PgConfig {
     }
 
     pub(crate) fn connector(&self) -> Connector {
-        Connector::new(self.url_source.clone().unwrap_or_else(|| constant(self.url.clone())), self.ca_file.clone())
+        self.connector_to(self.url_source.clone().unwrap_or_else(|| constant(self.url.clone())))
+    }
+
+    /// Applies the CA file and the password source to another connection string.
+    pub(crate) fn connector_to(&self, url: SecretSource) -> Connector {
+        Connector::new(url, self.ca_file.clone(), self.password_source.clone())
     }
 
     pub(crate) fn listen_connector(&self) -> Connector {
         let url = self.listen_url_source.clone().or_else(|| self.listen_url.clone().map(constant));
-        url.map_or_else(|| self.connector(), |url| Connector::new(url, self.ca_file.clone()))
+        url.map_or_else(|| self.connector(), |url| self.connector_to(url))
     }
 
     pub(crate) fn validated_connector(&self) -> Result<Connector, ConfigError> {
@@ -192,6 +210,7 @@ impl Default for PgConfig {
             listen_url: None,
             url_source: None,
             listen_url_source: None,
+            password_source: None,
             schema,
             max_connections: None,
             ca_file: None,

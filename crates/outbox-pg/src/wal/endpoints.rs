@@ -21,7 +21,7 @@ pub(super) struct Endpoints {
 impl Endpoints {
     pub(super) fn new(database: &PgConfig, config: &CaptureConfig) -> Result<Self, ConfigError> {
         let replication = match &config.url {
-            Some(url) => Connector::new(url.clone(), database.ca_file.clone()),
+            Some(url) => database.connector_to(url.clone()),
             None => database.listen_connector(),
         };
         let database = database.validated_connector()?;

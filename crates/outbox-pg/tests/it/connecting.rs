@@ -1,10 +1,10 @@
-//! Host selection, TLS trust and redaction against real servers.
+//! Host selection, TLS, passwords and redaction against real servers.
 
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use outbox_core::{SecretSource, Selection, Store as _};
-use outbox_pg::{PgConfig, PgStore};
+use outbox_pg::{PasswordSource, PgConfig, PgStore};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Options};
@@ -130,4 +130,38 @@ async fn only_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
     let required = PgConfig::new(format!("{}?sslmode=require", server.url()));
     let error = required.connect().await.unwrap_err().to_string();
     assert!(error.contains("TLS is required") && error.contains("version 3"), "{error}");
+}
+
+#[tokio::test]
+async fn rejected_password_is_replaced_from_the_callback() {
+    let Some(mut server) = silent(Options::default()) else { return };
+    server.psql("CREATE ROLE app LOGIN PASSWORD 'first-token'").unwrap();
+    let rules = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
+    std::fs::write(server.psql("SHOW hba_file").unwrap().trim(), rules).unwrap();
+    server.restart(postgres::Mode::Fast).unwrap();
+    let (token, port) = (Arc::new(Mutex::new("first-token")), server.port());
+    let current = Arc::clone(&token);
+    let source = PasswordSource::new(move |login| {
+        assert_eq!((login.host.as_str(), login.port, login.user.as_str()), ("127.0.0.1", port, "app"));
+        std::future::ready(Ok::<_, String>(String::from(*current.lock().unwrap())))
+    });
+    let config = |rest: &str| {
+        PgConfig::new(format!("host=127.0.0.1 port={port} user=app {rest}")).with_password_source(source.clone())
+    };
+    config("dbname=postgres").connect().await.unwrap();
+    let echoed = config("dbname=first-token").connect().await.unwrap_err().to_string();
+    assert!(echoed.contains("\"***\" does not exist"), "{echoed}");
+
+    server.psql("ALTER ROLE app PASSWORD 'second-token'").unwrap();
+    let rejected = config("dbname=postgres").connect().await.unwrap_err().to_string();
+    assert!(rejected.contains("the password came from password_source"), "{rejected}");
+    // A password in the connection string takes precedence.
+    config("dbname=postgres password=second-token").connect().await.unwrap();
+
+    *token.lock().unwrap() = "second-token";
+    // Shorter than the cache's lifetime, so only the rejection can replace the password.
+    let deadline = Instant::now() + Duration::from_secs(40);
+    while let Err(error) = config("dbname=postgres").connect().await {
+        assert!(Instant::now() < deadline, "{error}");
+    }
 }

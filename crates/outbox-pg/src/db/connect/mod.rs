@@ -1,4 +1,5 @@
-//! Opens every database connection: resolves the current connection string, selects a host and redacts errors.
+//! Opens every database connection: resolves the current connection string and password, selects a host and redacts
+//! errors.
 
 mod conninfo;
 mod target;
@@ -8,12 +9,14 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use outbox_core::{SecretSource, StoreError, StoreErrorKind};
+use outbox_core::{Redactor, SecretSource, StoreError, StoreErrorKind};
 use sqlx::postgres::{PgConnectOptions, PgSslMode};
 use sqlx::{ConnectOptions as _, Executor as _, PgConnection, Row as _};
 
 pub(crate) use self::target::Target;
-use crate::db::error::store_error;
+use crate::db::error::{server_error, store_error};
+use crate::db::password::{Login, PasswordSource};
+use crate::db::sqlstate::LOGIN_REJECTED;
 
 /// Divided among the hosts when `connect_timeout` is not set. Also its maximum, because store calls have deadlines.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -25,13 +28,14 @@ type Connected = (PgConnection, PgConnectOptions);
 pub(crate) struct Connector {
     url: SecretSource,
     ca_file: Option<PathBuf>,
+    password: Option<PasswordSource>,
     /// The host to try first. It changes only on failure, so a former primary that comes back is not used again.
     preferred: AtomicUsize,
 }
 
 impl Connector {
-    pub(crate) fn new(url: SecretSource, ca_file: Option<PathBuf>) -> Self {
-        Self { url, ca_file, preferred: AtomicUsize::new(0) }
+    pub(crate) fn new(url: SecretSource, ca_file: Option<PathBuf>, password: Option<PasswordSource>) -> Self {
+        Self { url, ca_file, password, preferred: AtomicUsize::new(0) }
     }
 
     /// Parses the current connection string.
@@ -46,14 +50,19 @@ impl Connector {
     /// Connects to the first usable host, and also returns its options. Cancel safe.
     pub(crate) async fn select_host(&self) -> Result<Connected, StoreError> {
         let invalid = |problem| StoreError::new(StoreErrorKind::Unprepared, format!("database URL: {problem}"));
-        let target = self.target().map_err(invalid)?;
+        let mut target = self.target().map_err(invalid)?;
         let count = target.hosts.len();
         let limit = target.connect_timeout.unwrap_or(DEFAULT_TIMEOUT / u32::try_from(count).unwrap_or(u32::MAX));
         let limit = limit.min(DEFAULT_TIMEOUT);
+        let (source, needs_writable) = (self.password.as_ref().filter(|_| !target.has_password), target.needs_writable);
         let (mut kind, mut failures) = (StoreErrorKind::Unavailable, Vec::new());
         for (index, host) in target.hosts.iter().enumerate().cycle().skip(self.preferred.load(Relaxed)).take(count) {
             let mut next = PreferOnDrop { preferred: &self.preferred, index: index + 1 };
-            let error = match Box::pin(open_within(limit, host.clone(), target.needs_writable)).await {
+            let opened = match source {
+                Some(source) => Box::pin(log_in(limit, host, needs_writable, source, &mut target.redactor)).await,
+                None => Box::pin(open_within(limit, host.clone(), needs_writable)).await,
+            };
+            let error = match opened {
                 Ok(connected) => {
                     next.index = index;
                     return Ok(connected);
@@ -86,6 +95,37 @@ impl Drop for PreferOnDrop<'_> {
     }
 }
 
+/// Connects with a password from `source`, and once more if the server rejects it and the source has a newer one.
+async fn log_in(
+    limit: Duration,
+    host: &PgConnectOptions,
+    needs_writable: bool,
+    source: &PasswordSource,
+    redactor: &mut Redactor,
+) -> Result<Connected, StoreError> {
+    let login = Login { host: host_name(host), port: host.get_port(), user: host.get_username().to_owned() };
+    let password = source.current(&login).await?;
+    redactor.add(&password);
+    let mut result = open_within(limit, host.clone().password(&password), needs_writable).await;
+    if result.as_ref().is_err_and(is_rejected) {
+        let newer = source.refresh(&login).await?;
+        if newer != password {
+            redactor.add(&newer);
+            result = open_within(limit, host.clone().password(&newer), needs_writable).await;
+        }
+    }
+    match result {
+        Err(error) if is_rejected(&error) => {
+            Err(StoreError::new(error.kind(), format!("{error}; the password came from {}", source.name())))
+        }
+        other => other,
+    }
+}
+
+fn is_rejected(error: &StoreError) -> bool {
+    server_error(error).is_some_and(|cause| LOGIN_REJECTED.matches(cause))
+}
+
 async fn open_within(limit: Duration, host: PgConnectOptions, needs_writable: bool) -> Result<Connected, StoreError> {
     let opened = tokio::time::timeout(limit, Box::pin(open(host, needs_writable))).await;
     opened.map_err(|_| unavailable(format!("no connection to the database within {limit:?}")))?
@@ -115,9 +155,12 @@ fn failed(error: sqlx::Error) -> StoreError {
     store_error("connecting to the database", error)
 }
 
+fn host_name(host: &PgConnectOptions) -> String {
+    host.get_socket().map_or_else(|| host.get_host().to_owned(), |directory| directory.display().to_string())
+}
+
 fn address(host: &PgConnectOptions) -> String {
-    let name = host.get_socket().map_or(host.get_host().into(), |directory| directory.to_string_lossy());
-    format!("{name}:{}", host.get_port())
+    format!("{}:{}", host_name(host), host.get_port())
 }
 
 fn unavailable(detail: impl Into<String>) -> StoreError {

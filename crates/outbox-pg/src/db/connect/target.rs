@@ -88,6 +88,8 @@ pub(crate) struct Target {
     pub(super) connect_timeout: Option<Duration>,
     /// Whether to skip replicas and read-only servers.
     pub(super) needs_writable: bool,
+    /// Whether the connection string itself contains a password.
+    pub(super) has_password: bool,
     pub(super) redactor: Redactor,
 }
 
@@ -134,6 +136,7 @@ impl Target {
             needs_writable: hosts.len() > 1
                 || matches!(last(&parameters, &["target_session_attrs"]), Some("read-write" | "primary")),
             hosts,
+            has_password: last(&parameters, &["password"]).is_some(),
             redactor,
         })
     }

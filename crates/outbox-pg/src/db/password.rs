@@ -1,0 +1,189 @@
+//! Obtains and caches short-lived database passwords.
+
+use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::{StoreError, StoreErrorKind};
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout};
+
+/// Shorter than the store's deadline for a new connection, so that its error names the password source.
+const TIMEOUT: Duration = Duration::from_secs(8);
+
+/// How long a password is reused. Cloud CLIs may return a cached token with only a few minutes left.
+const MAX_AGE: Duration = Duration::from_secs(60);
+
+/// How long a failure or a rejected password is reused, which limits the rate of calls during an outage.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The server and user for which a [`PasswordSource`] is asked.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Login {
+    /// The host name, IP address or socket directory.
+    pub host: String,
+    /// The port.
+    pub port: u16,
+    /// The database user.
+    pub user: String,
+}
+
+/// An async callback that supplies short-lived passwords, such as IAM tokens.
+///
+/// A password is cached per [`Login`] for 60 s, or until the server rejects it. Calls run one at a time, at most once
+/// per second and login, and are dropped after 8 s. Clones share the cache.
+///
+/// ```
+/// use outbox_pg::{Login, PasswordSource, PgConfig};
+///
+/// async fn token(login: Login) -> std::io::Result<String> {
+///     Ok(format!("a token for {}", login.user))
+/// }
+///
+/// let config = PgConfig::new("postgres://relay@db.example/app").with_password_source(PasswordSource::new(token));
+/// ```
+#[derive(Clone)]
+pub struct PasswordSource {
+    name: &'static str,
+    shared: Arc<AssertUnwindSafe<Shared>>,
+}
+
+type Fetch = Pin<Box<dyn Future<Output = Result<String, String>> + Send>>;
+
+struct Shared {
+    callback: Box<dyn Fn(Login) -> Fetch + Send + Sync>,
+    cache: Arc<Mutex<Vec<Entry>>>,
+}
+
+struct Entry {
+    login: Login,
+    result: Result<String, String>,
+    fetched: Instant,
+}
+
+impl PasswordSource {
+    /// Wraps a callback. Its errors are shown to operators, so they must not contain secrets.
+    pub fn new<F, Fut, E>(callback: F) -> Self
+    where
+        F: Fn(Login) -> Fut + Send + Sync + 'static,
+        Fut: Future<Output = Result<String, E>> + Send + 'static,
+        E: fmt::Display + 'static,
+    {
+        let callback = move |login: Login| -> Fetch {
+            let future = callback(login);
+            Box::pin(async move { future.await.map_err(|error| error.to_string()) })
+        };
+        let shared = Shared { callback: Box::new(callback), cache: Arc::default() };
+        Self { name: "password_source", shared: Arc::new(AssertUnwindSafe(shared)) }
+    }
+
+    /// Sets the name that errors use for this source. Default `password_source`.
+    #[must_use]
+    pub const fn with_name(mut self, name: &'static str) -> Self {
+        self.name = name;
+        self
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        self.name
+    }
+
+    /// Returns the cached password, or a new one. Cancel safe.
+    pub(crate) async fn current(&self, login: &Login) -> Result<String, StoreError> {
+        self.get(login, MAX_AGE).await.map_err(|problem| self.error(&problem))
+    }
+
+    /// Replaces a password that the server rejected, unless it is new. Cancel safe.
+    pub(crate) async fn refresh(&self, login: &Login) -> Result<String, StoreError> {
+        self.get(login, RETRY_INTERVAL).await.map_err(|problem| self.error(&problem))
+    }
+
+    async fn get(&self, login: &Login, max_age: Duration) -> Result<String, String> {
+        let mut cache = Arc::clone(&self.shared.cache).lock_owned().await;
+        cache.retain(|entry| {
+            let limit = match entry.result {
+                Err(_) => RETRY_INTERVAL,
+                Ok(_) if entry.login == *login => max_age,
+                Ok(_) => MAX_AGE,
+            };
+            entry.fetched.elapsed() < limit
+        });
+        if let Some(entry) = cache.iter().find(|entry| entry.login == *login) {
+            return entry.result.clone();
+        }
+        let (future, login) = ((self.shared.callback)(login.clone()), login.clone());
+        // A task finishes the call even if this caller's deadline is shorter, so that the next attempt finds the result.
+        let task = tokio::spawn(async move {
+            let result = timeout(TIMEOUT, future).await;
+            let result = result.unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}")));
+            cache.push(Entry { login, result: result.clone(), fetched: Instant::now() });
+            result
+        });
+        task.await.unwrap_or_else(|_| Err("panicked or was cancelled".to_owned()))
+    }
+
+    fn error(&self, problem: &str) -> StoreError {
+        StoreError::new(StoreErrorKind::Unavailable, format!("no password from {}: {problem}", self.name))
+    }
+}
+
+impl fmt::Debug for PasswordSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PasswordSource").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+    use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+
+    use tokio::time::advance;
+
+    use super::*;
+
+    fn login(user: &str) -> Login {
+        Login { host: "db".to_owned(), port: 5432, user: user.to_owned() }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn password_is_cached_per_login_until_it_expires_or_is_rejected() {
+        let calls = AtomicU32::new(0);
+        let source = PasswordSource::new(move |_| ready(Ok::<_, String>(calls.fetch_add(1, Relaxed).to_string())));
+        let (relay, admin) = (login("relay"), login("admin"));
+        assert_eq!(source.current(&relay).await.unwrap(), "0");
+        assert_eq!(source.current(&admin).await.unwrap(), "1");
+        assert_eq!(source.refresh(&relay).await.unwrap(), "0");
+        advance(RETRY_INTERVAL).await;
+        assert_eq!(source.current(&relay).await.unwrap(), "0");
+        assert_eq!(source.refresh(&relay).await.unwrap(), "2");
+        assert_eq!(source.current(&admin).await.unwrap(), "1");
+        advance(MAX_AGE).await;
+        assert_eq!(source.current(&admin).await.unwrap(), "3");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_call_survives_a_cancelled_caller() {
+        let calls = AtomicU32::new(0);
+        let source = PasswordSource::new(move |_| {
+            let call = calls.fetch_add(1, Relaxed);
+            async move {
+                timeout(TIMEOUT / 2, pending::<()>()).await.unwrap_err();
+                Ok::<_, String>(call.to_string())
+            }
+        });
+        let relay = login("relay");
+        timeout(TIMEOUT / 4, source.current(&relay)).await.unwrap_err();
+        assert_eq!(source.current(&relay).await.unwrap(), "0");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn hanging_call_times_out() {
+        let source = PasswordSource::new(|_| pending::<Result<String, String>>()).with_name("vault");
+        let error = source.current(&login("relay")).await.unwrap_err();
+        assert_eq!(error.to_string(), "no password from vault: timed out after 8s");
+    }
+}
