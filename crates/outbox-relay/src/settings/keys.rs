@@ -51,6 +51,8 @@ pub(crate) enum Kind {
     Patterns,
     /// A list of strings, written in the same way.
     List,
+    /// A comma-separated string or a list of strings. Both are read as the comma-separated string.
+    CommaSeparated,
 }
 
 /// Which field of [`RouteConfig`] a key sets, so that its default stands in one place only.
@@ -157,6 +159,10 @@ impl Key {
             Kind::Address => parse_address(text).map(Value::Address),
             Kind::SecretTable => parse_table(text).map(|_| Value::Text(text.to_owned())).map_err(str::to_owned),
             Kind::List => parse_list(text).map(Value::List),
+            // Text that starts with `[` may also be an IPv6 address.
+            Kind::CommaSeparated => Ok(Value::Text(
+                serde_json::from_str::<Vec<String>>(text).map_or_else(|_| text.to_owned(), |items| items.join(",")),
+            )),
             Kind::Patterns => parse_patterns(text).map(Value::Patterns),
         }
     }

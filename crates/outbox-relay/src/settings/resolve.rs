@@ -97,6 +97,7 @@ fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, Wrong> {
     }
     match raw {
         Raw::Bare(text) => Ok(text.clone()),
+        Raw::List(items) if matches!(key.kind, Kind::CommaSeparated) => Ok(items.join(",")),
         Raw::Switch(switch) if matches!(key.kind, Kind::Switch) && !is_file => Ok(switch.to_string()),
         Raw::Switch(_) => Err(("must be a quoted string, not a value of type boolean".to_owned(), None)),
         Raw::Quoted(_) if matches!(key.kind, Kind::Switch) => {
@@ -167,5 +168,28 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
     match near {
         Some(near) => problem.remedy(format!("did you mean `{}`?", path.beside(format!("{table}.{near}")))),
         None => problem.nearest(&path.key, keys.iter().map(String::as_str)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::settings::keys::{self, key};
+
+    fn read(kind: Kind, raw: &Raw) -> Result<Value, String> {
+        let key = key(Place::Table("table"), "name", kind, keys::Default::Absent("none"), "");
+        key.parse(&text(&key, false, raw).map_err(|(problem, _)| problem)?)
+    }
+
+    #[test]
+    fn comma_separated_key_accepts_a_string_or_an_array() {
+        for raw in [
+            Raw::Quoted("[::1]:1,b:2".to_owned()),
+            Raw::List(vec!["[::1]:1".to_owned(), "b:2".to_owned()]),
+            Raw::Bare("[::1]:1,b:2".to_owned()),
+            Raw::Bare(r#"["[::1]:1", "b:2"]"#.to_owned()),
+        ] {
+            assert_eq!(read(Kind::CommaSeparated, &raw), Ok(Value::Text("[::1]:1,b:2".to_owned())), "{raw:?}");
+        }
     }
 }
