@@ -1,8 +1,8 @@
 //! The database checks of `check --connect`.
 
+use outbox_pg::Doorbell;
 use outbox_pg::check::{Facts, Severity, facts, is_same_database};
 use outbox_pg::retention::{missing_rights, missing_rights_to_dead_letters};
-use outbox_pg::{Doorbell, PgConfig};
 use serde::Serialize;
 use sqlx::PgConnection;
 
@@ -97,8 +97,10 @@ async fn api_login(settings: &Settings, connection: &mut PgConnection) -> Option
 async fn listener(settings: &Settings, has_trigger: bool) -> Option<Finding> {
     let (Some(config), Wakeup::Doorbell { fallback }) = (&settings.database.pg, settings.wakeup) else { return None };
     let key = if config.listen_url.is_some() { "database.listen_url" } else { "database.url" };
-    let mut listening = PgConfig::new(config.listen_url.as_ref().unwrap_or(&config.url));
-    listening.ca_file.clone_from(&config.ca_file);
+    let mut listening = config.clone();
+    if let Some(url) = &config.listen_url {
+        (listening.url, listening.url_source) = (url.clone(), None);
+    }
     let report =
         |error: &dyn std::fmt::Display| warning(format!("{key}: {error}; until this is fixed, an idle relay polls"));
     match connect(&listening).await.err() {

@@ -45,7 +45,21 @@ pub(crate) const KEYS: &[Key] = &[
         "ca_file",
         Kind::Path,
         Default::Absent("system CA certificates"),
-        "PEM file of CA certificates for verifying the server.",
+        "PEM file of CA certificates for [verifying the server](operations/connections.md#database-tls).",
+    ),
+    key(
+        DATABASE,
+        "password_command",
+        Kind::Command,
+        Default::Absent("none"),
+        "Program and arguments that print a [short-lived password](operations/connections.md#short-lived-passwords), for every connection string that contains none. No shell is used. As a variable: a JSON array.",
+    ),
+    key(
+        DATABASE,
+        "rds_iam_region",
+        Kind::Text,
+        Default::Absent("none"),
+        "AWS Region of the database, such as `eu-west-1`. Enables RDS IAM authentication for every connection string that contains no password. Requires feature `sqs` or `kafka`.",
     ),
     key(
         RELAY,

@@ -53,6 +53,8 @@ pub(crate) enum Kind {
     List,
     /// A comma-separated string or a list of strings. Both are read as the comma-separated string.
     CommaSeparated,
+    /// A program and its arguments, which are never shown. As a variable or flag: a JSON array.
+    Command,
 }
 
 /// Which field of [`RouteConfig`] a key sets, so that its default stands in one place only.
@@ -163,6 +165,7 @@ impl Key {
             Kind::CommaSeparated => Ok(Value::Text(
                 serde_json::from_str::<Vec<String>>(text).map_or_else(|_| text.to_owned(), |items| items.join(",")),
             )),
+            Kind::Command => parse_command(text).map(Value::List),
             Kind::Patterns => parse_patterns(text).map(Value::Patterns),
         }
     }
@@ -187,6 +190,13 @@ fn parse_list(text: &str) -> Result<Vec<String>, String> {
         serde_json::from_str(text).map_err(|_| "is not a list of strings such as [\"order.*\", \"paid\"]".to_owned())?
     } else {
         text.split(',').map(|pattern| pattern.trim().to_owned()).collect()
+    })
+}
+
+fn parse_command(json: &str) -> Result<Vec<String>, String> {
+    let words = serde_json::from_str::<Vec<String>>(json).ok();
+    words.filter(|words| words.first().is_some_and(|program| !program.is_empty())).ok_or_else(|| {
+        r#"must be a list of a program and its arguments, such as ["cat", "/run/token"]; no shell is used"#.to_owned()
     })
 }
 

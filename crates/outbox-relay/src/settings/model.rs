@@ -6,7 +6,7 @@ use std::time::Duration;
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
 use outbox_core::{Filter, InvalidRoutes, Pattern, Routes, SecretSource};
 use outbox_pg::wal::CaptureConfig;
-use outbox_pg::{Partition, PgConfig, SchemaName};
+use outbox_pg::{Partition, PasswordSource, PgConfig, SchemaName};
 
 use super::capture::parse_tables;
 use super::key_table::KEYS;
@@ -21,6 +21,7 @@ use super::{
     Admin, DEFAULT_FILE, Database, History, Log, LogFormat, Needs, RouteSettings, Settings, Wakeup, format_duration,
     show,
 };
+use crate::credentials;
 use crate::failure::Failure;
 use crate::failure::problem::{Origin, Problem, joined, list};
 use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
@@ -207,6 +208,7 @@ impl Reader<'_> {
         for error in counts.into_iter().chain(pg.connect_options().err()).chain(listening) {
             problems.push(self.problem(&path(&error.field), error.problem));
         }
+        pg.password_source = self.password_source(problems);
         let schema = schema.ok()?;
         pg.max_connections = connections;
         pg = pg.with_schema(schema.clone());
@@ -214,6 +216,21 @@ impl Reader<'_> {
             pg = pg.with_ca_file(file);
         }
         Some(Database { schema, pg: url.map(|_| pg) })
+    }
+
+    fn password_source(&self, problems: &mut Vec<Problem>) -> Option<PasswordSource> {
+        let (command, iam) = (Path::new(None, "database.password_command"), Path::new(None, "database.rds_iam_region"));
+        match (self.value(&command), self.text(&iam)) {
+            (Some(Value::List(words)), None) => Some(credentials::password_command(words)),
+            (None, Some(region)) => {
+                credentials::rds_iam(&region).map_err(|problem| problems.push(self.problem(&iam, problem))).ok()
+            }
+            (Some(_), Some(_)) => {
+                problems.push(self.problem(&iam, "contradicts `database.password_command`").remedy("keep one of them"));
+                None
+            }
+            _ => None,
+        }
     }
 
     fn routes(&self, needed: bool, problems: &mut Vec<Problem>) -> Vec<RouteSettings> {

@@ -84,6 +84,7 @@ fn kind(key: &Key) -> String {
         Kind::Tables => "list of tables".to_owned(),
         Kind::List => "list of strings".to_owned(),
         Kind::CommaSeparated => "comma-separated text, or list of strings".to_owned(),
+        Kind::Command => "list of strings, hidden".to_owned(),
         Kind::Patterns => "list of patterns".to_owned(),
     }
 }

@@ -98,6 +98,10 @@ fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, Wrong> {
     match raw {
         Raw::Bare(text) => Ok(text.clone()),
         Raw::List(items) if matches!(key.kind, Kind::CommaSeparated) => Ok(items.join(",")),
+        Raw::List(words) if matches!(key.kind, Kind::Command) => {
+            serde_json::to_string(words).map_err(|error| (error.to_string(), None))
+        }
+        Raw::Other(_) if matches!(key.kind, Kind::Command) => Err(("must be a list of strings".to_owned(), None)),
         Raw::Switch(switch) if matches!(key.kind, Kind::Switch) && !is_file => Ok(switch.to_string()),
         Raw::Switch(_) => Err(("must be a quoted string, not a value of type boolean".to_owned(), None)),
         Raw::Quoted(_) if matches!(key.kind, Kind::Switch) => {
@@ -190,6 +194,18 @@ mod tests {
             Raw::Bare(r#"["[::1]:1", "b:2"]"#.to_owned()),
         ] {
             assert_eq!(read(Kind::CommaSeparated, &raw), Ok(Value::Text("[::1]:1,b:2".to_owned())), "{raw:?}");
+        }
+    }
+
+    #[test]
+    fn command_is_an_argument_list_and_never_a_shell_line() {
+        let words = vec!["print".to_owned(), "a, b".to_owned()];
+        for raw in [Raw::List(words.clone()), Raw::Bare(r#"["print", "a, b"]"#.to_owned())] {
+            assert_eq!(read(Kind::Command, &raw), Ok(Value::List(words.clone())));
+        }
+        for raw in [Raw::Quoted("echo s3cret".to_owned()), Raw::Bare("echo,s3cret".to_owned()), Raw::List(Vec::new())] {
+            let problem = read(Kind::Command, &raw).unwrap_err();
+            assert!(problem.contains("no shell") && !problem.contains("s3cret"), "{problem}");
         }
     }
 }

@@ -79,6 +79,7 @@ fn text(key: &Key, value: &Value) -> String {
         Value::Size(bytes) => format_size(*bytes),
         Value::Address(Some(address)) => address.to_string(),
         Value::Address(None) | Value::OptionalDuration(None) => "off".to_owned(),
+        Value::List(_) if matches!(key.kind, Kind::Command) => "***".to_owned(),
         Value::List(items) => format!("{items:?}"),
         Value::Patterns(patterns) => format!("{patterns:?}"),
     }

@@ -36,7 +36,10 @@ const REMEDIES: &[(&[&str], &str)] = &[
     ),
     (&["certificate expired", "certificate not valid yet"], "renew the server's certificate, or correct this clock"),
     (&["invalid peer certificate"], "reissue the server's certificate for TLS server authentication"),
-    (&["No such file or directory"], "check the paths in `database.ca_file`, `sslrootcert`, `sslcert` and `sslkey`"),
+    (
+        &["No such file or directory (os error"],
+        "check the paths in `database.ca_file`, `sslrootcert`, `sslcert` and `sslkey`",
+    ),
 ];
 
 /// Appends the requirement and the remedy to a TLS error. Returns other errors unchanged.

@@ -1,7 +1,8 @@
-//! The AWS default credential chain, for SQS and Amazon MSK.
+//! The AWS default credential chain, for SQS, Amazon MSK and RDS.
 
 use std::fmt;
 
+use aws_config::Region;
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::provider::{ProvideCredentials, future};
@@ -10,20 +11,31 @@ use tokio::sync::OnceCell;
 
 /// Environment, profile, web identity, container, machine, in this order; looked for when the first request is signed, so
 /// that a relay starts wherever it is.
-pub(super) struct AwsCredentials(OnceCell<DefaultCredentialsChain>);
+pub(crate) struct AwsCredentials {
+    region: Option<Region>,
+    chain: OnceCell<DefaultCredentialsChain>,
+}
 
 impl AwsCredentials {
-    pub(super) fn new() -> Self {
-        Self(OnceCell::new())
+    pub(crate) fn new() -> Self {
+        Self { region: None, chain: OnceCell::new() }
+    }
+
+    /// Sets the region for STS, which otherwise comes from the environment, the profile or instance metadata.
+    pub(crate) fn with_region(mut self, region: impl Into<String>) -> Self {
+        self.region = Some(Region::new(region.into()));
+        self
     }
 
     async fn chain(&self) -> &DefaultCredentialsChain {
-        self.0
+        self.chain
             .get_or_init(|| async {
                 let provider = tls::Provider::Rustls(CryptoMode::Ring);
                 let client = aws_smithy_http_client::Builder::new().tls_provider(provider).build_https();
                 let config = ProviderConfig::default().with_http_client(client);
-                DefaultCredentialsChain::builder().configure(config).build().await
+                let mut builder = DefaultCredentialsChain::builder().configure(config);
+                builder.set_region(self.region.clone());
+                builder.build().await
             })
             .await
     }
