@@ -28,6 +28,7 @@ mod clocks;
 mod clusters;
 mod consuming;
 mod cost;
+mod database_access;
 mod database_faults;
 mod deadlocks;
 mod debezium;

@@ -2,8 +2,6 @@
 //!
 //! A broker is added in its file and in [`ALL`], and gets a feature of its name in `Cargo.toml`.
 
-#[cfg(any(feature = "kafka", feature = "sqs"))]
-mod aws_credentials;
 mod kafka;
 mod nats;
 mod rabbitmq;
@@ -16,6 +14,8 @@ use std::sync::Arc;
 
 use outbox_core::Publisher;
 
+#[cfg(any(feature = "kafka", feature = "sqs"))]
+use crate::credentials::aws_credentials;
 use crate::failure::Failure;
 use crate::settings::RouteSettings;
 use crate::settings::table::{Broker, State};
