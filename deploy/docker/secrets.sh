@@ -10,7 +10,8 @@ password() { od -An -N16 -tx1 /dev/urandom | tr -d ' \n'; }
 postgres=$(password)
 rabbitmq=$(password)
 printf %s "$postgres" >postgres_password
-printf %s "postgres://postgres:$postgres@postgres/app" >database_url
+# The PostgreSQL image has no TLS, which the relay requires by default on any host but loopback.
+printf %s "postgres://postgres:$postgres@postgres/app?sslmode=disable" >database_url
 printf %s "amqp://relay:$rabbitmq@rabbitmq" >amqp_url
 # The relay's user, its exchange and a queue that receives every event.
 cat >rabbitmq.json <<END

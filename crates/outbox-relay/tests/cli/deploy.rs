@@ -4,10 +4,10 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::process::{free_port, run};
 use outbox_testkit::services::{install, require_or_skip};
 
-#[cfg(feature = "rabbitmq")]
 use crate::binary::relay;
 use crate::running::Running;
 
@@ -17,6 +17,14 @@ pub(crate) fn deploy(path: &str) -> PathBuf {
 
 pub(crate) fn text(path: &str) -> String {
     fs::read_to_string(deploy(path)).unwrap()
+}
+
+/// Runs a copy of `secrets.sh` in `directory` and returns the directory that it creates.
+fn generate_secrets(directory: &Path) -> PathBuf {
+    let script = directory.join("secrets.sh");
+    fs::copy(deploy("docker/secrets.sh"), &script).unwrap();
+    assert!(Command::new("sh").arg(script).status().unwrap().success());
+    directory.join("secrets")
 }
 
 /// The variables that a file sets for a relay; one that the relay does not know stops it.
@@ -29,10 +37,7 @@ fn variables(text: &str) -> impl Iterator<Item = &str> {
 #[test]
 fn each_configuration_is_valid_with_the_secrets_of_the_script() {
     let directory = tempfile::tempdir().unwrap();
-    let script = directory.path().join("secrets.sh");
-    fs::copy(deploy("docker/secrets.sh"), &script).unwrap();
-    assert!(Command::new("sh").arg(script).status().unwrap().success());
-    let secrets = directory.path().join("secrets");
+    let secrets = generate_secrets(directory.path());
     let definitions = fs::read(secrets.join("rabbitmq.json")).unwrap();
     let definitions: serde_json::Value = serde_json::from_slice(&definitions).unwrap();
     // A configuration, where its secrets are on the machine that it is for, and what sets variables beside it.
@@ -81,6 +86,21 @@ fn the_compose_file_is_valid_and_opens_ports_on_the_loopback_address_only() {
     let ports: Vec<_> = services.values().filter_map(|service| service["ports"].as_array()).flatten().collect();
     assert_eq!((services.len(), ports.len()), (4, 4), "{config:#}");
     assert!(ports.iter().all(|port| port["host_ip"] == "127.0.0.1"), "{ports:#?}");
+}
+
+#[test]
+fn compose_database_url_connects_to_a_remote_host_without_tls() {
+    let Some(server) = require_or_skip("postgres", Postgres::start(Options::default())) else { return };
+    let directory = tempfile::tempdir().unwrap();
+    let generated = fs::read_to_string(generate_secrets(directory.path()).join("database_url")).unwrap();
+    // The resolver reads `127.1` as 127.0.0.1, but the relay treats it as a host name, like `postgres`.
+    let url = generated.replace("@postgres/app", &format!("@127.1:{}/postgres", server.port()));
+    assert_ne!(url, generated);
+    let migrate = |url: &str| relay(directory.path(), &["migrate", "up"], &[("OUTBOX__DATABASE__URL", url)], "");
+    let refused = migrate(url.split('?').next().unwrap());
+    assert!(refused.code == Some(1) && refused.stderr.contains("TLS"), "the host must count as remote: {refused:?}");
+    let done = migrate(&url);
+    assert_eq!(done.code, Some(0), "{done:?}");
 }
 
 #[test]
