@@ -19,7 +19,7 @@ pub(crate) const ATTRIBUTE_PREFIX: &str = "cloudEvents:";
 /// The prefixes that can be configured. The Python SDK's RabbitMQ binding reads only `ce-`.
 pub(crate) const ATTRIBUTE_PREFIXES: [&str; 3] = [ATTRIBUTE_PREFIX, "cloudEvents_", "ce-"];
 /// RabbitMQ sends a copy to each routing key in these headers: data would leave its topic, and a text instead of a
-/// list closes the channel. <https://www.rabbitmq.com/docs/sender-selected>
+/// list closes the channel. The names are case-sensitive. <https://www.rabbitmq.com/docs/sender-selected>
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
 /// Frame header 7, class 2, weight 2, body size 8, property flags 2, frame end 1.
 const HEADER_FRAME_OVERHEAD_BYTES: usize = 22;
@@ -74,7 +74,7 @@ pub(crate) fn encode(
         Ok(())
     };
     for (name, value) in rendered.own {
-        if ROUTING_HEADERS.iter().any(|reserved| reserved.eq_ignore_ascii_case(name)) {
+        if ROUTING_HEADERS.contains(&name) {
             return Err(rejected(format!(
                 "header `{name}` is not allowed: RabbitMQ uses it for additional routing keys"
             )));

@@ -133,6 +133,16 @@ fn system_names_win_in_any_case() {
 }
 
 #[test]
+fn only_uppercase_routing_headers_are_reserved() {
+    for name in ["cc", "Cc", "bcc", "Bcc"] {
+        let mut event = event();
+        event.headers.insert(name.into(), "other".into());
+        let message = encode(&event, &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap();
+        assert!(headers(&message).contains(&(name.to_owned(), "other".to_owned())), "{name}");
+    }
+}
+
+#[test]
 fn what_can_never_pass_is_rejected_with_the_figures() {
     let check = |change: &dyn Fn(&mut Envelope), report: &str| {
         let mut event = event();
@@ -157,7 +167,7 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
         "the content type `nnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnn...` has 256 bytes, AMQP allows 255",
     );
     check(&|event| event.aggregate_type = "#".repeat(90), "the topic has 277 bytes, the broker allows 255");
-    for name in ["CC", "bcc"] {
+    for name in ["CC", "BCC"] {
         check(
             &|event| {
                 event.headers.insert(name.into(), "other".into());

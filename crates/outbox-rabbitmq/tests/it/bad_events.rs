@@ -32,7 +32,7 @@ async fn one_bad_event_of_each_kind_in_a_hundred_is_rejected_alone_over_one_conn
             |event| drop(event.headers.insert("n".repeat(300), "v".into())),
             "the header name `nnnnnnnnnnnnnnnnnnnnnnnnnn",
         ),
-        (|event| drop(event.headers.insert("Bcc".into(), "elsewhere".into())), "header `Bcc` is not allowed"),
+        (|event| drop(event.headers.insert("BCC".into(), "elsewhere".into())), "header `BCC` is not allowed"),
         (|event| drop(event.headers.insert("padding".into(), "p".repeat(200_000))), "headers and names take 2003"),
         (|event| event.event_type = "#".repeat(100), "the topic has 306 bytes, the broker allows 255"),
         (
@@ -63,7 +63,7 @@ async fn odd_headers_arrive_as_they_are_and_add_nothing() {
     let broker = Broker::bound(&url, Kind::Classic).await;
     let (proxy, publisher) = counted(&broker).await;
     let long = "v".repeat(70_000);
-    let odd: [(&str, &str); 11] = [
+    let odd: [(&str, &str); 13] = [
         ("injection", "a\r\nevent-id: other"),
         ("lone", "\r"),
         ("nul", "a\0b"),
@@ -73,6 +73,8 @@ async fn odd_headers_arrive_as_they_are_and_add_nothing() {
         ("a:b", "v"),
         ("ключ", "v"),
         ("line\r\nname", "v"),
+        ("cc", "elsewhere"),
+        ("Bcc", "elsewhere"),
         ("empty", ""),
         ("", "v"),
     ];
