@@ -136,8 +136,8 @@ pub(crate) fn classify(fault: Fault<'_>, stage: Stage) -> Verdict {
         return blame(Rejected);
     }
     match fault {
-        // An entry that SQS says it did not take, for reasons of its own: no fault of the event.
-        Fault::Entry { sender_fault: false, .. } if is(&INTERNAL) => verdict(Throttled),
+        // SQS reports a server fault, so the event is not to blame, whatever the code.
+        Fault::Entry { sender_fault: false, .. } => verdict(Throttled),
         Fault::Entry { .. } => blame(Failed),
         _ if is(&INTERNAL) => verdict(unanswered),
         Fault::Refused { status, .. } => match status {

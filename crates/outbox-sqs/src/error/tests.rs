@@ -95,8 +95,16 @@ fn every_fault_has_its_kind() {
     entry(false, "InternalFailure", Throttled, false);
     entry(false, "ServiceUnavailable", Throttled, false);
     entry(false, "RequestThrottled", Throttled, false);
-    entry(false, "Strange", Failed, true);
     check(Fault::Entry { sender_fault: true, code: "InvalidParameterValue", message: size }, Sending, Rejected, true);
+}
+
+#[test]
+fn unknown_server_faults_do_not_blame_the_event() {
+    let verdict = |sender_fault, code| classify(Fault::Entry { sender_fault, code, message: "why" }, Sending);
+    for code in ["Strange", "KMS.KMSInternalException", ""] {
+        assert_eq!(verdict(false, code), Verdict { kind: Throttled, blames_event: false }, "{code}");
+        assert_eq!(verdict(true, code), Verdict { kind: Failed, blames_event: true }, "{code}");
+    }
 }
 
 #[test]
