@@ -40,8 +40,8 @@ pub struct SqsConfig {
     pub queue_url: String,
     /// The AWS region for request signing. Default: the region in `queue_url`, if that is an AWS URL.
     pub region: Option<String>,
-    /// Endpoint override, `https://` or `http://`, for a VPC endpoint or an SQS-compatible server. Default: the
-    /// regional endpoint for an AWS `queue_url`, otherwise the host of `queue_url`.
+    /// Endpoint override, `https://` or `http://`, for a VPC endpoint or an SQS-compatible server. Default: the host
+    /// of `queue_url`, or the regional endpoint for a legacy `queue.amazonaws.com` URL.
     pub endpoint_url: Option<String>,
     /// The access key; requires `secret_access_key`. Default none: then a credentials provider is needed
     /// ([`SqsPublisher::connect_with`](crate::SqsPublisher::connect_with)).
@@ -200,6 +200,12 @@ impl SqsConfig {
         self
     }
 
+    /// Returns the region that signs requests: `region`, or else the region in `queue_url`.
+    #[must_use]
+    pub fn signing_region(&self) -> Option<&str> {
+        self.region.as_deref().or_else(|| Url::parse(&self.queue_url)?.aws_region())
+    }
+
     /// Whether the queue is a FIFO queue.
     pub(crate) fn is_fifo(&self) -> bool {
         self.queue_url.ends_with(FIFO_SUFFIX)
@@ -276,7 +282,7 @@ impl SqsConfig {
                 refuse("region", "must be set because queue_url contains no region".to_owned());
                 None
             }
-            (given, found) => given.or(found).map(str::to_owned),
+            _ => self.signing_region().map(str::to_owned),
         };
         let endpoint = match &self.endpoint_url {
             Some(url) if Url::parse(url).is_none() => {
@@ -285,7 +291,7 @@ impl SqsConfig {
                 None
             }
             Some(url) => Some(url.clone()),
-            None => queue.as_ref().filter(|url| !url.is_aws()).map(Url::origin),
+            None => queue.as_ref().and_then(Url::endpoint),
         };
         let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
         if plain && self.ca_file.is_some() {
@@ -332,8 +338,16 @@ impl<'a> Url<'a> {
         (!strange && ["http", "https"].contains(&scheme)).then_some(Self { scheme, authority, last_segment })
     }
 
-    fn origin(&self) -> String {
-        format!("{}://{}", self.scheme, self.authority)
+    /// The endpoint that the host selects, such as a FIPS, dual-stack or VPC endpoint. `None` for the regional one.
+    fn endpoint(&self) -> Option<String> {
+        let name = self.authority.strip_suffix(".cn").unwrap_or(self.authority).strip_suffix(".amazonaws.com");
+        let labels: Vec<&str> = name.unwrap_or_default().split('.').collect();
+        // The `queue` hosts are legacy names of the regional endpoint.
+        if matches!(labels.as_slice(), ["sqs", _] | ["queue"] | [_, "queue"]) {
+            return None;
+        }
+        let scheme = if self.aws_region().is_some() { "https" } else { self.scheme };
+        Some(format!("{scheme}://{}", self.authority))
     }
 
     fn is_aws(&self) -> bool {

@@ -130,7 +130,10 @@ mod publisher {
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
         let publisher = match config.access_key_id {
             Some(_) => SqsPublisher::connect(config),
-            None => SqsPublisher::connect_with(config, AwsCredentials::new()),
+            None => {
+                let credentials = AwsCredentials::new().with_region(config.signing_region());
+                SqsPublisher::connect_with(config, credentials)
+            }
         };
         let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
         Ok(Arc::new(publisher))

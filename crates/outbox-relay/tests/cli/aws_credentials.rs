@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 
 use axum::body::Bytes;
 use axum::http::{HeaderMap, Uri};
+use axum::response::IntoResponse as _;
 use axum::{Json, Router};
 use outbox_testkit::services::postgres::test_database_or_skip;
 use serde_json::json;
@@ -22,6 +23,18 @@ sso_role_name = relay
 sso_region = eu-west-1
 sso_start_url = https://127.0.0.1/start
 ";
+const ROLE_PROFILE: &str = "\
+[profile source]
+aws_access_key_id = SOURCEKEY
+aws_secret_access_key = mock
+[default]
+role_arn = arn:aws:iam::123456789012:role/relay
+source_profile = source
+";
+const ASSUMED_ROLE: &str = "<AssumeRoleResponse><AssumeRoleResult><Credentials>\
+    <AccessKeyId>ROLEKEY</AccessKeyId><SecretAccessKey>mock</SecretAccessKey>\
+    <SessionToken>session</SessionToken><Expiration>2100-01-01T00:00:00Z</Expiration>\
+    </Credentials></AssumeRoleResult></AssumeRoleResponse>";
 /// Named after the SHA-1 of the session name.
 const SSO_CACHE: &str = ".aws/sso/cache/e60b6dc4736695d6447692fb7151e3de39229d9f.json";
 
@@ -38,6 +51,16 @@ fn sso_session_signs_sqs_requests() {
     let files = [(".aws/config", SSO_PROFILE), (SSO_CACHE, token)];
     let Some(requests) = check_connection("cli_aws_sso", &files) else { return };
     assert!(requests.contains("cached-sso-token") && requests.contains("Credential=SSOKEY/"), "{requests}");
+}
+
+#[test]
+fn sts_uses_the_route_region_unless_the_profile_has_one() {
+    for (setting, region) in [("", "eu-west-1"), ("region = us-east-2\n", "us-east-2")] {
+        let profile = format!("{ROLE_PROFILE}{setting}");
+        let Some(requests) = check_connection("cli_aws_sts", &[(".aws/config", profile.as_str())]) else { return };
+        assert!(requests.contains(&format!("/{region}/sts/aws4_request")), "{requests}");
+        assert!(requests.contains("Credential=ROLEKEY/"), "{requests}");
+    }
 }
 
 /// Runs `check --connect` with these files in an empty home directory and returns the request headers.
@@ -58,7 +81,6 @@ fn check_connection(name: &str, files: &[(&str, &str)]) -> Option<String> {
         ("HOME", home.path().to_str().unwrap()),
         ("PATH", "/usr/bin:/bin"),
         ("AWS_EC2_METADATA_DISABLED", "true"),
-        ("AWS_REGION", "eu-west-1"),
         ("HTTP_PROXY", proxy.as_str()),
         ("HTTPS_PROXY", proxy.as_str()),
         ("OUTBOX__DATABASE__URL", db.url.as_str()),
@@ -80,12 +102,15 @@ fn check_connection(name: &str, files: &[(&str, &str)]) -> Option<String> {
     Some(requests.lock().unwrap().clone())
 }
 
-/// Serves SSO's `GetRoleCredentials` and SQS's `GetQueueAttributes`, and returns the URL.
+/// Serves STS's `AssumeRole`, SSO's `GetRoleCredentials` and SQS's `GetQueueAttributes`, and returns the URL.
 async fn mock_aws(requests: Arc<Mutex<String>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let app: Router = Router::new().fallback(move |uri: Uri, headers: HeaderMap, _body: Bytes| async move {
+    let app: Router = Router::new().fallback(move |uri: Uri, headers: HeaderMap, body: Bytes| async move {
         requests.lock().unwrap().push_str(&format!("{uri} {headers:?}\n"));
+        if body.starts_with(b"Action=AssumeRole&") {
+            return ASSUMED_ROLE.into_response();
+        }
         Json(match uri.path() {
             "/federation/credentials" => json!({ "roleCredentials": {
                 "accessKeyId": "SSOKEY",
@@ -95,6 +120,7 @@ async fn mock_aws(requests: Arc<Mutex<String>>) -> String {
             }}),
             _ => json!({ "Attributes": {} }),
         })
+        .into_response()
     });
     tokio::spawn(async move { axum::serve(listener, app).await });
     url

@@ -91,15 +91,32 @@ fn region_and_endpoint_are_read_from_the_queue_url() {
     };
     check(config(), "eu-west-1", None);
     check(SqsConfig::new("https://sqs.cn-north-1.amazonaws.com.cn/1/q"), "cn-north-1", None);
-    check(SqsConfig::new("https://sqs-fips.us-east-1.amazonaws.com/1/q"), "us-east-1", None);
-    check(SqsConfig::new("https://sqs.eu-west-1.api.aws/1/q"), "eu-west-1", None);
-    check(SqsConfig::new("https://vpce-0a.sqs.eu-west-1.vpce.amazonaws.com/1/q"), "eu-west-1", None);
+    check(SqsConfig::new("https://queue.amazonaws.com/1/q").with_region("us-east-1"), "us-east-1", None);
+    check(SqsConfig::new("https://eu-west-1.queue.amazonaws.com/1/q").with_region("eu-west-1"), "eu-west-1", None);
+    let balancer = SqsConfig::new("http://mq-1.eu-west-1.elb.amazonaws.com/1/q").with_region("r");
+    check(balancer, "r", Some("http://mq-1.eu-west-1.elb.amazonaws.com"));
     check(config().with_endpoint_url("https://vpce"), "eu-west-1", Some("https://vpce"));
     // Never to AWS when the queue is elsewhere.
     let local = SqsConfig::new("http://localhost:4566/000000000000/q").with_region("r");
     check(local, "r", Some("http://localhost:4566"));
     let lookalike = SqsConfig::new("https://sqs.eu-west-1.amazonaws.com.example.org/1/q").with_region("r");
     check(lookalike, "r", Some("https://sqs.eu-west-1.amazonaws.com.example.org"));
+}
+
+#[test]
+fn fips_dual_stack_and_vpc_hosts_are_used_over_tls() {
+    for (host, region) in [
+        ("sqs-fips.us-east-1.amazonaws.com", "us-east-1"),
+        ("sqs.eu-west-1.api.aws", "eu-west-1"),
+        ("vpce-0a.sqs.eu-west-1.vpce.amazonaws.com", "eu-west-1"),
+        ("vpce-0a.sqs.cn-north-1.vpce.amazonaws.com.cn", "cn-north-1"),
+    ] {
+        for scheme in ["https", "http"] {
+            let expected =
+                Destination { region: region.into(), endpoint: Some(format!("https://{host}")), plain: false };
+            assert_eq!(SqsConfig::new(format!("{scheme}://{host}/1/q")).check_connecting().unwrap(), expected);
+        }
+    }
 }
 
 #[test]
