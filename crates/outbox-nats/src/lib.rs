@@ -14,6 +14,7 @@ mod probe;
 mod publisher;
 mod receive;
 mod session;
+mod subject_filter;
 mod waiting;
 
 pub use config::{

@@ -10,6 +10,7 @@ use crate::config::NatsConfig;
 use crate::connection::unreachable;
 use crate::error::{Fault, classify};
 use crate::session::Session;
+use crate::subject_filter::subject_filter;
 use crate::waiting::{Awaits, Reply};
 
 /// Which streams take a subject.
@@ -153,12 +154,17 @@ fn judge(reply: Reply, subject: Option<&str>, session: &Session, config: &NatsCo
     Err(PublishError::new(classify(Fault::NoStream).kind, problem))
 }
 
-/// Names the streams under a template's literal prefix that have interest retention and no consumer.
+/// Describes the problem if no stream, or not the expected one, captures any of the template's subjects.
+pub(crate) async fn missing_stream(session: &Session, config: &NatsConfig) -> Result<Option<String>, PublishError> {
+    let subject = subject_filter(&config.topic);
+    let request = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
+    let reply = ask(session, STREAM_NAMES, request, Instant::now() + config.connect_timeout).await?;
+    Ok(reply.and_then(|reply| judge(reply, Some(&subject), session, config).err()).map(|problem| problem.report()))
+}
+
+/// Names the streams that capture any of the template's subjects and have interest retention and no consumer.
 pub(crate) async fn discarding_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
-    let subject = match config.topic.split_once('{') {
-        Some((literal, _)) => format!("{}>", literal.trim_end_matches(|c| c != '.')),
-        None => config.topic.clone(),
-    };
+    let subject = subject_filter(&config.topic);
     let (request, deadline) =
         (serde_json::json!({ "subject": subject }).to_string(), Instant::now() + config.connect_timeout);
     let Some(Reply::Question { payload, .. }) = ask(session, "$JS.API.STREAM.LIST", request.into(), deadline).await?

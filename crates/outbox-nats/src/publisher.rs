@@ -101,6 +101,20 @@ impl NatsPublisher {
         probe::discarding_streams(&*self.link.session(&self.config).await?, &self.config).await
     }
 
+    /// Describes the problem if no stream, or not `expected_stream`, captures any subject that the topic template can
+    /// render. Placeholders appear as wildcards in the text. `None` if the user may not look up streams.
+    ///
+    /// The lookup does not see streams of other accounts, so treat the result as a warning.
+    ///
+    /// # Errors
+    /// As [`Publisher::check`].
+    pub async fn missing_stream(&self) -> Result<Option<String>, PublishError> {
+        if self.is_closed() {
+            return Err(closed());
+        }
+        probe::missing_stream(&*self.link.session(&self.config).await?, &self.config).await
+    }
+
     fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Relaxed)
     }

@@ -38,6 +38,31 @@ async fn a_missing_stream_stops_the_topic_until_it_is_created() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn template_without_a_matching_stream_is_reported() {
+    for line in LINES {
+        let Some(url) = url(line) else { return };
+        let place = Place::bare(&url).await;
+        let prefix = &place.prefix;
+        place.create_stream(|config| config.subjects = vec![format!("{prefix}.order.placed")]).await;
+        for (template, missing) in [
+            ("{aggregate_type}.{event_type}", None),
+            ("{event_type:tokens}", None),
+            ("{event_type}", Some("*")),
+            ("{aggregate_type}.paid", Some("*.paid")),
+            ("invoice.{event_type:tokens}", Some("invoice.>")),
+        ] {
+            let publisher = NatsPublisher::connect(place.config().with_topic(format!("{prefix}.{template}"))).unwrap();
+            let expected = missing.map(|filter| {
+                format!("no stream captures the subject `{prefix}.{filter}`; add it to the subjects of a stream")
+            });
+            assert_eq!(publisher.missing_stream().await.unwrap(), expected, "{template}");
+        }
+        let other = NatsPublisher::connect(place.config().with_expected_stream("OTHER")).unwrap();
+        assert!(other.missing_stream().await.unwrap().unwrap().contains("not by `OTHER`"));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
     for line in LINES {
         let Some(url) = url(line) else { return };

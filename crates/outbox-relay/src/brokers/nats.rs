@@ -163,7 +163,9 @@ mod publisher {
                     "stream {name:?} has interest retention and no consumer, so it discards events; add a durable consumer"
                 )
             };
-            Ok(publisher.discarding_streams().await?.iter().map(warning).collect())
+            let mut warnings: Vec<String> = publisher.discarding_streams().await?.iter().map(warning).collect();
+            warnings.extend(publisher.missing_stream().await?);
+            Ok(warnings)
         })
     }
 

@@ -56,3 +56,20 @@ fn generated_configuration_delivers_an_event() {
     let running = Running::start(directory.path(), &env);
     assert!(running.stdout.recv_timeout(Duration::from_secs(60)).unwrap().contains("order.placed"));
 }
+
+#[cfg(feature = "nats")]
+#[test]
+fn check_warns_when_no_nats_stream_matches_the_topic() {
+    use outbox_testkit::services::nats::{Nats, Version};
+    use outbox_testkit::services::require_or_skip;
+
+    let Some(db) = test_database_or_skip("cli_init_nats") else { return };
+    let Some(nats) = require_or_skip("nats", Nats::start(Version::New)) else { return };
+    let (directory, url) = (tempfile::tempdir().unwrap(), nats.url());
+    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__NATS__URL", url.as_str())];
+    assert_eq!(relay(directory.path(), &["init", "--broker", "nats"], &[], "").code, Some(0));
+    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
+    let done = relay(directory.path(), &["check", "--connect"], &env, "");
+    let warning = "broker: warning: route `events`: no stream captures the subject `events.>`";
+    assert!(done.code == Some(0) && done.stdout.contains(warning), "{done:?}");
+}

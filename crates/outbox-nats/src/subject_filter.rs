@@ -1,0 +1,41 @@
+//! Converts a topic template into a subject filter for stream lookups.
+
+/// Returns a filter that matches every subject that a valid template can render.
+///
+/// A token with a placeholder becomes `*`. A `:tokens` placeholder can add tokens, so the filter ends there with `>`.
+pub(crate) fn subject_filter(template: &str) -> String {
+    let mut in_placeholder = false;
+    // A header name may contain dots.
+    let is_separator = |character: char| {
+        in_placeholder = character == '{' || (in_placeholder && character != '}');
+        character == '.' && !in_placeholder
+    };
+    let mut filter = Vec::new();
+    for token in template.split(is_separator) {
+        if token.contains(":tokens}") {
+            filter.push(">");
+            break;
+        }
+        filter.push(if token.contains('{') { "*" } else { token });
+    }
+    filter.join(".")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::subject_filter;
+
+    #[test]
+    fn placeholders_become_wildcards() {
+        for (template, filter) in [
+            ("orders.placed", "orders.placed"),
+            ("{aggregate_type}.{event_type}", "*.*"),
+            ("shop.v1-{aggregate_type}.events", "shop.*.events"),
+            ("{header:tenant.id}.orders", "*.orders"),
+            ("events.{event_type:tokens}", "events.>"),
+            ("{aggregate_type}.v1-{header:a.b:tokens}.end", "*.>"),
+        ] {
+            assert_eq!(subject_filter(template), filter, "{template}");
+        }
+    }
+}
