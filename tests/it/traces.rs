@@ -240,3 +240,30 @@ async fn a_collector_that_comes_late_gets_what_waited_also_over_tls() {
     })
     .await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn otel_variables_configure_the_export() {
+    let Some(db) = Database::shared("traces_otel").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
+        let endpoint = format!("http://{}", collector.address);
+        let variables = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.as_str()),
+            // The collector requires this authorization.
+            ("OTEL_EXPORTER_OTLP_HEADERS", "x-tenant=shop,Authorization=Bearer%20geheim"),
+            ("OTEL_SERVICE_NAME", "orders"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,team=shop,service.instance.id=pod-1"),
+        ];
+        let relay = config.with("route.0.stdout", "{}").with("relay.name", "pod-1").start_with(&variables).await;
+        insert(&db, 0..1, &sampled());
+        until(seconds(30), "the span arrives", || async { collector.spans().len() == 1 }).await;
+        assert_eq!(relay.logged("geheim"), 0);
+        assert_eq!(relay.stop().await, Some(0));
+        let received = collector.received.lock().unwrap();
+        let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
+        let found = ["service.name", "service.instance.id", "team"].map(|key| resource[key]);
+        assert_eq!(found, ["orders", "pod-1", "shop"]);
+    })
+    .await;
+}

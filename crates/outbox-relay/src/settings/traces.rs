@@ -1,5 +1,8 @@
 //! The `[traces]` table.
 
+#[cfg(feature = "traces")]
+pub(super) mod otel;
+
 use outbox_core::SecretSource;
 
 use crate::failure::problem::Problem;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::header::{AUTHORIZATION, CONTENT_TYPE, USER_AGENT};
+use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderValue, USER_AGENT};
 use hyper::{Request, StatusCode};
 use hyper_rustls::{HttpsConnector, HttpsConnectorBuilder};
 use hyper_util::client::legacy::Client;
@@ -75,8 +75,10 @@ impl Collector {
     }
 
     async fn exchange(&self, body: Bytes) -> Result<(StatusCode, Bytes), String> {
-        let request = Request::post(&self.target.uri).header(CONTENT_TYPE, "application/x-protobuf");
-        let mut request = request.header(USER_AGENT, AGENT).body(Full::new(body)).map_err(|error| error.to_string())?;
+        let request = Request::post(&self.target.uri).header(USER_AGENT, AGENT);
+        let mut request = request.body(Full::new(body)).map_err(|error| error.to_string())?;
+        request.headers_mut().extend(self.target.headers.clone());
+        request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/x-protobuf"));
         if let Some(login) = &self.target.authorization {
             let rotated = self.authorization_source.as_ref().and_then(|source| source.current().parse().ok());
             let mut login = rotated.unwrap_or_else(|| login.clone());

@@ -1,10 +1,11 @@
 //! Where spans go, checked before anything is sent.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 
 use hyper::Uri;
-use hyper::header::HeaderValue;
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 
 use crate::{ConfigError, Errors};
 
@@ -17,6 +18,8 @@ const PATH: &str = "/v1/traces";
 pub struct TracesConfig {
     /// The collector, such as `http://127.0.0.1:4318`. `/v1/traces` is appended if absent.
     pub endpoint: String,
+    /// Uses `endpoint` without appending `/v1/traces`. Default `false`.
+    pub exact_endpoint: bool,
     /// Header `authorization` of each request, such as `Bearer …`. Refused over plain HTTP to a remote host. Default:
     /// none.
     pub authorization: Option<String>,
@@ -24,6 +27,11 @@ pub struct TracesConfig {
     pub authorization_source: Option<outbox_core::SecretSource>,
     /// The attribute `service.name` of all spans. Default `outbox-relay`.
     pub service_name: String,
+    /// Additional request headers, treated as secrets. An `authorization` header here is replaced by the field of that
+    /// name, and is also refused over plain HTTP to a remote host. Default: none.
+    pub headers: Vec<(String, String)>,
+    /// Additional resource attributes, such as `service.instance.id`. `service_name` takes precedence. Default: none.
+    pub resource_attributes: BTreeMap<String, String>,
 }
 
 /// What a request needs.
@@ -31,6 +39,7 @@ pub struct TracesConfig {
 pub(super) struct Target {
     pub(super) uri: Uri,
     pub(super) authorization: Option<HeaderValue>,
+    pub(super) headers: HeaderMap,
 }
 
 impl TracesConfig {
@@ -38,9 +47,12 @@ impl TracesConfig {
     pub fn new(endpoint: impl Into<String>) -> Self {
         Self {
             endpoint: endpoint.into(),
+            exact_endpoint: false,
             authorization: None,
             authorization_source: None,
             service_name: env!("CARGO_PKG_NAME").to_owned(),
+            headers: Vec::new(),
+            resource_attributes: BTreeMap::new(),
         }
     }
 
@@ -58,6 +70,20 @@ impl TracesConfig {
         self
     }
 
+    /// Adds a request header.
+    #[must_use]
+    pub fn with_header(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.headers.push((name.into(), value.into()));
+        self
+    }
+
+    /// Sets a resource attribute.
+    #[must_use]
+    pub fn with_resource_attribute(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
+        self.resource_attributes.insert(key.into(), value.into());
+        self
+    }
+
     /// Validates the settings individually and in combination. Errors never contain secrets.
     ///
     /// # Errors
@@ -67,10 +93,18 @@ impl TracesConfig {
         Ok(())
     }
 
+    /// The resource attributes of every export request.
+    pub(super) fn resource(&self) -> BTreeMap<String, String> {
+        let mut resource = self.resource_attributes.clone();
+        resource.insert("service.name".to_owned(), self.service_name.clone());
+        resource.entry("service.version".to_owned()).or_insert_with(|| env!("CARGO_PKG_VERSION").to_owned());
+        resource
+    }
+
     pub(super) fn target(&self) -> Result<Target, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut wrong = |field, problem: &str| errors.push(ConfigError::new(field, problem));
-        let uri = address(&self.endpoint).map_err(|problem| wrong("endpoint", problem)).ok();
+        let uri = address(&self.endpoint, self.exact_endpoint).map_err(|problem| wrong("endpoint", problem)).ok();
         let authorization = self.authorization.as_deref().and_then(|text| {
             let value = HeaderValue::from_str(text).ok().filter(|value| !value.is_empty() && value.to_str().is_ok());
             match value {
@@ -84,17 +118,38 @@ impl TracesConfig {
                 }
             }
         });
-        if self.authorization.is_some() && uri.as_ref().is_some_and(|uri| !is_private(uri)) {
-            wrong("authorization", "would be sent unencrypted to a remote host; use an endpoint with `https://`");
+        let headers = header_map(&self.headers).unwrap_or_else(|| {
+            wrong("headers", "must contain only valid HTTP header names and values");
+            HeaderMap::new()
+        });
+        if uri.as_ref().is_some_and(|uri| !is_private(uri)) {
+            const EXPOSED: &str = "would be sent unencrypted to a remote host; use an endpoint with `https://`";
+            if self.authorization.is_some() {
+                wrong("authorization", EXPOSED);
+            }
+            if headers.contains_key(AUTHORIZATION) {
+                errors.push(ConfigError::new("headers", format!("`authorization` {EXPOSED}")));
+            }
         }
         match uri {
-            Some(uri) if errors.is_empty() => Ok(Target { uri, authorization }),
+            Some(uri) if errors.is_empty() => Ok(Target { uri, authorization, headers }),
             _ => Err(errors),
         }
     }
 }
 
-fn address(endpoint: &str) -> Result<Uri, &'static str> {
+/// Marks every value as sensitive, which hides it from `Debug`.
+fn header_map(headers: &[(String, String)]) -> Option<HeaderMap> {
+    let mut map = HeaderMap::new();
+    for (name, value) in headers {
+        let mut value = HeaderValue::from_str(value).ok()?;
+        value.set_sensitive(true);
+        map.insert(HeaderName::from_bytes(name.as_bytes()).ok()?, value);
+    }
+    Some(map)
+}
+
+fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
     const SHAPE: &str = "must be a URL such as `http://127.0.0.1:4318`";
     // Of the whole text: the parser drops what follows a `#`, and takes a login with `/` or `#` in it for a host and a path.
     if endpoint.contains('@') {
@@ -113,6 +168,9 @@ fn address(endpoint: &str) -> Result<Uri, &'static str> {
     // It takes anything for a port, too.
     if authority.as_str() != authority.host() && authority.port_u16().is_none() {
         return Err(SHAPE);
+    }
+    if exact {
+        return Ok(uri);
     }
     let path = uri.path().trim_end_matches('/');
     let path = if path.ends_with(PATH) { path.to_owned() } else { format!("{path}{PATH}") };
@@ -169,6 +227,18 @@ mod tests {
         for endpoint in odd.into_iter().chain(logins) {
             assert_eq!(wrong(&TracesConfig::new(endpoint)), ["endpoint"], "{endpoint}");
         }
+    }
+
+    #[test]
+    fn exact_endpoint_keeps_its_path() {
+        let config = TracesConfig { exact_endpoint: true, ..TracesConfig::new("https://traces.example.com/spans") };
+        assert_eq!(config.target().unwrap().uri.to_string(), config.endpoint);
+    }
+
+    #[test]
+    fn debug_output_hides_header_values() {
+        let config = TracesConfig::new("https://traces.example.com").with_header("api-key", "s3cret");
+        assert!(!format!("{config:?} {:?}", config.target().unwrap()).contains("s3cret"));
     }
 
     #[test]

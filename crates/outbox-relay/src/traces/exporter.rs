@@ -1,5 +1,6 @@
 //! Between publishers, which never wait, and a collector, which may be slow: a queue that drops what has no room.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -40,7 +41,7 @@ pub(super) struct Exporter {
     queue: mpsc::Receiver<Sent>,
     lost: Arc<AtomicU64>,
     collector: Collector,
-    service: String,
+    resource: BTreeMap<String, String>,
     outage: Outage,
 }
 
@@ -59,10 +60,10 @@ impl Spans {
 }
 
 impl Exporter {
-    pub(super) fn new(collector: Collector, service: &str) -> (Spans, Self) {
+    pub(super) fn new(collector: Collector, resource: BTreeMap<String, String>) -> (Spans, Self) {
         let (spans, queue) = Spans::new();
         let lost = Arc::clone(&spans.lost);
-        (spans, Self { queue, lost, collector, service: service.to_owned(), outage: Outage::default() })
+        (spans, Self { queue, lost, collector, resource, outage: Outage::default() })
     }
 
     /// Sends spans until it is stopped or no publisher is left, then those that wait.
@@ -85,7 +86,7 @@ impl Exporter {
     /// stopped before that.
     async fn deliver(&mut self, batch: &mut Vec<Sent>, stop: &CancellationToken) -> bool {
         let spans = batch.len() as u64;
-        let body = Bytes::from(request(&self.service, batch.drain(..)).encode_to_vec());
+        let body = Bytes::from(request(&self.resource, batch.drain(..)).encode_to_vec());
         let mut attempts = 0_u32;
         loop {
             match self.collector.post(body.clone()).await {

@@ -61,7 +61,7 @@ impl Traces {
     /// Outside of a tokio runtime.
     pub fn start(config: &TracesConfig) -> Result<Self, Errors<ConfigError>> {
         let collector = Collector::new(config)?;
-        let (spans, exporter) = Exporter::new(collector, &config.service_name);
+        let (spans, exporter) = Exporter::new(collector, config.resource());
         let stop = CancellationToken::new();
         let exporter = tokio::spawn(exporter.run(stop.clone()));
         Ok(Self { spans, stop, exporter })

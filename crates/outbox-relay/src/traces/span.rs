@@ -1,5 +1,6 @@
 //! What became of an event that was sent, as a span of OTLP. Pure, except that a span's id is random.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -73,12 +74,15 @@ impl Sent {
     }
 }
 
-/// One request with these spans, in the name of a service.
-pub(super) fn request(service: &str, sent: impl Iterator<Item = Sent>) -> ExportTraceServiceRequest {
+/// Builds one request with these resource attributes and spans.
+pub(super) fn request(
+    resource: &BTreeMap<String, String>,
+    sent: impl Iterator<Item = Sent>,
+) -> ExportTraceServiceRequest {
     let (name, version) = (env!("CARGO_PKG_NAME"), env!("CARGO_PKG_VERSION"));
     let scope = InstrumentationScope { name: name.to_owned(), version: version.to_owned(), ..Default::default() };
     let spans = ScopeSpans { scope: Some(scope), spans: sent.map(Sent::into_span).collect(), ..Default::default() };
-    let attributes = vec![attribute("service.name", service), attribute("service.version", version)];
+    let attributes = resource.iter().map(|(key, value)| attribute(key, value.as_str())).collect();
     let resource = Resource { attributes, ..Default::default() };
     let spans = ResourceSpans { resource: Some(resource), scope_spans: vec![spans], ..Default::default() };
     ExportTraceServiceRequest { resource_spans: vec![spans] }
