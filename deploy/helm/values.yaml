@@ -1,11 +1,13 @@
 # The relay's configuration file: helm install … --set-file config=outbox.toml
-# If empty, supply a ConfigMap that has the release's name and contains outbox.toml.
+# The chart sets admin.listen to 0.0.0.0:9464 for the probes, unless the file uses [::]:9464.
+# If empty, first create a ConfigMap that has the release's name and an outbox.toml that sets admin.listen.
 config: ""
 
 # Name of a Secret whose entries are mounted in /run/secrets/outbox, for `url_file` and other `*_file` keys.
 secret: outbox-relay
 
 # Runs `outbox-relay migrate up` before each install and upgrade. Existing relays keep running.
+# The job gets the relays' configuration, environment and secrets, with its own database URL.
 migrate:
   enabled: true
   # Name of a Secret whose database_url entry is a login with the outbox_migrator role. Relays do not need that role.

@@ -52,8 +52,11 @@ spec:
             capabilities: { drop: [ALL] }
           args: [run]
           env:
+            - name: POD_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
             - name: OUTBOX__RELAY__NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            - { name: OTEL_RESOURCE_ATTRIBUTES, value: "service.name=outbox-relay,service.instance.id=$(POD_NAME)" }
           ports:
             - { name: admin, containerPort: 9464 }
           # An unready relay recovers automatically. Only a stalled relay is restarted.

@@ -5,15 +5,12 @@ kind: Kustomization
 namespace: outbox
 resources:
   - namespace.yaml
+  - config
   - serviceaccount.yaml
   - deployment.yaml
   - poddisruptionbudget.yaml
   # Requires the Prometheus Operator:
   # - podmonitor.yaml
-# The generated name includes a hash of the content, so a change triggers a rolling restart.
-configMapGenerator:
-  - name: outbox-relay
-    files: [outbox.toml]
 images:
   # Replace with your image.
   - { name: outbox-relay, newName: outbox-relay }

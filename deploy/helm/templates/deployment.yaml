@@ -34,9 +34,22 @@ spec:
           {{- include "outbox-relay.container" . | nindent 10 }}
           args: [run]
           env:
+            - name: POD_NAME
+              valueFrom: { fieldRef: { fieldPath: metadata.name } }
+            {{- $env := .Values.env | default dict }}
+            {{- if not (hasKey $env "OUTBOX__RELAY__NAME") }}
             - name: OUTBOX__RELAY__NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
-            {{- range $name, $value := .Values.env }}
+            {{- end }}
+            {{- $defaults := dict }}
+            {{- /* Probes cannot reach the default loopback address. A file that listens on IPv6 keeps its setting. */}}
+            {{- if and .Values.config (not (contains "[::]:9464" .Values.config)) }}
+            {{- $_ := set $defaults "OUTBOX__ADMIN__LISTEN" "0.0.0.0:9464" }}
+            {{- end }}
+            {{- /* The last value of an attribute wins. */}}
+            {{- $attributes := list (print "service.name=" .Release.Name) (get $env "OTEL_RESOURCE_ATTRIBUTES") "service.instance.id=$(POD_NAME)" }}
+            {{- $traces := dict "OTEL_RESOURCE_ATTRIBUTES" (compact $attributes | join ",") }}
+            {{- range $name, $value := omit (merge $traces $env $defaults) "POD_NAME" }}
             - { name: {{ $name }}, value: {{ quote $value }} }
             {{- end }}
           ports:

@@ -26,15 +26,27 @@ spec:
           args: [migrate, up]
           env:
             - { name: OUTBOX__DATABASE__URL_FILE, value: /run/secrets/outbox/database_url }
-            {{- range $name, $value := .Values.env }}
+            {{- range $name, $value := omit (.Values.env | default dict) "OUTBOX__DATABASE__URL" "OUTBOX__DATABASE__URL_FILE" }}
             - { name: {{ $name }}, value: {{ quote $value }} }
             {{- end }}
           resources:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 256Mi }
           volumeMounts:
+            - { name: config, mountPath: /etc/outbox-relay, readOnly: true }
             - { name: secrets, mountPath: /run/secrets/outbox, readOnly: true }
       volumes:
+        - name: config
+          {{- if .Values.config }}
+          configMap: { name: {{ .Release.Name }}-migrate }
+          {{- else }}
+          configMap: { name: {{ .Release.Name }}, optional: true }
+          {{- end }}
+        # The configuration refers to the relays' secrets. The last source wins, so database_url is the migrator's.
         - name: secrets
-          secret: { secretName: {{ .Values.migrate.secret }}, defaultMode: 0440 }
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: { name: {{ .Values.secret }}, optional: true }
+              - secret: { name: {{ .Values.migrate.secret }} }
 {{- end }}

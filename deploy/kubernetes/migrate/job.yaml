@@ -39,7 +39,15 @@ spec:
             requests: { cpu: 100m, memory: 64Mi }
             limits: { memory: 256Mi }
           volumeMounts:
+            - { name: config, mountPath: /etc/outbox-relay, readOnly: true }
             - { name: secrets, mountPath: /run/secrets/outbox, readOnly: true }
       volumes:
+        - name: config
+          configMap: { name: outbox-relay, optional: true }
+        # The configuration refers to the relays' secrets. The last source wins, so database_url is the migrator's.
         - name: secrets
-          secret: { secretName: outbox-migrate, defaultMode: 0440 }
+          projected:
+            defaultMode: 0440
+            sources:
+              - secret: { name: outbox-relay, optional: true }
+              - secret: { name: outbox-migrate }

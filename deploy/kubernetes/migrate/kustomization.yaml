@@ -2,7 +2,7 @@
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 namespace: outbox
-resources: [job.yaml]
+resources: [../config, job.yaml]
 images:
   # Replace with your image.
   - { name: outbox-relay, newName: outbox-relay }

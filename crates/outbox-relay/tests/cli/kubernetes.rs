@@ -55,6 +55,7 @@ fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
     let kustomized = |place: &str| said(Command::new(&kubectl).arg("kustomize").arg(deploy(place)));
     let rendered = [("chart", full), ("relays", kustomized("kubernetes")), ("job", kustomized("kubernetes/migrate"))];
     for (name, manifests) in &rendered {
+        assert!(manifests.contains("\n  outbox.toml: "), "{name} lacks the configuration: {manifests}");
         fs::write(directory.path().join(name), manifests).unwrap();
     }
     let warnings = said(
