@@ -184,7 +184,7 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_kafka::{ConfigError, KafkaConfig, KafkaPublisher};
 
-    use crate::brokers::aws_credentials::AwsCredentials;
+    use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::{Failure, with_causes};
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
@@ -206,7 +206,7 @@ mod publisher {
         let mut config: KafkaConfig = table.config()?;
         config.format = route.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
-        let chain = Arc::new(AwsCredentials::new());
+        let chain = Arc::new(AwsCredentials::new().with_region(config.aws_region.as_deref()));
         let publisher = KafkaPublisher::connect_with(config, move |region| msk_credentials(Arc::clone(&chain), region));
         let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
         Ok(Arc::new(publisher))

@@ -14,8 +14,6 @@ use std::sync::Arc;
 
 use outbox_core::Publisher;
 
-#[cfg(any(feature = "kafka", feature = "sqs"))]
-use crate::credentials::aws_credentials;
 use crate::failure::Failure;
 use crate::settings::RouteSettings;
 use crate::settings::table::{Broker, State};

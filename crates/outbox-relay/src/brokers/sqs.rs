@@ -107,7 +107,7 @@ mod publisher {
     use outbox_core::Publisher;
     use outbox_sqs::{ConfigError, SqsConfig, SqsPublisher};
 
-    use crate::brokers::aws_credentials::AwsCredentials;
+    use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::Failure;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 

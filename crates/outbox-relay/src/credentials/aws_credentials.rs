@@ -4,6 +4,9 @@ use std::fmt;
 
 use aws_config::Region;
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
+use aws_config::environment::EnvironmentVariableRegionProvider;
+use aws_config::meta::region::RegionProviderChain;
+use aws_config::profile::ProfileFileRegionProvider;
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_smithy_http_client::tls::{self, rustls_provider::CryptoMode};
@@ -21,9 +24,9 @@ impl AwsCredentials {
         Self { region: None, chain: OnceCell::new() }
     }
 
-    /// Sets the region for STS, which otherwise comes from the environment, the profile or instance metadata.
-    pub(crate) fn with_region(mut self, region: impl Into<String>) -> Self {
-        self.region = Some(Region::new(region.into()));
+    /// Sets the region for STS requests, unless the environment or the profile has one.
+    pub(crate) fn with_region(mut self, region: Option<&str>) -> Self {
+        self.region = region.map(|name| Region::new(name.to_owned()));
         self
     }
 
@@ -33,9 +36,10 @@ impl AwsCredentials {
                 let provider = tls::Provider::Rustls(CryptoMode::Ring);
                 let client = aws_smithy_http_client::Builder::new().tls_provider(provider).build_https();
                 let config = ProviderConfig::default().with_http_client(client);
-                let mut builder = DefaultCredentialsChain::builder().configure(config);
-                builder.set_region(self.region.clone());
-                builder.build().await
+                let region = RegionProviderChain::first_try(EnvironmentVariableRegionProvider::new())
+                    .or_else(ProfileFileRegionProvider::builder().configure(&config).build())
+                    .or_else(self.region.clone());
+                DefaultCredentialsChain::builder().region(region).configure(config).build().await
             })
             .await
     }

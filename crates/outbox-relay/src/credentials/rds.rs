@@ -22,7 +22,7 @@ pub(crate) fn rds_iam(region: &str) -> Result<PasswordSource, &'static str> {
     if region.is_empty() || !region.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-')) {
         return Err("must be an AWS Region, such as `eu-west-1`");
     }
-    let (chain, region) = (Arc::new(AwsCredentials::new().with_region(region)), region.to_owned());
+    let (chain, region) = (Arc::new(AwsCredentials::new().with_region(Some(region))), region.to_owned());
     let source = PasswordSource::new(move |login: Login| fetch(Arc::clone(&chain), region.clone(), login));
     Ok(source.with_name("database.rds_iam_region"))
 }

@@ -90,6 +90,8 @@ pub(crate) struct Settings {
     pub(crate) log: Log,
     /// Where spans go; `None` is nowhere.
     pub(crate) traces: Option<traces::Config>,
+    /// Why `OTEL_*` variables were ignored.
+    pub(crate) trace_warnings: Vec<String>,
     /// The routes in their order; none when no `[[route]]` is set and the command needs none.
     pub(crate) routes: Vec<RouteSettings>,
     /// Every key with its value in force and where it came from, secrets hidden.
@@ -187,6 +189,10 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     layers.check_numbers();
     let (mut values, problems) = resolve(&layers);
     model::choose_topics(&mut values, &layers);
+    #[cfg(feature = "traces")]
+    let mut otel = traces::otel::OtelVariables::new(&inputs.env);
+    #[cfg(feature = "traces")]
+    otel.add_endpoint(&mut values);
     let mut problems: Vec<Problem> = layers.problems.iter().cloned().chain(problems).collect();
     if problems.len() > problem::MAX_PROBLEMS {
         problems.truncate(problem::MAX_PROBLEMS);
@@ -198,6 +204,11 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     }
     let reader = Reader { values: &values, layers: &layers, has_file };
     let settings = reader.build(needs, &mut problems);
+    #[cfg(feature = "traces")]
+    let settings = settings.map(|mut settings| {
+        settings.trace_warnings = otel.complete(settings.traces.as_mut(), &values);
+        settings
+    });
     match settings {
         Some(settings) if problems.is_empty() => Ok(settings),
         _ => Err(problems),

@@ -83,6 +83,7 @@ impl Reader<'_> {
                 level: self.text(&Path::new(None, "log.level"))?.parse().ok()?,
             },
             traces,
+            trace_warnings: Vec::new(),
             routes,
             shown: show::all(self.values, self.layers),
         })

@@ -7,6 +7,7 @@ use crate::settings::{RouteSettings, Settings};
 pub(crate) fn all(settings: &Settings) -> Vec<String> {
     let mut warnings = of_routes(&settings.routes);
     warnings.extend(of_database_tls(settings));
+    warnings.extend_from_slice(&settings.trace_warnings);
     let marks_nulls = settings
         .capture
         .iter()

@@ -16,6 +16,7 @@ mod console;
 mod deploy;
 mod discard;
 mod events;
+mod helm_pods;
 mod help;
 mod history;
 mod init;
