@@ -128,7 +128,7 @@ async fn the_event_that_cuts_the_connection_is_isolated_and_dies() {
     assert!(begun.elapsed() < 5 * SECOND, "the neighbours waited {:?}", begun.elapsed());
     let copies = publisher.inner.view(|view| view.copies());
     assert!(copies <= 30, "{copies} copies of neighbours");
-    settled(&store).await;
+    settle_beside_other_events(&store).await;
     store.view(|view| {
         let dead: Vec<_> = view.dead_letters().iter().map(|dead| (dead.attempts, dead.kind.as_str())).collect();
         assert_eq!(dead, [(3, "unconfirmed"); 3]);

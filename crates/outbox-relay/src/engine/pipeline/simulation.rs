@@ -1,5 +1,8 @@
 //! Runs real pipelines over the in-memory store under seeded fault schedules.
 //!
+//! It asserts that nothing is lost or reordered, that duplicates stay within the documented bound, that outages use no
+//! attempts and that no permit leaks.
+//!
 //! The seed decides the configuration, the order in which commands execute and responses arrive, and every fault. Replay
 //! one with `OUTBOX_SEED=N cargo xtask test --unit simulation`.
 
@@ -7,6 +10,7 @@ use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::rc::Rc;
+use std::sync::Mutex;
 use std::sync::atomic::Ordering::Relaxed;
 use std::task::Poll;
 use std::time::Duration;
@@ -14,16 +18,17 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::FutureExt as _;
 use outbox_core::{
-    Acquisition, Capabilities, ErrorKind, NewEvent, Payload, PublishError, Selection, Store, StoreErrorKind,
+    Acquisition, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, Selection, Store,
+    StoreErrorKind,
 };
-use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
+use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
 
 use super::*;
-use crate::engine::command::{History, KIND_CRASH};
+use crate::engine::command::{History, KIND_CRASH, Published};
 use crate::engine::dispatch::Destination;
 use crate::engine::executor::Executor;
 use crate::telemetry::Reporter;
-use crate::{Ordering, RouteConfig};
+use crate::{OnDead, Ordering, RouteConfig};
 
 const FAULTY_STEPS: usize = 150;
 const MAX_STEPS: usize = 5_000;
@@ -31,11 +36,59 @@ const MAX_STEPS: usize = 5_000;
 /// Written only inside long transactions. Like a real aggregate, it has one writer at a time.
 const LATE_AGGREGATE: usize = 99;
 
+/// Decides what the destination does with each event, and records which failures may use an attempt.
+#[derive(Default)]
+struct Broker {
+    seed: u64,
+    /// During an outage, the destination passes its checks but fails every event. Odd values identify an outage.
+    period: u32,
+    /// For each event, the failures that may use an attempt and the last period in which it was sent.
+    events: BTreeMap<i64, (u32, u32)>,
+}
+
+impl Broker {
+    fn respond(&mut self, event: &Envelope, nth: usize) -> Scripted {
+        let error = |kind| PublishError::new(kind, "injected");
+        let (faults, period) = self.events.entry(event.id).or_default();
+        let is_new_period = std::mem::replace(period, self.period) != self.period;
+        if self.period % 2 == 1 {
+            // An event that also failed before the outage cannot be told from a poison event, once.
+            *faults += u32::from(is_new_period && nth > 1);
+            return match self.period % 4 {
+                1 => Scripted::Fail(error(ErrorKind::Failed).ambiguous()),
+                _ => Scripted::Forget,
+            };
+        }
+        // An event that has failed tends to fail again, which reaches the isolation paths.
+        let odds = if nth == 1 { 60 } else { 18 };
+        let own = match Rng::with_seed(self.seed << 32 | event.id.cast_unsigned() << 16 | nth as u64).u8(..odds) {
+            _ if event.event_type == "poison" => return Scripted::fail(ErrorKind::Rejected),
+            0 => return Scripted::fail(ErrorKind::Unavailable),
+            1 => return Scripted::fail(ErrorKind::Throttled),
+            2 => return Scripted::Fail(error(ErrorKind::Misconfigured).with_topic(&event.aggregate_type)),
+            3 => return Scripted::Fail(error(ErrorKind::Unconfirmed).with_topic(&event.aggregate_type)),
+            4 => Scripted::fail(ErrorKind::Failed),
+            5 => Scripted::Forget,
+            6 => Scripted::DeliverAndForget,
+            7 => Scripted::hold(&Hold::new(), Scripted::Forget),
+            8 => Scripted::Fail(error(ErrorKind::Failed).ambiguous()),
+            9 => Scripted::DeliverAndFail(error(ErrorKind::Unconfirmed).ambiguous()),
+            10 if nth < 4 => Scripted::Panic,
+            _ => return Scripted::Confirm,
+        };
+        *faults += 1;
+        own
+    }
+}
+
 struct World {
     rng: RefCell<Rng>,
     config: RouteConfig,
     store: MemoryStore,
     publisher: Arc<MemoryPublisher>,
+    broker: Arc<Mutex<Broker>>,
+    /// The duplicates that the faults so far allow, by the table in `docs/guarantees.md`.
+    allowed_duplicates: Cell<usize>,
     is_faulty: Cell<bool>,
     /// Prints every command and response.
     is_replay: bool,
@@ -53,7 +106,9 @@ impl World {
             batch_size: rng.usize(1..12),
             queue_events: rng.usize(1..30),
             max_batch_bytes: 1 << rng.u8(10..16),
-            max_attempts: 1_000,
+            max_attempts: [1, 2, 3, 1_000][rng.usize(..4)],
+            on_dead: if rng.u8(..3) == 0 { OnDead::Block } else { OnDead::Continue },
+            publish_timeout: Duration::from_millis(1_500),
             retry_initial: Duration::from_millis(20),
             retry_max: Duration::from_millis(400),
             poll_interval: Duration::from_secs(1),
@@ -64,28 +119,24 @@ impl World {
         let mut capabilities = Capabilities::CAUTIOUS;
         capabilities.keeps_order_in_batch = rng.bool();
         capabilities.pipelines_batches = seed.is_multiple_of(2);
-        let publisher = MemoryPublisher::new().with_capabilities(capabilities).with_script(move |event, attempt| {
-            let on_topic = |kind| Scripted::Fail(PublishError::new(kind, "injected").with_topic(&event.aggregate_type));
-            // An event that has failed tends to fail again, which reaches the isolation paths.
-            let odds = if attempt == 1 { 50 } else { 15 };
-            match Rng::with_seed(seed << 32 | event.id.cast_unsigned() << 16 | attempt as u64).u8(..odds) {
-                _ if event.event_type == "poison" => Scripted::fail(ErrorKind::Rejected),
-                0 => Scripted::fail(ErrorKind::Failed),
-                1 => Scripted::fail(ErrorKind::Unavailable),
-                2 => Scripted::fail(ErrorKind::Throttled),
-                3 | 4 => Scripted::Forget,
-                5 => Scripted::DeliverAndForget,
-                6 => on_topic(ErrorKind::Misconfigured),
-                7 => on_topic(ErrorKind::Unconfirmed),
-                8 if attempt < 4 => std::panic::resume_unwind(Box::new("injected")),
-                _ => Scripted::Confirm,
-            }
+        if !capabilities.keeps_order_in_batch && rng.bool() {
+            capabilities = capabilities.with_max_requests(rng.usize(1..5));
+            capabilities.max_requests_per_topic = rng.bool().then(|| rng.usize(1..3));
+        }
+        let broker = Arc::new(Mutex::new(Broker { seed, ..Broker::default() }));
+        let script = Arc::clone(&broker);
+        let publisher = MemoryPublisher::new().with_capabilities(capabilities).with_script(move |event, nth| {
+            let scripted = script.lock().unwrap().respond(event, nth);
+            // Unlike `panic!`, this prints nothing.
+            if matches!(scripted, Scripted::Panic) { std::panic::resume_unwind(Box::new("injected")) } else { scripted }
         });
         Self {
             rng: rng.into(),
             config,
             store: MemoryStore::new(),
             publisher: Arc::new(publisher),
+            broker,
+            allowed_duplicates: 0.into(),
             is_faulty: true.into(),
             is_replay: std::env::var_os("OUTBOX_SEED").is_some(),
             next_work: Instant::now().into(),
@@ -106,6 +157,18 @@ impl World {
         (!is_delayed).then(|| items.swap_remove(self.below(items.len())))
     }
 
+    fn allow_duplicates(&self, count: usize) {
+        self.allowed_duplicates.update(|allowed| allowed + count);
+    }
+
+    fn check_attempts(&self, command: &Command) {
+        let Command::WriteBack(_, writes) = command else { return };
+        for row in writes.iter().map(|write| &write.row) {
+            let faults = self.broker.lock().unwrap().events.get(&row.id).map_or(0, |(faults, _)| *faults);
+            assert!(row.attempts <= faults, "an outage used an attempt: {row:?}");
+        }
+    }
+
     /// Makes a store call fail, either before or after it has committed.
     fn inject(&self, store: &MemoryStore, command: &Command) {
         let call = match command {
@@ -124,6 +187,17 @@ impl World {
         let refusals = [StoreErrorKind::Unavailable, StoreErrorKind::Failed, StoreErrorKind::HistoryRefused];
         let refusal = refusals.get(self.below(5)).copied();
         store.script(call, refusal.map_or(Fault::FailAfterWork(StoreErrorKind::Unavailable), Fault::Refuse));
+    }
+}
+
+/// The events of a publish call that may have arrived without an acknowledgement.
+fn unconfirmed(response: &Response) -> usize {
+    let is_unconfirmed =
+        |outcome: &&Outcome| outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Unconfirmed);
+    match response {
+        Response::Published(_, _, Published::Outcomes(outcomes)) => outcomes.iter().filter(is_unconfirmed).count(),
+        Response::Published(batch, _, Published::Panicked(_)) => batch.len(),
+        _ => 0,
     }
 }
 
@@ -148,15 +222,22 @@ async fn relay(world: Rc<World>) {
         let dispatch = Dispatch::new(&cx, world.publisher.as_ref(), &mut destination);
         let mut pipeline = Pipeline::new(cx, lease, lane, dispatch);
         let (mut commands, mut responses, mut next_poll) = (Vec::new(), Vec::new(), Instant::now());
-        let mut is_paused = false;
+        let (mut calls, mut is_paused) = (Vec::new(), false);
         let step = |_: &mut std::task::Context<'_>| {
             let now = Instant::now();
             if let Some(command) = world.pick(&mut commands) {
                 if world.fault(15) {
                     world.inject(&store, &command);
                 }
-                responses.push(Arc::clone(&executor).execute(command).now_or_never().expect("no call blocks"));
+                world.check_attempts(&command);
+                calls.push(Box::pin(Arc::clone(&executor).execute(command)));
             }
+            calls.retain_mut(|call| {
+                let Some(response) = call.as_mut().now_or_never() else { return true };
+                world.allow_duplicates(unconfirmed(&response));
+                responses.push(response);
+                false
+            });
             if let Some(mut response) = world.pick(&mut responses) {
                 if let Response::Renewed { paused, result: Ok(_), .. } = &mut response {
                     is_paused = world.fault(20);
@@ -174,10 +255,17 @@ async fn relay(world: Rc<World>) {
                 next_poll = now + Duration::from_millis(if world.is_faulty.get() { 100 } else { 1_000 });
                 pipeline.wake(now);
             }
-            let issued = commands.len();
+            let (issued, locked) = (commands.len(), pipeline.cx.window.locked());
             if let Some(stop) = pipeline.poll(now, &mut commands) {
+                world.allow_duplicates(if stop == Stop::LeaseLost {
+                    config.window
+                } else {
+                    pipeline.cx.window.events()
+                });
                 return Poll::Ready(stop);
             }
+            // A rebalance abandons acknowledged events whose rows are locked.
+            world.allow_duplicates(locked - pipeline.cx.window.locked());
             if world.is_replay {
                 commands[issued..].iter().for_each(|command| println!("{command:?}"));
             }
@@ -199,8 +287,8 @@ async fn relay(world: Rc<World>) {
 /// Producers and other sessions of the database.
 #[derive(Default)]
 struct Workload {
-    /// Whether each event, by ID, is expected to become a dead letter.
-    events: BTreeMap<i64, bool>,
+    /// The aggregate of each event, by ID, and whether the event is expected to fail permanently.
+    events: BTreeMap<i64, (usize, bool)>,
     late: Option<MemoryTransaction>,
     row_lock: Option<MemoryTransaction>,
 }
@@ -210,12 +298,15 @@ impl Workload {
         let event = |aggregate: usize, kind| {
             NewEvent::new(["order", "invoice"][aggregate % 2], aggregate.to_string(), kind, Payload::raw_json("{}"))
         };
-        let (store, aggregate) = (&world.store, world.below(5));
+        let (store, mut aggregate) = (&world.store, world.below(5));
         let (inserted, is_poison) = match world.below(150) {
             0..22 => (store.insert(&event(aggregate, "placed")), false),
             22 => (store.insert(&event(aggregate, "poison")), true),
             23 => (store.insert_defective(&event(aggregate, "placed"), "injected"), true),
-            24..28 => (self.late.get_or_insert_with(|| store.begin()).insert(&event(LATE_AGGREGATE, "placed")), false),
+            24..28 => {
+                aggregate = LATE_AGGREGATE;
+                (self.late.get_or_insert_with(|| store.begin()).insert(&event(aggregate, "placed")), false)
+            }
             28..32 => return self.commit(),
             32 | 33 if self.row_lock.is_none() => {
                 if let Some(id) = world.pick(&mut store.view(|view| view.ids())) {
@@ -225,7 +316,21 @@ impl Workload {
             }
             _ => return,
         };
-        self.events.insert(inserted.id, is_poison);
+        self.events.insert(inserted.id, (aggregate, is_poison));
+    }
+
+    /// Deletes a blocked event, as an operator would, after checking that nothing has passed it.
+    fn skip_blocked(&mut self, world: &World) {
+        let is_blocked = |id: &i64| world.store.view(|view| view.retry(*id).is_some_and(|row| row.blocked));
+        let Some(id) = world.store.view(|view| view.ids()).into_iter().find(is_blocked) else { return };
+        let (aggregate, _) = self.events.remove(&id).unwrap();
+        let delivered = world.publisher.delivered_ids();
+        // A previous owner may have delivered the event and its successors.
+        if world.config.ordering == Ordering::Aggregate && !delivered.contains(&id) {
+            let mut later = self.events.range(id..).filter(|(_, event)| event.0 == aggregate);
+            assert!(!later.any(|(id, _)| delivered.contains(id)), "an event passed blocked event {id}");
+        }
+        world.store.delete_event(id);
     }
 
     fn commit(&mut self) {
@@ -235,15 +340,23 @@ impl Workload {
     fn check(&self, world: &World) {
         let (delivered, dead) =
             (world.publisher.delivered_ids(), world.store.view(|view| view.dead_letters().to_vec()));
-        for (id, is_poison) in &self.events {
+        for (id, (_, is_poison)) in &self.events {
             match dead.iter().find(|dead| dead.envelope.id == *id) {
-                Some(dead) => assert!(*is_poison || dead.kind == KIND_CRASH, "healthy event {id} was dead-lettered"),
+                Some(dead) => {
+                    let is_exhausted = dead.attempts >= world.config.max_attempts;
+                    assert!(
+                        *is_poison || is_exhausted || dead.kind == KIND_CRASH,
+                        "healthy event {id} was dead-lettered"
+                    );
+                }
                 None => assert!(delivered.contains(id), "event {id} was lost"),
             }
         }
         if world.config.ordering == Ordering::Aggregate {
             assert_eq!(world.publisher.view(|view| view.inversions()), [], "events were reordered");
         }
+        let (duplicates, allowed) = (world.publisher.view(|view| view.copies()), world.allowed_duplicates.get());
+        assert!(duplicates <= allowed, "{duplicates} duplicates, but the faults explain only {allowed}");
     }
 }
 
@@ -260,6 +373,14 @@ async fn simulate(seed: u64) -> (Vec<i64>, Duration) {
         } else {
             workload.commit()
         }
+        if world.config.on_dead == OnDead::Block && world.below(10) == 0 {
+            workload.skip_blocked(&world);
+        }
+        let is_failing = world.broker.lock().unwrap().period % 2 == 1;
+        let changes = if is_failing { world.below(30) == 0 } else { world.fault(150) };
+        if changes {
+            world.broker.lock().unwrap().period += 1;
+        }
         if world.fault(500) {
             world.store.restart();
         }
@@ -273,6 +394,7 @@ async fn simulate(seed: u64) -> (Vec<i64>, Duration) {
         for relay in &mut relays {
             if world.fault(150) {
                 *relay = start();
+                world.allow_duplicates(world.config.window);
             } else if world.fault(300) {
                 relay.1 = now + 2 * world.config.lease;
             }
