@@ -4,14 +4,13 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use async_nats::Client;
 use async_trait::async_trait;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use outbox_core::{
-    Capabilities, ConfigError, Envelope, Errors, Outcome, PublishError, PublishReport, Publisher, Receipt,
+    Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -39,8 +38,6 @@ pub struct NatsPublisher {
     /// One permit for each event that may wait for an answer.
     window: Semaphore,
     closed: AtomicBool,
-    /// Why the next check is bad: an event got no answer, and none was acknowledged since.
-    unanswered: Mutex<Option<PublishError>>,
 }
 
 /// How an event's sending ended.
@@ -82,11 +79,7 @@ impl NatsPublisher {
 
     fn new(encoder: Encoder, config: NatsConfig, link: Link) -> Self {
         let window = Semaphore::new(config.max_in_flight);
-        Self { config, encoder, link, window, closed: AtomicBool::new(false), unanswered: Mutex::default() }
-    }
-
-    fn unanswered(&self) -> MutexGuard<'_, Option<PublishError>> {
-        self.unanswered.lock().unwrap_or_else(PoisonError::into_inner)
+        Self { config, encoder, link, window, closed: AtomicBool::new(false) }
     }
 
     /// Names the streams that may receive this publisher's events and would acknowledge them without storing them, because they
@@ -160,9 +153,6 @@ impl NatsPublisher {
             // Only questions are answered so.
             Reply::Question { .. } => Err(self.explain(Fault::TimedOut, &message, session)),
         };
-        if outcome.is_ok() {
-            self.unanswered().take();
-        }
         Ended::Known(outcome)
     }
 
@@ -193,7 +183,7 @@ impl NatsPublisher {
                     error = verdict(Fault::TimedOut, &message, format!("{}{more}", error.report()));
                     error = error.with_topic(message.subject.as_str());
                 }
-                Some(Silence::Unexplained) | None => *self.unanswered() = Some(error.clone()),
+                Some(Silence::Unexplained) | None => {}
             }
             report.set(index, Err(error));
         }
@@ -294,11 +284,7 @@ impl Publisher for NatsPublisher {
         let session = self.link.session(&self.config).await?;
         let topic = self.encoder.topic();
         let subject = topic.is_static().then(|| topic.as_str());
-        let probed = probe::probe(&session, subject, &self.config).await;
-        // The relay charges an event that was sent alone and not answered when the check that follows is good. Here the
-        // connection was well, and JetStream was silent: that is no event's fault.
-        let unanswered = self.unanswered().take();
-        probed.and_then(|()| unanswered.map_or(Ok(()), Err))
+        probe::probe(&session, subject, &self.config).await
     }
 
     async fn close(&self) {
@@ -326,6 +312,8 @@ fn closed() -> PublishError {
 fn verdict(fault: Fault<'_>, message: &Message, detail: String) -> PublishError {
     let verdict = classify(fault);
     let error = PublishError::new(verdict.kind, detail);
+    // `Failed` stands for an unknown error code, which JetStream may return for every event.
+    let error = if verdict.kind == ErrorKind::Failed { error.ambiguous() } else { error };
     if verdict.only_topic { error.with_topic(message.subject.as_str()) } else { error }
 }
 

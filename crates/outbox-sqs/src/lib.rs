@@ -10,7 +10,6 @@ mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
-mod lost_answers;
 mod publisher;
 mod receive;
 mod request;

@@ -21,7 +21,6 @@ use crate::client;
 use crate::config::SqsConfig;
 use crate::cut::cut;
 use crate::encode::{Message, encode};
-use crate::lost_answers::LostAnswers;
 use crate::request::Queue;
 
 /// Publishes to one SQS queue. See the [crate's documentation](crate) for its guarantees.
@@ -30,7 +29,6 @@ pub struct SqsPublisher {
     queue: Queue,
     /// A permit for each request under way.
     slots: Semaphore,
-    lost_answers: LostAnswers,
     closed: AtomicBool,
 }
 
@@ -94,9 +92,7 @@ impl SqsPublisher {
 
     fn new(client: Client, config: SqsConfig) -> Self {
         let queue = Queue::new(client, &config);
-        let (slots, lost_answers, closed) =
-            (Semaphore::new(config.max_in_flight), LostAnswers::default(), AtomicBool::new(false));
-        Self { queue, slots, lost_answers, closed, config }
+        Self { queue, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
     }
 
     /// The longest that a publish takes: waiting for a slot, then for the answer.
@@ -117,9 +113,10 @@ impl SqsPublisher {
             }
         };
         let outcomes = self.queue.send(messages, &self.config).await;
-        self.lost_answers.note(&outcomes);
         drop(slot);
-        outcomes
+        // `Failed` stands for an unknown error code, which SQS may return for every event.
+        let mark = |error: PublishError| if error.kind() == ErrorKind::Failed { error.ambiguous() } else { error };
+        outcomes.into_iter().map(|outcome| outcome.map_err(mark)).collect()
     }
 
     fn is_closed(&self) -> bool {
@@ -172,8 +169,7 @@ impl Publisher for SqsPublisher {
         if self.is_closed() {
             return Err(closed());
         }
-        self.queue.check(&self.config).await?;
-        self.lost_answers.check()
+        self.queue.check(&self.config).await
     }
 
     async fn close(&self) {

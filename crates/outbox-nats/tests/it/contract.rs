@@ -90,6 +90,20 @@ impl PublisherHarness for Proxied {
         Some(connect(self.config.clone().with_topic("{event_type}")))
     }
 
+    /// A core NATS subscriber imitates a stream that returns an unknown error code.
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        let client = self.place.jetstream.client();
+        let mut requests = client.subscribe("failing.>").await.unwrap();
+        client.flush().await.unwrap();
+        tokio::spawn(async move {
+            while let Some(request) = futures_util::StreamExt::next(&mut requests).await {
+                let error = r#"{"error":{"code":400,"err_code":99,"description":"unknown"}}"#;
+                client.publish(request.reply.unwrap(), error.into()).await.unwrap();
+            }
+        });
+        Some(connect(self.config.clone().with_topic("failing.{event_type}")))
+    }
+
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
         Some(connect(self.config.clone().with_topic("nowhere.{event_type}")))
     }

@@ -1,7 +1,6 @@
 //! What the publisher makes of answers, and how it bounds itself.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Payload, PublishError, Publisher};
@@ -84,36 +83,6 @@ async fn a_refused_request_is_called_by_its_code_and_never_sent_again() {
         (Answer::Silence, (Unconfirmed, Unavailable), "did not respond within request_timeout (800ms)"),
     ] {
         check(answer, kind, at_check, told).await;
-    }
-}
-
-/// The relay charges an event that was sent alone and not answered when the check that follows is good.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_queue_that_takes_nothing_is_no_events_fault() {
-    let works = Arc::new(AtomicBool::new(false));
-    let takes = Arc::clone(&works);
-    let stub = Stub::start(move |request| match request.get("Entries") {
-        None => Answer::json(&serde_json::json!({ "Attributes": {} })),
-        Some(_) if takes.load(Ordering::Relaxed) => Answer::json(&Answer::taken(entry_ids(request))),
-        Some(_) => Answer::error(500, "InternalFailure"),
-    })
-    .await;
-    let publisher = SqsPublisher::connect(stub.config()).unwrap();
-    let send = async || publish(&publisher, &events(1)).await.remove(0).map_err(|error| error.kind());
-    for round in 0..3 {
-        // Among others that are taken, one that fails stands out.
-        works.store(true, Ordering::Relaxed);
-        assert!(send().await.is_ok());
-        works.store(false, Ordering::Relaxed);
-        assert_eq!(send().await, Err(ErrorKind::Unconfirmed));
-        publisher.check().await.unwrap();
-        for _ in 0..round {
-            assert_eq!(send().await, Err(ErrorKind::Unconfirmed));
-            let check = publisher.check().await.unwrap_err();
-            assert_eq!(check.kind(), ErrorKind::Unavailable);
-            assert!(check.report().contains("has accepted no event since"), "{}", check.report());
-            publisher.check().await.unwrap(); // so that it is tried again
-        }
     }
 }
 

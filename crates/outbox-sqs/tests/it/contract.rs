@@ -39,7 +39,7 @@ async fn proxied(kind: Kind) -> Option<Proxied> {
     let proxy = FaultProxy::start(authority.trim_end_matches('/')).await.unwrap();
     let queue = Queue::create(&url, kind).await;
     let config = queue.config().with_endpoint_url(proxy.url_for(&url));
-    Some(Proxied { kind, queue, proxy, config, arrived: Mutex::default(), throttling: OnceCell::new() })
+    Some(Proxied { kind, queue, proxy, config, arrived: Mutex::default(), stub: OnceCell::new() })
 }
 
 struct Proxied {
@@ -48,7 +48,7 @@ struct Proxied {
     proxy: FaultProxy,
     config: SqsConfig,
     arrived: Mutex<Vec<Arrived>>,
-    throttling: OnceCell<Stub>,
+    stub: OnceCell<Stub>,
 }
 
 impl Proxied {
@@ -86,9 +86,15 @@ impl PublisherHarness for Proxied {
 
     /// The emulators never throttle, so a stub does.
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
-        Some(connect(
-            self.throttling.get_or_init(|| Stub::start(|_| Answer::error(400, "RequestThrottled"))).await.config(),
-        ))
+        Some(connect(self.stub.get_or_init(|| Stub::start(|_| Answer::error(400, "RequestThrottled"))).await.config()))
+    }
+
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        let answer = |request: &serde_json::Value| match request.get("Entries") {
+            Some(_) => Answer::error(400, "UnknownToTheClient"),
+            None => Answer::json(&serde_json::json!({ "Attributes": {} })),
+        };
+        Some(connect(self.stub.get_or_init(|| Stub::start(answer)).await.config()))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
