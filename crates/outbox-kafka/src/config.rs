@@ -13,6 +13,8 @@ use crate::topic;
 
 /// The standard port on localhost.
 pub const DEFAULT_BROKER: &str = "localhost:9092";
+/// Brokers show it in their logs and can tie quotas to it.
+pub const DEFAULT_CLIENT_ID: &str = "outbox";
 /// One topic for all events of an aggregate: Kafka keeps order within a partition of a topic, not across topics.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}";
 /// Allows a loaded cluster several seconds to acknowledge. With three connect timeouts, it stays below the relay's 30 s
@@ -46,6 +48,20 @@ pub enum Compression {
     Snappy,
     /// Like Snappy, usually a little smaller.
     Lz4,
+    /// Nearly as small as gzip, at much lower CPU cost. Requires the `zstd` feature.
+    Zstd,
+}
+
+/// The hash that maps a record's key to its partition. Changing it moves aggregates to other partitions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Partitioner {
+    /// As in the Java client and Debezium. The default.
+    #[default]
+    Murmur2,
+    /// As in librdkafka and the clients built on it.
+    Crc32,
 }
 
 /// The SASL mechanism. Can be combined with a client certificate.
@@ -79,9 +95,14 @@ pub enum SaslMechanism {
 #[non_exhaustive]
 pub struct KafkaConfig {
     /// Bootstrap servers: 1 to 100 `host:port` pairs, as a list or a comma-separated string. One reachable broker is
-    /// enough to discover the rest. Default [`DEFAULT_BROKER`].
+    /// enough to discover the rest. An entry may start with a listener scheme such as `SASL_SSL://`, which must agree with
+    /// `tls` and `sasl`. Default [`DEFAULT_BROKER`].
     #[serde(deserialize_with = "units::texts")]
     pub brokers: Vec<String>,
+    /// The client ID, 1 to 255 bytes. Default [`DEFAULT_CLIENT_ID`].
+    pub client_id: String,
+    /// `murmur2` or `crc32`. It must match other producers that write the same keys. Default `murmur2`.
+    pub partitioner: Partitioner,
     /// Topic template. Literal text may contain `a-z A-Z 0-9 . _ -`; rendered it has at most 249 bytes. Topics must
     /// exist: the publisher never creates any. Default [`DEFAULT_TOPIC`].
     pub topic: String,
@@ -98,7 +119,7 @@ pub struct KafkaConfig {
     /// the topic's `max.message.bytes` (the broker's `message.max.bytes`). Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
-    /// How batches are compressed: `none`, `gzip`, `snappy` or `lz4`. Default `none`.
+    /// How batches are compressed: `none`, `gzip`, `snappy`, `lz4` or `zstd`. Default `none`.
     pub compression: Compression,
     /// Whether to use TLS. The certificate and hostname are always verified. Default `false`.
     pub tls: bool,
@@ -147,6 +168,8 @@ impl Default for KafkaConfig {
     fn default() -> Self {
         Self {
             brokers: vec![DEFAULT_BROKER.to_owned()],
+            client_id: DEFAULT_CLIENT_ID.to_owned(),
+            partitioner: Partitioner::default(),
             topic: DEFAULT_TOPIC.to_owned(),
             confirm_timeout: DEFAULT_CONFIRM_TIMEOUT,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
@@ -202,6 +225,20 @@ impl KafkaConfig {
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
+        self
+    }
+
+    /// Sets the client ID.
+    #[must_use]
+    pub fn with_client_id(mut self, client_id: impl Into<String>) -> Self {
+        self.client_id = client_id.into();
+        self
+    }
+
+    /// Sets the partitioner.
+    #[must_use]
+    pub const fn with_partitioner(mut self, partitioner: Partitioner) -> Self {
+        self.partitioner = partitioner;
         self
     }
 
@@ -378,6 +415,8 @@ impl KafkaConfig {
             "max_message_bytes",
             format!("must be 2KiB to 256MiB, got {} bytes", self.max_message_bytes),
         );
+        let has_codec = self.compression != Compression::Zstd || cfg!(feature = "zstd");
+        need(has_codec, "compression", "`zstd` requires the `zstd` feature of outbox-kafka".to_owned());
         let is_converted = self.value_converter != Converter::String;
         for (field, is_set) in [("value_converter", is_converted), ("id_header", self.id_header.is_some())] {
             need(!is_set || self.format == Format::Debezium, field, "requires the `debezium` format".to_owned());
@@ -403,8 +442,18 @@ impl KafkaConfig {
         let count = self.brokers.len();
         need((1..=MAX_BROKERS).contains(&count), "brokers", format!("must be 1 to {MAX_BROKERS} brokers, got {count}"));
         for (at, broker) in self.brokers.iter().enumerate() {
-            need(is_host_and_port(broker), "brokers", format!("entry {} must look like host:port", at + 1));
+            let (scheme, address) = split_scheme(broker);
+            need(is_host_and_port(address), "brokers", format!("entry {} must look like host:port", at + 1));
+            if let Some((name, tls, sasl)) = scheme {
+                let problem =
+                    |setting: &str| format!("entry {} starts with {name}://, which requires {setting}", at + 1);
+                need(tls == self.tls, "brokers", problem(if tls { "`tls = true`" } else { "`tls = false`" }));
+                let setting = if sasl { "a `sasl` mechanism" } else { "`sasl = \"none\"`" };
+                need(sasl == (self.sasl != SaslMechanism::None), "brokers", problem(setting));
+            }
         }
+        let is_valid = (1..=255).contains(&self.client_id.len()) && !self.client_id.contains(char::is_control);
+        need(is_valid, "client_id", "must be 1 to 255 bytes without control characters".to_owned());
         for (field, file) in [("ca_file", &self.ca_file), ("cert_file", &self.cert_file), ("key_file", &self.key_file)]
         {
             need(file.is_none() || self.tls, field, "needs `tls = true`".to_owned());
@@ -416,6 +465,20 @@ impl KafkaConfig {
         errors.extend(check_sasl(self));
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
+}
+
+/// A listener scheme, and whether it uses TLS and SASL.
+type Scheme = (&'static str, bool, bool);
+
+const SCHEMES: [Scheme; 4] =
+    [("PLAINTEXT", false, false), ("SSL", true, false), ("SASL_PLAINTEXT", false, true), ("SASL_SSL", true, true)];
+
+/// Splits a known scheme off a bootstrap server.
+pub(crate) fn split_scheme(broker: &str) -> (Option<Scheme>, &str) {
+    let split = broker.split_once("://").and_then(|(name, address)| {
+        Some((SCHEMES.into_iter().find(|scheme| scheme.0.eq_ignore_ascii_case(name))?, address))
+    });
+    split.map_or((None, broker), |(scheme, address)| (Some(scheme), address))
 }
 
 fn is_host_and_port(broker: &str) -> bool {

@@ -6,14 +6,16 @@ mod converter;
 mod encode;
 mod error;
 mod link;
+mod pacer;
+mod producers;
 mod publisher;
 mod receive;
 mod topic;
 mod transmit;
 
 pub use config::{
-    Compression, DEFAULT_BROKER, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_MESSAGE_BYTES,
-    DEFAULT_TOPIC, KafkaConfig, SaslMechanism,
+    Compression, DEFAULT_BROKER, DEFAULT_CLIENT_ID, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT,
+    DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_TOPIC, KafkaConfig, Partitioner, SaslMechanism,
 };
 pub use converter::Converter;
 pub use outbox_core::{ConfigError, Errors};

@@ -6,37 +6,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use krafka::admin::{AdminClient, DescribeClusterOptions, DescribeTopicsOptions};
+use krafka::admin::{AdminClient, DescribeClusterOptions, DescribeTopicsOptions, ListTopicsOptions, TopicDescription};
 use krafka::auth::AuthConfig;
 use krafka::error::ErrorCode;
-use krafka::producer::{Acks, Producer, ProducerBuilder};
-use krafka::{CloseOptions, Kafka, KrafkaError};
+use krafka::producer::Producer;
+use krafka::{Kafka, KrafkaError};
 use outbox_core::{ErrorKind, PublishError};
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 use crate::auth::security;
-use crate::config::{Compression, KafkaConfig};
+use crate::config::{KafkaConfig, split_scheme};
 use crate::error::{Stage, classify, with_remedy};
+use crate::pacer::Pacer;
+use crate::producers::{Lane, Producers};
 
-/// What brokers show in their logs and tie quotas to.
-const CLIENT_ID: &str = "outbox";
-/// How long a batch waits for more events when its partition has nothing in flight: Kafka's own default since 4.0
-/// (KIP-1030). A call's events then share a request instead of the first one travelling alone.
-const LINGER: Duration = Duration::from_millis(5);
-/// Events of one partition that travel together, in bytes. Larger batches gain little and lose more when one event
-/// spoils them.
-const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// What may wait in the client or be in flight, in bytes; two of the largest messages if that is more. Beyond it events
-/// are throttled.
-const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 /// How often certificates and authorities are read again. A broker's refusal of an old one looks like a lost connection, so
 /// the session would never end by it.
 const TLS_RELOAD: Duration = Duration::from_secs(60);
-/// Of a request, beyond the messages in it.
-const REQUEST_OVERHEAD_BYTES: usize = 64 * 1024;
+/// A topic's partition count is read again at this age, so that no record is partitioned by one older than 5 s.
+const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
 /// Topics known to exist, remembered so that a batch costs no question. Beyond it all are asked for again.
 const MAX_KNOWN_TOPICS: usize = 10_000;
+
+const NO_CONNECTION: &str = "no connection to kafka";
 
 /// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
 const PROBE_TOPIC: &str = "outbox-health-check";
@@ -45,10 +38,10 @@ const PROBE_TOPIC: &str = "outbox-health-check";
 pub(crate) struct Session {
     kafka: Kafka,
     admin: AdminClient,
-    producer: Producer,
-    /// Puts each event into a batch of its own. Made when a broker first refuses a batch for one of its events.
-    alone: OnceCell<Producer>,
-    known: StdMutex<HashSet<String>>,
+    producers: Producers,
+    pub(crate) pacer: Pacer,
+    /// When each usable topic was last described.
+    known: StdMutex<HashMap<String, Instant>>,
     /// Something went unanswered: a sign of life is needed before the next events are queued. Otherwise they would
     /// wait in the client for a broker that is away, and nobody could tell whether they were sent.
     doubtful: AtomicBool,
@@ -57,78 +50,105 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    async fn begin(kafka: Kafka, config: &KafkaConfig) -> krafka::Result<Self> {
-        let producer = common(&kafka, config)
-            .linger(LINGER)
-            .delivery_timeout(config.confirm_timeout + LINGER)
-            .batch_size(MAX_BATCH_BYTES.min(config.max_message_bytes))
-            .build()
-            .await?;
+    async fn begin(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
+        let producers = Producers::new(kafka.clone());
+        // The producer ID is the first request to an advertised address.
+        if let Err(error) = bounded(producers.get(Lane::Batched, config), limit, NO_CONNECTION).await {
+            return Err(with_advertised(error, &kafka).await);
+        }
         Ok(Self {
             admin: kafka.admin(),
             kafka,
-            producer,
-            alone: OnceCell::new(),
+            producers,
+            pacer: Pacer::new(),
             known: StdMutex::default(),
             doubtful: AtomicBool::new(false),
             spent: AtomicBool::new(false),
         })
     }
 
-    pub(crate) fn producer(&self) -> &Producer {
-        &self.producer
+    pub(crate) async fn producer(&self, lane: Lane, config: &KafkaConfig) -> Result<&Producer, PublishError> {
+        match self.producers.existing(lane) {
+            Some(producer) => Ok(producer),
+            None => bounded(self.producers.get(lane, config), config.connect_timeout, "cannot create a producer").await,
+        }
     }
 
-    /// A producer whose batches hold one event each.
-    pub(crate) async fn alone(&self, config: &KafkaConfig) -> Result<&Producer, PublishError> {
-        let make = || async {
-            let builder = common(&self.kafka, config).linger(Duration::ZERO).batch_size(1);
-            let built = builder.delivery_timeout(config.confirm_timeout).build();
-            bounded(built, config.connect_timeout, "cannot create a producer for individual events").await
-        };
-        self.alone.get_or_try_init(make).await
+    /// Whether a broker has delayed this client recently because of a quota.
+    pub(crate) fn is_throttled(&self) -> bool {
+        self.pacer.observe(self.kafka.metrics().connections.throttle_delays)
     }
 
-    /// Asks for topics that are not known yet, and returns what is wrong with which.
+    /// Describes the topics that are new or were described too long ago, and returns the errors of unusable ones.
     pub(crate) async fn find<'t>(
         &self,
         topics: impl IntoIterator<Item = &'t str>,
         config: &KafkaConfig,
     ) -> HashMap<String, PublishError> {
-        let unknown: HashSet<&str> = {
+        let asked = Instant::now();
+        let stale: HashSet<&str> = {
             let known = self.known();
-            topics.into_iter().filter(|topic| !known.contains(*topic)).collect()
+            topics.into_iter().filter(|topic| known.get(*topic).is_none_or(|at| asked - *at >= MAX_TOPIC_AGE)).collect()
         };
-        if unknown.is_empty() {
+        if stale.is_empty() {
             return HashMap::new();
         }
-        match self.ask(&unknown, config).await {
-            Ok(found) => {
-                let sorted = found.into_iter().filter_map(|(topic, found)| match found {
-                    Ok(()) => {
-                        self.remember(topic);
-                        None
-                    }
-                    Err(error) => Some((topic, error)),
-                });
-                sorted.collect()
+        let found = match self.ask(&stale, config).await {
+            Ok(found) => found,
+            Err(error) => return stale.into_iter().map(|topic| (topic.to_owned(), error.clone())).collect(),
+        };
+        let mut unusable = HashMap::new();
+        for (topic, partitions) in found {
+            let adopted = async { self.adopt_partitions(&topic, partitions?, config).await };
+            match adopted.await {
+                Ok(()) => self.remember(topic, asked),
+                Err(error) => drop(unusable.insert(topic, error)),
             }
-            Err(error) => unknown.into_iter().map(|topic| (topic.to_owned(), error.clone())).collect(),
+        }
+        unusable
+    }
+
+    /// Makes the client partition by the topic's current count. On its own, it never refreshes a cached count.
+    async fn adopt_partitions(&self, topic: &str, count: usize, config: &KafkaConfig) -> Result<(), PublishError> {
+        let producer = self.producer(Lane::Batched, config).await?;
+        let refreshed = async {
+            let cached = producer.partitions_for(topic).await?.len();
+            if cached == count {
+                return Ok(count);
+            }
+            // This is the only public call that forces a refresh without reading from a partition.
+            self.admin.list_topics(ListTopicsOptions::default().timeout(config.connect_timeout)).await?;
+            tracing::warn!(
+                topic,
+                from = cached,
+                to = count,
+                "the partition count changed; aggregates move to other partitions"
+            );
+            Ok(producer.partitions_for(topic).await?.len())
+        };
+        match timeout(config.connect_timeout, refreshed).await {
+            Ok(Ok(cached)) if cached == count => Ok(()),
+            Ok(Ok(_)) => {
+                let detail = format!("brokers disagree about the partition count of topic `{topic}`; nothing was sent");
+                Err(PublishError::new(ErrorKind::Throttled, detail).with_topic(topic))
+            }
+            Ok(Err(error)) => Err(self.not_usable(topic, error)),
+            Err(_) => Err(unavailable(format!("cannot fetch topic metadata within {:?}", config.connect_timeout))),
         }
     }
 
-    /// Asks the cluster for topics, whatever is known: what is wrong with each, or with the question.
+    /// Returns the partition count of each topic, bypassing the cache.
     async fn ask(
         &self,
         topics: &HashSet<&str>,
         config: &KafkaConfig,
-    ) -> Result<Vec<(String, Result<(), PublishError>)>, PublishError> {
+    ) -> Result<Vec<(String, Result<usize, PublishError>)>, PublishError> {
         let options = DescribeTopicsOptions::default().timeout(config.connect_timeout);
         let asked = self.admin.describe_topics(topics, options);
         let found = bounded(asked, config.connect_timeout, "cannot fetch topic metadata").await;
         let found = found.inspect_err(|_| self.doubt())?;
-        let judged = |(topic, found): (String, krafka::Result<_>)| {
-            let found = found.map(drop).map_err(|error| self.not_usable(&topic, error));
+        let judged = |(topic, found): (String, krafka::Result<TopicDescription>)| {
+            let found = found.map(|topic| topic.partitions.len()).map_err(|error| self.not_usable(&topic, error));
             (topic, found)
         };
         Ok(found.into_iter().map(judged).collect())
@@ -151,7 +171,7 @@ impl Session {
         let answer = match topic {
             Some(topic) => {
                 let found = self.ask(&HashSet::from([topic]), config).await;
-                found.and_then(|found| found.into_iter().try_for_each(|(_, found)| found))
+                found.and_then(|found| found.into_iter().try_for_each(|(_, found)| found.map(drop)))
             }
             None => {
                 let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
@@ -208,26 +228,20 @@ impl Session {
         self.known().remove(topic);
     }
 
-    fn remember(&self, topic: String) {
+    fn remember(&self, topic: String, described: Instant) {
         let mut known = self.known();
         if known.len() >= MAX_KNOWN_TOPICS {
             known.clear();
         }
-        known.insert(topic);
+        known.insert(topic, described);
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, HashSet<String>> {
+    fn known(&self) -> std::sync::MutexGuard<'_, HashMap<String, Instant>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn close(&self, limit: Duration) {
-        let producers = [Some(&self.producer), self.alone.get()];
-        let closing = producers.into_iter().flatten().map(|producer| async move {
-            if let Err(error) = producer.close_with(CloseOptions::new().timeout(limit)).await {
-                tracing::warn!(%error, "closed a kafka producer with events still in flight");
-            }
-        });
-        futures_util::future::join_all(closing).await;
+        self.producers.close(limit).await;
     }
 }
 
@@ -237,22 +251,23 @@ impl fmt::Debug for Session {
     }
 }
 
-fn common(kafka: &Kafka, config: &KafkaConfig) -> ProducerBuilder {
-    let compression = match config.compression {
-        Compression::None => krafka::Compression::None,
-        Compression::Gzip => krafka::Compression::Gzip,
-        Compression::Snappy => krafka::Compression::Snappy,
-        Compression::Lz4 => krafka::Compression::Lz4,
-    };
-    kafka
-        .producer()
-        .acks(Acks::All)
-        .idempotent(true)
-        .compression(compression)
-        .max_request_size(2 * config.max_message_bytes + REQUEST_OVERHEAD_BYTES)
-        .buffer_memory(MIN_BUFFER_BYTES.max(2 * config.max_message_bytes + REQUEST_OVERHEAD_BYTES))
-        .max_block(config.connect_timeout)
-        .metrics_push(false)
+/// The bootstrap server has responded, so a connection failure concerns the addresses that it advertises.
+async fn with_advertised(error: PublishError, kafka: &Kafka) -> PublishError {
+    if error.kind() != ErrorKind::Unavailable {
+        return error;
+    }
+    // Only a consumer exposes the cached broker list. Neither call sends a request.
+    let Ok(consumer) = kafka.consumer_without_group().metrics_push(false).build().await else { return error };
+    let brokers = consumer.fetch_metadata(None).await.map(|metadata| metadata.brokers).unwrap_or_default();
+    if let Err(error) = consumer.close().await {
+        tracing::debug!(%error, "failed to close the metadata consumer");
+    }
+    let addresses: Vec<&str> = brokers.iter().map(|broker| broker.address()).collect();
+    unavailable(format!(
+        "{}; the bootstrap server responded and advertises {}; check that the relay can reach `advertised.listeners`",
+        error.report(),
+        addresses.join(", ")
+    ))
 }
 
 /// Bounds a question to the cluster.
@@ -313,11 +328,7 @@ impl Link {
         {
             return Err(error.clone());
         }
-        let limit = config.connect_timeout * 2;
-        match bounded(self.open(config), limit, "no connection to kafka")
-            .await
-            .map_err(|error| explained(error, config))
-        {
+        match self.open(config).await {
             Ok(session) => {
                 let session = Arc::new(session);
                 state.session = Some(Arc::clone(&session));
@@ -332,21 +343,28 @@ impl Link {
         }
     }
 
-    async fn open(&self, config: &KafkaConfig) -> krafka::Result<Session> {
-        let kafka = match &self.client {
-            Some(client) => client.clone(),
-            None => {
-                Kafka::builder(config.brokers.join(","))
-                    .client_id(CLIENT_ID)
-                    .security(security(config, self.msk_iam.as_ref())?)
-                    .connect_timeout(config.connect_timeout)
-                    .request_timeout(config.confirm_timeout)
-                    .tls_reload_interval(config.tls.then_some(TLS_RELOAD))
-                    .connect()
-                    .await?
-            }
-        };
-        Session::begin(kafka, config).await
+    async fn open(&self, config: &KafkaConfig) -> Result<Session, PublishError> {
+        let (limit, started) = (config.connect_timeout * 2, Instant::now());
+        let kafka =
+            bounded(self.client(config), limit, NO_CONNECTION).await.map_err(|error| explained(error, config))?;
+        let left = limit.saturating_sub(started.elapsed());
+        // Ends before the relay's probe timeout, which equals `limit` by default and would hide the cause.
+        Session::begin(kafka, config, left.min(limit * 3 / 4)).await
+    }
+
+    async fn client(&self, config: &KafkaConfig) -> krafka::Result<Kafka> {
+        if let Some(client) = &self.client {
+            return Ok(client.clone());
+        }
+        let brokers: Vec<&str> = config.brokers.iter().map(|broker| split_scheme(broker).1).collect();
+        Kafka::builder(brokers.join(","))
+            .client_id(&config.client_id)
+            .security(security(config, self.msk_iam.as_ref())?)
+            .connect_timeout(config.connect_timeout)
+            .request_timeout(config.confirm_timeout)
+            .tls_reload_interval(config.tls.then_some(TLS_RELOAD))
+            .connect()
+            .await
     }
 
     /// Ends the session for good.

@@ -76,7 +76,7 @@ impl KafkaPublisher {
 
     /// Uses an existing client with its own TLS, credentials or proxy.
     ///
-    /// Ignores `brokers`, `tls` and its files, and `sasl` and its credentials. The client's `request_timeout` must be
+    /// Ignores `brokers`, `client_id`, `tls` and its files, and `sasl` and its credentials. The client's `request_timeout` must be
     /// at most `confirm_timeout`; otherwise every event is `Misconfigured`. [`Publisher::close`] closes this
     /// publisher's producers and leaves the client open.
     ///

@@ -1,18 +1,20 @@
-//! One call's events on their way: find their topics, queue them, wait for the answers, and once more alone for those
-//! that a broker refused together.
+//! Sends the records of one call in waves that the pacer admits, and resends rejected batches one record at a time.
 
 use std::collections::{HashMap, HashSet};
 use std::error::Error as _;
 use std::sync::Arc;
 
-use krafka::producer::{DeliveryHandle, Producer};
+use futures_util::FutureExt as _;
+use krafka::producer::DeliveryHandle;
 use krafka::{KrafkaError, Record};
 use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::KafkaConfig;
+use crate::encode::batch_bytes;
 use crate::error::{Stage, Verdict, classify, with_remedy};
 use crate::link::Session;
+use crate::producers::Lane;
 
 /// One outcome for each record, in order. Everything has an end before `deadline`, which also bounds each wait.
 pub(crate) async fn transmit(
@@ -29,24 +31,37 @@ pub(crate) async fn transmit(
     {
         return all(&error);
     }
-    let topics: HashSet<&str> = records.iter().map(|record| record.topic.as_str()).collect();
-    let mut unusable = session.find(topics, config).await;
     let call = Call { session, deadline, config };
-    let queued = call.queue(session.producer(), &records, &mut unusable).await;
-    let mut outcomes = Vec::with_capacity(records.len());
-    let mut suspects = Vec::new();
-    for (index, (waiting, record)) in queued.into_iter().zip(&records).enumerate() {
-        let (outcome, send_alone) = call.answer(waiting, record, Stage::Queued).await;
-        if send_alone {
-            suspects.push(index);
-        }
-        outcomes.push(outcome);
-    }
-    if !suspects.is_empty() {
-        call.send_alone(&records, suspects, &mut outcomes).await;
+    let sizes: Vec<usize> = records.iter().map(batch_bytes).collect();
+    // A wave needs its whole `confirm_timeout`, and then time to diagnose missing acknowledgements.
+    let start_by = deadline - config.confirm_timeout - config.connect_timeout;
+    let (mut outcomes, mut unusable) = (Vec::with_capacity(records.len()), HashMap::new());
+    while outcomes.len() < records.len() {
+        let first = outcomes.len();
+        let reserved = match first > 0 && Instant::now() >= start_by {
+            true => None,
+            false => session.pacer.reserve(&sizes[first..], start_by, || session.is_throttled()).await,
+        };
+        let Some(reservation) = reserved else {
+            outcomes.resize(records.len(), Err(not_sent(session.is_throttled())));
+            break;
+        };
+        let range = first..first + reservation.records;
+        let wave = call.send_wave(&records[range.clone()], &sizes[range.clone()], &mut unusable).await;
+        let acknowledged = wave.iter().zip(&sizes[range]).filter(|(outcome, _)| outcome.is_ok());
+        session.pacer.acknowledged(acknowledged.map(|(_, bytes)| bytes).sum());
+        outcomes.extend(wave);
     }
     call.explain_silence(&records, &mut outcomes).await;
     outcomes
+}
+
+fn not_sent(is_throttled: bool) -> PublishError {
+    let cause = match is_throttled {
+        true => "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)",
+        false => "earlier records took too long",
+    };
+    PublishError::new(ErrorKind::Throttled, format!("{cause}; nothing was sent"))
 }
 
 struct Call<'a> {
@@ -56,27 +71,48 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Queues records in their order. One that is not queued is never sent.
+    /// `unusable` holds the topics that have failed in this call.
+    async fn send_wave(
+        &self,
+        records: &[Record],
+        sizes: &[usize],
+        unusable: &mut HashMap<String, PublishError>,
+    ) -> Vec<Outcome> {
+        let topics: HashSet<&str> = records.iter().map(|record| record.topic.as_str()).collect();
+        let usable: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
+        unusable.extend(self.session.find(usable, self.config).await);
+        let lanes: Vec<Lane> = sizes.iter().map(|bytes| Lane::Batched.for_size(*bytes)).collect();
+        let queued = self.queue(records.iter().zip(lanes.iter().copied()), unusable).await;
+        let (mut outcomes, mut suspects) = (Vec::with_capacity(records.len()), Vec::new());
+        for (index, ((waiting, record), lane)) in queued.into_iter().zip(records).zip(lanes).enumerate() {
+            let stage = if lane == Lane::Batched { Stage::Queued } else { Stage::QueuedAlone };
+            let (outcome, send_alone) = self.answer(waiting, record, stage).await;
+            if send_alone {
+                suspects.push(index);
+            }
+            outcomes.push(outcome);
+        }
+        if !suspects.is_empty() {
+            self.send_alone(records, suspects, &mut outcomes).await;
+        }
+        outcomes
+    }
+
+    /// Queues records in order and starts sending them. A record that is not queued is never sent.
     async fn queue(
         &self,
-        producer: &Producer,
-        records: &[Record],
+        records: impl Iterator<Item = (&Record, Lane)>,
         unusable: &mut HashMap<String, PublishError>,
     ) -> Vec<Result<DeliveryHandle, PublishError>> {
-        let mut queued = Vec::with_capacity(records.len());
+        let mut queued = Vec::with_capacity(records.size_hint().0);
         let mut stopped: Option<PublishError> = None;
-        for record in records {
+        for (record, lane) in records {
             let refused = stopped.as_ref().or_else(|| unusable.get(&record.topic));
             if let Some(error) = refused {
                 queued.push(Err(error.clone()));
                 continue;
             }
-            let outcome = match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
-                Ok(outcome) => outcome.map_err(|error| self.not_queued(&error, record)),
-                Err(_) => {
-                    Err(PublishError::new(ErrorKind::Throttled, "timed out waiting for space in the producer buffer"))
-                }
-            };
+            let outcome = self.enqueue(record, lane).await;
             if let Err(error) = &outcome {
                 match error.kind() {
                     ErrorKind::Rejected => {}
@@ -89,7 +125,21 @@ impl Call<'_> {
             }
             queued.push(outcome);
         }
+        if let Ok(producer) = self.session.producer(Lane::Batched, self.config).await {
+            // The first poll seals the open batches. Waiting would include the records of other calls.
+            let _ = producer.flush().now_or_never();
+        }
         queued
+    }
+
+    async fn enqueue(&self, record: &Record, lane: Lane) -> Result<DeliveryHandle, PublishError> {
+        let producer = self.session.producer(lane, self.config).await?;
+        match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
+            Ok(outcome) => outcome.map_err(|error| self.not_queued(&error, record)),
+            Err(_) => {
+                Err(PublishError::new(ErrorKind::Throttled, "timed out waiting for space in the producer buffer"))
+            }
+        }
     }
 
     /// The outcome of a record, and whether it has to be sent alone to know more.
@@ -119,17 +169,9 @@ impl Call<'_> {
 
     /// Sends each suspect in a batch of its own, so that the broker's refusal can be tied to the event.
     async fn send_alone(&self, records: &[Record], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
-        // On failure the outcomes stay as they are: unconfirmed, to be sent again by the relay.
-        let producer = match self.session.alone(self.config).await {
-            Ok(producer) => producer,
-            Err(error) => {
-                tracing::debug!(%error, "events of a rejected batch could not be resent individually");
-                return;
-            }
-        };
-        let alone: Vec<Record> = suspects.iter().map(|index| records[*index].clone()).collect();
-        let queued = self.queue(producer, &alone, &mut HashMap::new()).await;
-        for ((index, waiting), record) in suspects.into_iter().zip(queued).zip(&alone) {
+        let alone: Vec<(&Record, Lane)> = suspects.iter().map(|index| (&records[*index], Lane::Single)).collect();
+        let queued = self.queue(alone.iter().copied(), &mut HashMap::new()).await;
+        for ((index, waiting), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
             // One that did not even get into the buffer keeps its outcome: it was sent once already.
             if waiting.is_ok() {
                 outcomes[index] = self.answer(waiting, record, Stage::QueuedAlone).await.0;
@@ -173,7 +215,7 @@ impl Call<'_> {
                 format!("topic `{topic}` rejected the event")
             }
             ErrorKind::Rejected => {
-                format!("rejected a record of {} bytes for topic `{topic}`", crate::encode::batch_bytes(record))
+                format!("rejected a record of {} bytes for topic `{topic}`", batch_bytes(record))
             }
             ErrorKind::Throttled => format!("topic `{topic}` is throttled"),
             ErrorKind::Unconfirmed => format!("sent to topic `{topic}`, but not acknowledged"),
@@ -181,6 +223,8 @@ impl Call<'_> {
             _ => format!("topic `{topic}` did not accept the event"),
         };
         let publish_error = PublishError::new(verdict.kind, detail).with_source(with_remedy(error));
+        // An unknown error code may be the broker's answer to every record.
+        let publish_error = if verdict.kind == ErrorKind::Failed { publish_error.ambiguous() } else { publish_error };
         if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 }

@@ -95,3 +95,20 @@ fn it_reads_units_and_lists_and_refuses_unknown_keys() {
         assert!(error.contains(problem), "{error}");
     }
 }
+
+#[test]
+fn listener_scheme_must_agree_with_tls_and_sasl() {
+    let problems = |config: KafkaConfig| -> Vec<String> {
+        config.check_connecting().err().unwrap_or_default().iter().map(ToString::to_string).collect()
+    };
+    let secured = |brokers| KafkaConfig::new(brokers).with_tls().with_sasl(SaslMechanism::Plain, "user", "secret");
+    assert_eq!(problems(secured("SASL_SSL://a:1,sasl_ssl://b:2,c:3")), [""; 0]);
+    assert_eq!(
+        problems(KafkaConfig::new("SASL_SSL://a:1")),
+        [
+            "brokers: entry 1 starts with SASL_SSL://, which requires `tls = true`",
+            "brokers: entry 1 starts with SASL_SSL://, which requires a `sasl` mechanism"
+        ]
+    );
+    assert_eq!(problems(secured("PLAINTEXT://a:1")).len(), 2);
+}

@@ -28,7 +28,8 @@ fn sized_events(count: i64, bytes: usize) -> Vec<Envelope> {
 async fn java_client_reads_every_compression_codec() {
     let Some(address) = address() else { return };
     let mut topic = limited_topic(&address);
-    for codec in [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4] {
+    let zstd = cfg!(feature = "zstd").then_some(Compression::Zstd);
+    for codec in [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4].into_iter().chain(zstd) {
         let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name).with_compression(codec));
         let mut batch = events(20);
         batch[0].aggregate_id = "ключ".to_owned();
@@ -71,4 +72,17 @@ async fn largest_default_payload_fits_the_default_broker_limit() {
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     topic.deliver("largest payload", &publisher, sized_events(3, (1 << 20) - 1024)).await;
     topic.verify();
+}
+
+/// Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_stay_under_one_megabyte() {
+    let Some(proxied) = crate::contract::proxied(Compression::None).await else { return };
+    let publisher = connect(proxied.config.clone());
+    // The window grows with the acknowledged bytes, until it holds more than one request.
+    for bytes in [450_000, 450_000, 990_000] {
+        let outcomes = publish(&publisher, &sized_events(20, bytes)).await;
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    }
+    assert!(proxied.gateway.largest_request() < 1_000_000, "{}", proxied.gateway.largest_request());
 }

@@ -42,14 +42,14 @@ pub(crate) async fn proxied(compression: Compression) -> Option<Proxied> {
     proxy.set_upstream(&gateway.address);
     let topic = Topic::created(&broker).await;
     let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
-    Some(Proxied { topic, proxy, config, _gateway: gateway, fake: OnceCell::new() })
+    Some(Proxied { topic, proxy, config, gateway, fake: OnceCell::new() })
 }
 
 pub(crate) struct Proxied {
     pub(crate) topic: Topic,
     pub(crate) proxy: FaultProxy,
     pub(crate) config: KafkaConfig,
-    pub(crate) _gateway: Gateway,
+    pub(crate) gateway: Gateway,
     pub(crate) fake: OnceCell<FakeBroker>,
 }
 
@@ -67,6 +67,14 @@ impl PublisherHarness for Proxied {
 
     async fn publisher(&self) -> Arc<dyn Publisher> {
         Arc::new(connect(self.config.clone()))
+    }
+
+    /// Uses the client library's fake broker, because no real one returns an unexplained error on demand.
+    async fn failing(&self) -> Option<Arc<dyn Publisher>> {
+        let broker = self.fake.get_or_init(|| async { FakeBroker::start().await.unwrap() }).await;
+        assert!(broker.create_topic("failing", 1));
+        broker.on(ApiKey::Produce, |_| Control::Error(ErrorCode::InvalidRequest));
+        Some(Arc::new(connect(KafkaConfig::new(broker.bootstrap_servers()).with_topic("failing"))))
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {

@@ -5,6 +5,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{ReadHalf, WriteHalf};
@@ -14,6 +15,7 @@ use tokio::task::JoinHandle;
 /// A TCP forwarder to one broker. It stops accepting connections when dropped.
 pub(crate) struct Gateway {
     pub(crate) address: String,
+    rewriter: Arc<Rewriter>,
     accepting: JoinHandle<()>,
 }
 
@@ -22,15 +24,25 @@ impl Gateway {
     pub(crate) async fn start(broker: &str, advertised: &str) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let rewriter =
-            Arc::new(Rewriter { broker: broker.to_owned(), from: endpoint(broker), to: endpoint(advertised) });
+        let rewriter = Arc::new(Rewriter {
+            broker: broker.to_owned(),
+            from: endpoint(broker),
+            to: endpoint(advertised),
+            largest_request: AtomicU32::new(0),
+        });
+        let shared = Arc::clone(&rewriter);
         let accepting = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                let rewriter = Arc::clone(&rewriter);
+                let rewriter = Arc::clone(&shared);
                 tokio::spawn(async move { rewriter.serve(client).await });
             }
         });
-        Self { address, accepting }
+        Self { address, rewriter, accepting }
+    }
+
+    /// The size of the largest request so far, in bytes.
+    pub(crate) fn largest_request(&self) -> u32 {
+        self.rewriter.largest_request.load(Ordering::Relaxed)
     }
 }
 
@@ -44,6 +56,7 @@ struct Rewriter {
     broker: String,
     from: Vec<u8>,
     to: Vec<u8>,
+    largest_request: AtomicU32,
 }
 
 impl Rewriter {
@@ -54,7 +67,12 @@ impl Rewriter {
         let (mut from_client, to_client) = client.split();
         let (from_broker, mut to_broker) = broker.split();
         let requests = async {
-            tokio::io::copy(&mut from_client, &mut to_broker).await?;
+            while let Ok(length) = from_client.read_u32().await {
+                self.largest_request.fetch_max(length, Ordering::Relaxed);
+                let mut frame = length.to_be_bytes().to_vec();
+                (&mut from_client).take(length.into()).read_to_end(&mut frame).await?;
+                to_broker.write_all(&frame).await?;
+            }
             to_broker.shutdown().await
         };
         tokio::try_join!(requests, self.forward_responses(from_broker, to_client)).map(drop)

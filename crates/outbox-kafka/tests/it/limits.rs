@@ -9,7 +9,9 @@ use crate::contract::{Proxied, proxied};
 /// And rows 2 and 3 of what makes an event poison: one of a hundred, ninety-nine delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
-    let Some(Proxied { topic, proxy, config, _gateway, .. }) = proxied(Compression::None).await else { return };
+    let Some(Proxied { topic, proxy, config, gateway: _gateway, .. }) = proxied(Compression::None).await else {
+        return;
+    };
     let publisher = connect(config.with_topic(format!("{{header:prefix}}{}", &topic.name[2..])));
     let long = |bytes: usize| "x".repeat(bytes);
     // The client opens one connection to find the cluster, and one to each broker that it sends to.

@@ -19,9 +19,17 @@ const KEYS: &[Key] = &[
     key(
         KAFKA,
         "brokers",
-        Kind::Text,
+        Kind::CommaSeparated,
         Default::Required("localhost:9092"),
-        "Comma-separated bootstrap servers: 1 to 100 `host:port` pairs.",
+        "Bootstrap servers: 1 to 100 `host:port` pairs. A listener scheme such as `SASL_SSL://` must agree with `tls` and `sasl`.",
+    ),
+    key(KAFKA, "client_id", Kind::Text, Default::Is("outbox"), "Client ID for broker logs and quotas, 1 to 255 bytes."),
+    key(
+        KAFKA,
+        "partitioner",
+        Kind::Choice(&["murmur2", "crc32"]),
+        Default::Is("murmur2"),
+        "Hash of the record key: `murmur2` as in the Java client, or `crc32` as in librdkafka. Changing it moves aggregates to other partitions.",
     ),
     key(
         KAFKA,
@@ -147,7 +155,7 @@ const KEYS: &[Key] = &[
     key(
         KAFKA,
         "compression",
-        Kind::Choice(&["none", "gzip", "snappy", "lz4"]),
+        Kind::Choice(&["none", "gzip", "snappy", "lz4", "zstd"]),
         Default::Is("none"),
         "Compression codec for record batches.",
     ),

@@ -7,7 +7,7 @@ use std::process::Child;
 use std::time::Duration;
 
 use super::config::{Membership, Ports};
-use super::{Options, admin, find};
+use super::{Options, admin, download, find};
 use crate::process::{Guard, Identity, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
 use crate::{Result, ServiceError, java};
 
@@ -73,7 +73,7 @@ impl Kafka {
     }
 
     fn start_on(options: Options, ports: Ports) -> Result<Self> {
-        let home = find()?;
+        let home = options.version.map_or_else(find, download::version)?;
         let dir = private_dir("outbox-kafka")?;
         let guard = Some(Guard::new(&dir)?);
         let mut broker = Self { home, options, dir, ports, server: None, guard };

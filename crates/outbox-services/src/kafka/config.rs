@@ -11,6 +11,7 @@ use crate::process::free_port;
 pub struct Options {
     pub(super) advertised: Option<String>,
     pub(super) port: Option<u16>,
+    pub(super) version: Option<&'static str>,
     pub(super) profile: Profile,
     pub(super) security: Option<Security>,
     pub(super) membership: Option<Membership>,
@@ -36,6 +37,13 @@ impl Options {
     #[must_use]
     pub fn on_port(mut self, port: u16) -> Self {
         self.port = Some(port);
+        self
+    }
+
+    /// Runs this version of Apache Kafka, downloading it on first use.
+    #[must_use]
+    pub fn with_version(mut self, version: &'static str) -> Self {
+        self.version = Some(version);
         self
     }
 

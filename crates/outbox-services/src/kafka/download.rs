@@ -11,6 +11,9 @@ use crate::{Result, ServiceError};
 /// The version that is downloaded.
 pub const VERSION: &str = "4.4.0";
 
+/// The oldest version that the Kafka publisher is tested with.
+pub const OLDEST_VERSION: &str = "3.6.2";
+
 /// Selects another Kafka installation: a directory with the JAR files in `libs`.
 pub const HOME_VARIABLE: &str = "OUTBOX_TEST_KAFKA_HOME";
 
@@ -42,6 +45,15 @@ pub fn download(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     })?;
     if let Err(error) = archive_classes(&home) {
         progress(&format!("Apache Kafka {VERSION}: continuing without class data sharing: {error}"));
+    }
+    Ok(home)
+}
+
+/// Returns the installation of a specific version, downloading it if necessary.
+pub(super) fn version(version: &str) -> Result<PathBuf> {
+    let home = base_dir().join(format!("kafka-{version}"));
+    if !home.join("libs").is_dir() {
+        java::download(&home, include_str!("pom.xml"), &format!("kafka.version={version}"))?;
     }
     Ok(home)
 }

@@ -15,7 +15,7 @@ pub use admin::{Partition, create_topic, describe_topic, record_count};
 pub use broker::{Detached, Kafka};
 pub use config::Options;
 pub use console::console_consumer;
-pub use download::{HOME_VARIABLE, VERSION, find};
+pub use download::{HOME_VARIABLE, OLDEST_VERSION, VERSION, find};
 pub use security::Security;
 pub use shared::{URL_VARIABLE, shared, shared_or_skip};
 

@@ -1,0 +1,163 @@
+//! Limits the bytes handed to the client, so that records do not time out behind a quota.
+//!
+//! A broker that enforces a quota accepts a request and then stops reading from the connection. A record that is written
+//! when its delivery timeout expires becomes a duplicate. Records therefore wait here, where they can be returned unsent.
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use tokio::sync::Notify;
+use tokio::time::{Instant, timeout_at};
+
+/// Kafka measures quotas over about this long, and lets an idle client use a whole period's allowance at once.
+const QUOTA_PERIOD: Duration = Duration::from_secs(10);
+
+/// The client may hold this fraction of the bytes acknowledged in the last period. At any quota, sending them takes a little
+/// over a second.
+const WINDOW_DIVISOR: usize = 8;
+
+/// Takes 10 s at a quota of 50 KiB/s.
+const MIN_WINDOW_BYTES: usize = 512 * 1024;
+
+/// Without throttling, a record waits only this long. The window may be held by a partition whose leader is down.
+const UNTHROTTLED_WAIT: Duration = Duration::from_secs(1);
+
+/// The broker counts as throttling for this long after it last did.
+const THROTTLE_MEMORY: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+struct State {
+    outstanding: usize,
+    /// Acknowledged bytes, decaying over [`QUOTA_PERIOD`].
+    recent: usize,
+    decayed: Instant,
+    /// The client's count of throttled requests, and when it last rose.
+    throttles: u64,
+    throttled: Option<Instant>,
+}
+
+impl State {
+    fn room(&mut self, now: Instant) -> usize {
+        while now - self.decayed >= QUOTA_PERIOD / 10 {
+            self.recent -= self.recent.div_ceil(10);
+            self.decayed = if self.recent == 0 { now } else { self.decayed + QUOTA_PERIOD / 10 };
+        }
+        (self.recent / WINDOW_DIVISOR).max(MIN_WINDOW_BYTES).saturating_sub(self.outstanding)
+    }
+
+    fn is_throttled(&self, now: Instant) -> bool {
+        self.throttled.is_some_and(|at| now - at < THROTTLE_MEMORY)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Pacer {
+    state: Mutex<State>,
+    released: Notify,
+}
+
+/// Room for the first `records` of those offered. Dropping it frees the room.
+#[derive(Debug)]
+pub(crate) struct Reservation<'a> {
+    pacer: &'a Pacer,
+    bytes: usize,
+    pub(crate) records: usize,
+}
+
+impl Pacer {
+    pub(crate) fn new() -> Self {
+        let state = State { outstanding: 0, recent: 0, decayed: Instant::now(), throttles: 0, throttled: None };
+        Self { state: Mutex::new(state), released: Notify::new() }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Takes the client's count of throttled requests, and returns whether the broker is throttling.
+    pub(crate) fn observe(&self, throttles: u64) -> bool {
+        let (mut state, now) = (self.state(), Instant::now());
+        if std::mem::replace(&mut state.throttles, throttles) < throttles {
+            if !state.is_throttled(now) {
+                tracing::warn!("kafka is throttling this client because it exceeds a quota; slowing down");
+            }
+            state.throttled = Some(now);
+        }
+        state.is_throttled(now)
+    }
+
+    /// Waits for room for at least one of the records with these sizes. Returns `None` at `deadline`.
+    pub(crate) async fn reserve(
+        &self,
+        sizes: &[usize],
+        deadline: Instant,
+        is_throttled: impl Fn() -> bool,
+    ) -> Option<Reservation<'_>> {
+        let (mut next_check, mut is_unlimited) = (Instant::now() + UNTHROTTLED_WAIT, false);
+        loop {
+            let released = self.released.notified();
+            if let Some(reservation) = self.try_reserve(sizes, is_unlimited) {
+                return Some(reservation);
+            }
+            if timeout_at(next_check.min(deadline), released).await.is_err() {
+                (next_check, is_unlimited) = (Instant::now() + UNTHROTTLED_WAIT, !is_throttled());
+            }
+            if Instant::now() >= deadline && !is_unlimited {
+                return None;
+            }
+        }
+    }
+
+    fn try_reserve(&self, sizes: &[usize], is_unlimited: bool) -> Option<Reservation<'_>> {
+        let mut state = self.state();
+        let (room, mut bytes, mut records) = (state.room(Instant::now()), 0, 0);
+        for size in sizes {
+            if !is_unlimited && bytes + size > room && state.outstanding + bytes > 0 {
+                break;
+            }
+            (bytes, records) = (bytes + size, records + 1);
+        }
+        state.outstanding += bytes;
+        (records > 0).then(|| Reservation { pacer: self, bytes, records })
+    }
+
+    pub(crate) fn acknowledged(&self, bytes: usize) {
+        self.state().recent += bytes;
+    }
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.pacer.state().outstanding -= self.bytes;
+        self.pacer.released.notify_waiters();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const SIZES: [usize; 100] = [64 * 1024; 100];
+
+    #[tokio::test(start_paused = true)]
+    async fn window_follows_recent_throughput() {
+        let pacer = Pacer::new();
+        let records = || pacer.try_reserve(&SIZES, false).unwrap().records;
+        assert_eq!(records(), 8);
+        pacer.acknowledged(16 * 1024 * 1024);
+        assert_eq!(records(), 32);
+        tokio::time::advance(3 * QUOTA_PERIOD).await;
+        assert_eq!(records(), 8);
+        assert_eq!(pacer.try_reserve(&[2 * MIN_WINDOW_BYTES; 2], false).unwrap().records, 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn full_window_holds_records_back_only_while_throttled() {
+        let pacer = Pacer::new();
+        let _full = pacer.try_reserve(&SIZES, false).unwrap();
+        let deadline = || Instant::now() + QUOTA_PERIOD;
+        assert!(pacer.reserve(&SIZES, deadline(), || pacer.observe(1)).await.is_none());
+        tokio::time::advance(THROTTLE_MEMORY).await;
+        assert_eq!(pacer.reserve(&SIZES, deadline(), || pacer.observe(1)).await.unwrap().records, SIZES.len());
+    }
+}

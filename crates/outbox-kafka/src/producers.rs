@@ -1,0 +1,110 @@
+//! The producers of one session. They differ in how records share batches and requests.
+
+use std::time::Duration;
+
+use krafka::producer::{Acks, Producer, ProducerBuilder};
+use krafka::{CloseOptions, Kafka, PartitionId};
+use tokio::sync::OnceCell;
+
+use crate::config::{Compression, KafkaConfig, Partitioner};
+
+/// Keeps a batch open while a call queues its records. The call then flushes, so no record waits this long.
+const LINGER: Duration = Duration::from_millis(5);
+/// Larger batches gain little, and more events must be resent when the broker rejects one.
+const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
+const MAX_REQUEST_BYTES: usize = 1_000_000;
+/// An allowance for the framing of a request.
+const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
+/// The limit on records in the client, or two of the largest messages if that is more. Beyond it events are throttled.
+const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
+
+/// Which producer sends a record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lane {
+    Batched,
+    /// One record per batch, to find the record for which the broker rejected a batch.
+    Single,
+    /// One record per batch, in requests that may exceed [`MAX_REQUEST_BYTES`].
+    Large,
+}
+
+impl Lane {
+    /// Returns this lane unless a record of this size does not fit its requests.
+    pub(crate) const fn for_size(self, bytes: usize) -> Self {
+        if bytes > MAX_REQUEST_BYTES - REQUEST_OVERHEAD_BYTES { Self::Large } else { self }
+    }
+}
+
+/// Creates each producer on first use.
+pub(crate) struct Producers {
+    kafka: Kafka,
+    lanes: [OnceCell<Producer>; 3],
+}
+
+impl Producers {
+    pub(crate) fn new(kafka: Kafka) -> Self {
+        Self { kafka, lanes: Default::default() }
+    }
+
+    pub(crate) async fn get(&self, lane: Lane, config: &KafkaConfig) -> krafka::Result<&Producer> {
+        self.lanes[lane as usize].get_or_try_init(|| Box::pin(self.builder(lane, config).build())).await
+    }
+
+    pub(crate) fn existing(&self, lane: Lane) -> Option<&Producer> {
+        self.lanes[lane as usize].get()
+    }
+
+    fn builder(&self, lane: Lane, config: &KafkaConfig) -> ProducerBuilder {
+        let compression = match config.compression {
+            Compression::None => krafka::Compression::None,
+            Compression::Gzip => krafka::Compression::Gzip,
+            Compression::Snappy => krafka::Compression::Snappy,
+            Compression::Lz4 => krafka::Compression::Lz4,
+            Compression::Zstd => krafka::Compression::Zstd,
+        };
+        // Compression adds up to 1% to data that it cannot shrink.
+        let largest_request = config.max_message_bytes + config.max_message_bytes / 100 + REQUEST_OVERHEAD_BYTES;
+        let (linger, batch_bytes, request_bytes) = match lane {
+            Lane::Batched => (LINGER, MAX_BATCH_BYTES.min(config.max_message_bytes), MAX_REQUEST_BYTES),
+            Lane::Single => (Duration::ZERO, 1, MAX_REQUEST_BYTES),
+            Lane::Large => (Duration::ZERO, 1, largest_request),
+        };
+        let builder = self
+            .kafka
+            .producer()
+            .acks(Acks::All)
+            .idempotent(true)
+            .compression(compression)
+            .linger(linger)
+            .batch_size(batch_bytes)
+            .max_request_size(request_bytes)
+            .buffer_memory(MIN_BUFFER_BYTES.max(2 * largest_request))
+            .delivery_timeout(config.confirm_timeout + linger)
+            .max_block(config.connect_timeout)
+            .metrics_push(false);
+        match config.partitioner {
+            Partitioner::Murmur2 => builder,
+            Partitioner::Crc32 => builder.partitioner(Crc32),
+        }
+    }
+
+    pub(crate) async fn close(&self, limit: Duration) {
+        let closing = self.lanes.iter().filter_map(OnceCell::get).map(|producer| async move {
+            if let Err(error) = producer.close_with(CloseOptions::new().timeout(limit)).await {
+                tracing::warn!(%error, "closed a kafka producer with events still in flight");
+            }
+        });
+        futures_util::future::join_all(closing).await;
+    }
+}
+
+/// librdkafka's `consistent` partitioner. Its default, `consistent_random`, differs only for empty keys.
+struct Crc32;
+
+impl krafka::producer::Partitioner for Crc32 {
+    fn partition(&self, _topic: &str, key: Option<&[u8]>, partition_count: usize) -> PartitionId {
+        let hash = crc32fast::hash(key.unwrap_or_default()) as usize;
+        PartitionId::try_from(hash % partition_count.max(1)).unwrap_or_default()
+    }
+}

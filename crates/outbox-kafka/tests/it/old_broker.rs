@@ -1,0 +1,28 @@
+//! The oldest tested Apache Kafka.
+
+use outbox_core::{ErrorKind, Payload, Publisher};
+use outbox_kafka::KafkaConfig;
+use outbox_testkit::services::kafka::{Kafka, OLDEST_VERSION, Options};
+use tokio::task::block_in_place;
+
+use crate::broker::{Topic, arrived_ids, connect, error, events, ids, publish};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "downloads another Kafka; run with `cargo xtask test --full`"]
+async fn own_broker_of_the_oldest_version_delivers_and_reports_errors() {
+    let broker = block_in_place(|| Kafka::start(Options::default().with_version(OLDEST_VERSION))).unwrap();
+    let topic = Topic::created(&broker.address()).await;
+    let config = KafkaConfig::new(broker.address()).with_max_message_bytes(4 << 20);
+    connect(config.clone()).check().await.unwrap();
+    let missing = publish(&connect(config.clone()), &events(1)).await.remove(0);
+    assert_eq!(error(&missing).kind(), ErrorKind::Misconfigured, "{missing:?}");
+
+    let publisher = connect(config.with_topic(&topic.name));
+    publisher.check().await.unwrap();
+    let mut batch = events(100);
+    batch[99].payload = Payload::bytes(vec![b'x'; 2 << 20], "text/plain");
+    let mut outcomes = publish(&publisher, &batch).await;
+    assert_eq!(error(&outcomes.pop().unwrap()).kind(), ErrorKind::Rejected);
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    assert_eq!(arrived_ids(&topic.arrived(99).await), ids(&batch[..99]));
+}

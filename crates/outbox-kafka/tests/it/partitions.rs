@@ -1,0 +1,53 @@
+//! Which partition receives an aggregate's events.
+
+use std::time::Duration;
+
+use krafka::Kafka;
+use krafka::admin::CreatePartitionsOptions;
+use outbox_kafka::{KafkaConfig, Partitioner};
+use outbox_testkit::services::kafka::{create_topic, record_count};
+use tokio::task::block_in_place;
+
+use crate::broker::{PARTITIONS, Topic, address, connect, events, publish};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn new_partition_count_is_used_within_five_seconds() {
+    let Some(address) = address() else { return };
+    let check = async |is_recreated: bool| {
+        let topic = Topic::created(&address).await;
+        let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+        assert!(publish(&publisher, &events(60)).await.iter().all(Result::is_ok));
+        if is_recreated {
+            topic.delete().await;
+            block_in_place(|| create_topic(&address, &topic.name, 6, &[])).unwrap();
+        } else {
+            let admin = Kafka::builder(&address).connect().await.unwrap().admin();
+            let grown = admin.create_partitions([(&topic.name, 6)], CreatePartitionsOptions::default()).await.unwrap();
+            grown[&topic.name].as_ref().unwrap();
+        }
+        let count = |partitions| block_in_place(|| record_count(&address, &topic.name, partitions)).unwrap();
+        let before = count(6);
+        // The documented bound, not a wait for a condition.
+        tokio::time::sleep(Duration::from_secs(5)).await;
+        let outcomes = publish(&publisher, &events(60)).await;
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        assert_eq!(count(6), before + 60);
+        assert!(count(6) > count(PARTITIONS.cast_unsigned()), "the new partitions are empty");
+    };
+    tokio::join!(check(false), check(true));
+}
+
+/// The checksums are those of zlib, which librdkafka uses.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn crc32_partitioner_agrees_with_librdkafka() {
+    let Some(address) = address() else { return };
+    let topic = Topic::created(&address).await;
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name).with_partitioner(Partitioner::Crc32));
+    let checksums: [u32; 8] =
+        [0xac09_fb15, 0x3500_aaaf, 0x4207_9a39, 0xdc63_0f9a, 0xab64_3f0c, 0x326d_6eb6, 0x456a_5e20, 0xd5d5_43b1];
+    assert!(publish(&publisher, &events(8)).await.iter().all(Result::is_ok));
+    let mut records = topic.records(8).await;
+    records.sort_by_key(|record| record.key.clone());
+    let partitions: Vec<u32> = records.iter().map(|record| record.partition.cast_unsigned()).collect();
+    assert_eq!(partitions, checksums.map(|checksum| checksum % PARTITIONS.cast_unsigned()));
+}
