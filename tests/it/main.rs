@@ -42,6 +42,7 @@ mod herd;
 mod history;
 mod idle;
 mod idle_load;
+mod kafka_changes;
 mod killers;
 mod kills;
 mod large_events;

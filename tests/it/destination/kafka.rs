@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use krafka::Kafka as Client;
+use krafka::admin::{AdminClient, ClientQuotaAlteration};
 use krafka::consumer::{AutoOffsetReset, ConsumerRecord};
 use outbox_core::EventId;
 use outbox_core::wire::{Format, Received};
@@ -21,6 +22,7 @@ pub(crate) struct KafkaTopic {
     broker: Option<Kafka>,
     address: String,
     name: String,
+    partitions: u32,
 }
 
 impl KafkaTopic {
@@ -32,29 +34,55 @@ impl KafkaTopic {
     /// The same with a name that nobody else takes.
     pub(crate) fn shared_as(name: &str) -> Option<Self> {
         let url = block_in_place(shared_or_skip)?;
-        Some(Self { broker: None, address: url.trim_start_matches("kafka://").to_owned(), name: name.to_owned() })
+        Some(Self {
+            broker: None,
+            address: url.trim_start_matches("kafka://").to_owned(),
+            name: name.to_owned(),
+            partitions: PARTITIONS,
+        })
     }
 
     /// On a broker of its own that keeps its data over a kill.
     pub(crate) fn own() -> Option<Self> {
         let broker = block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default())))?;
         let name = format!("it-{}", Uuid::now_v7().simple());
-        Some(Self { address: broker.address(), broker: Some(broker), name })
+        Some(Self { address: broker.address(), broker: Some(broker), name, partitions: PARTITIONS })
     }
 
     /// On brokers that the caller owns, given as comma-separated `host:port` pairs.
     pub(crate) fn on_cluster(brokers: String, name: &str) -> Self {
-        Self { broker: None, address: brokers, name: name.to_owned() }
+        Self { broker: None, address: brokers, name: name.to_owned(), partitions: PARTITIONS }
+    }
+
+    async fn admin(&self) -> AdminClient {
+        Client::builder(&self.address).connect().await.unwrap().admin()
+    }
+
+    /// Adds partitions and waits until they accept writes.
+    pub(crate) async fn grow(&mut self, partitions: u32) {
+        let totals = [(&self.name, partitions.cast_signed())];
+        let grown = self.admin().await.create_partitions(totals, Default::default()).await.unwrap();
+        grown[&self.name].as_ref().unwrap();
+        self.partitions = partitions;
+        block_in_place(|| record_count(&self.address, &self.name, partitions)).unwrap();
+    }
+
+    /// Sets `producer_byte_rate` for a client ID.
+    pub(crate) async fn set_quota(&self, client_id: &str, bytes_per_second: f64) {
+        let entity = [("client-id", Some(client_id))].into_iter().collect();
+        let quota = ClientQuotaAlteration::new(entity, vec![("producer_byte_rate".to_owned(), Some(bytes_per_second))]);
+        let altered = self.admin().await.alter_client_quotas(vec![quota], Default::default()).await.unwrap();
+        assert!(altered.values().all(Result::is_ok), "{altered:?}");
     }
 
     /// Reads every partition up to its high watermark.
     pub(crate) async fn records(&self) -> Vec<ConsumerRecord> {
-        let count = block_in_place(|| record_count(&self.address, &self.name, PARTITIONS)).unwrap();
+        let count = block_in_place(|| record_count(&self.address, &self.name, self.partitions)).unwrap();
         // A client of its own for each look: the broker may have been restarted since the last.
         let client = Client::builder(&self.address).connect().await.unwrap();
         let consumer = client.consumer_without_group().auto_offset_reset(AutoOffsetReset::Earliest);
         let consumer = consumer.build().await.unwrap();
-        consumer.assign(&self.name, (0..PARTITIONS.cast_signed()).collect()).await.unwrap();
+        consumer.assign(&self.name, (0..self.partitions.cast_signed()).collect()).await.unwrap();
         let mut records = Vec::new();
         while records.len() < count {
             records.extend(consumer.poll(Duration::from_secs(1)).await.unwrap());
