@@ -1,4 +1,4 @@
-//! What a full queue, a refused aggregate or an oversized row costs the healthy events of the same route.
+//! What undeliverable events cost the healthy events of the same route.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::backlog::{Backlog, clean};
 use crate::brokers::Place as _;
 use crate::brokers::nats::Stream;
 use crate::brokers::rabbitmq::{Kind, Queue};
-use crate::brokers::webhook::Receiver;
+use crate::brokers::webhook::{REMOTE_LATENCY, Receiver};
 use crate::machine::Meter;
 use crate::relay_process::RelayProcess;
 use crate::report::{Contestant, Figures, Measure, Report};
@@ -27,6 +27,37 @@ const FULL: &str =
     "SELECT outbox.enqueue('full', i::text, 'x', '{}', '{\"queue\":\"full\"}') FROM generate_series(1, 100) AS i";
 const REFUSED: &str = "SELECT outbox.enqueue('order', 'refused', 'x', '{}') FROM generate_series(1, 100)";
 const OVERSIZED: &str = "SELECT outbox.enqueue('order', 'large', 'x', to_json(repeat('x', 200000000)))";
+const FAILING: &str =
+    "SELECT outbox.enqueue('order', 'failing-' || i % 500, 'x', '{}') FROM generate_series(1, 5000) AS i";
+const HANGING: &str = "SELECT outbox.enqueue('hanging', (i % 500)::text, 'x', '{}') FROM generate_series(1, 5000) AS i";
+
+pub(crate) async fn webhooks(settings: &Settings, servers: &Servers) -> Outcome<Report> {
+    let about =
+        format!("{ABOUT}\nThe URL has one path per tenant, and the receiver responds after {REMOTE_LATENCY:?}.");
+    let (mut report, database) = (Report::new("Failing webhook tenants", about), servers.postgres()?);
+    note_postgres(&mut report, &database).await?;
+    let backlog = Backlog { events: settings.events(40_000), aggregates: 1_000, payload: settings.payload(300) };
+    backlog.note(&mut report);
+    let contestants = vec![
+        Contestant::new("healthy", "healthy events only"),
+        Contestant::new("failing", "500 aggregates on the same URL get status 500").against(&["healthy"]),
+        Contestant::new("hanging", "another tenant's URL, with 500 aggregates, never responds").against(&["healthy"]),
+    ];
+    let turn = async |name: &'static str| {
+        let fault = match name {
+            "failing" => FAILING,
+            "hanging" => HANGING,
+            _ => "SELECT",
+        };
+        let receiver = Receiver::start()?;
+        let url = format!("{}remote/{{aggregate_type}}", receiver.url);
+        let figures =
+            drain(&database, backlog, fault, &[("WEBHOOK__URL", url), ("WEBHOOK__SIGNING", "none".to_owned())]).await?;
+        receiver.end(backlog.events).await.map(|()| figures)
+    };
+    report.take_turns(settings, contestants, turn).await?;
+    Ok(report)
+}
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let (mut report, database) = (Report::new("Failure isolation", ABOUT), servers.postgres()?);

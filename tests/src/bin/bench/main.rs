@@ -131,6 +131,11 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(isolation::run(settings, servers)),
     },
     Scenario {
+        name: "webhook-failures",
+        about: "healthy webhook events beside 500 failing aggregates or a tenant URL that hangs",
+        run: |settings, servers| Box::pin(isolation::webhooks(settings, servers)),
+    },
+    Scenario {
         name: "start",
         about: "startup time and memory with a backlog of 1,000,000 events",
         run: |settings, servers| Box::pin(start::run(settings, servers)),

@@ -4,6 +4,7 @@ use std::convert::Infallible;
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Full};
@@ -26,6 +27,9 @@ use crate::settings::Settings;
 
 /// Makes this program the receiver.
 pub(crate) const RECEIVER: &str = "--receive-webhooks";
+
+/// The response time of URLs under `/remote/`.
+pub(crate) const REMOTE_LATENCY: Duration = Duration::from_millis(10);
 
 /// Requests under way at a time, as the project's publisher has them.
 const REQUESTS: usize = 32;
@@ -123,10 +127,19 @@ pub(crate) async fn receive() -> Outcome {
 }
 
 async fn answer(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
-    let refused = request.headers().get("aggregate-id").is_some_and(|id| id == "refused");
+    let status = match request.headers().get("aggregate-id").map(|id| id.as_bytes()) {
+        Some(b"refused") => StatusCode::NOT_FOUND,
+        Some(id) if id.starts_with(b"failing") => StatusCode::INTERNAL_SERVER_ERROR,
+        _ => StatusCode::NO_CONTENT,
+    };
+    match request.uri().path().strip_prefix("/remote/") {
+        Some("hanging") => std::future::pending().await,
+        Some(_) => tokio::time::sleep(REMOTE_LATENCY).await,
+        None => {}
+    }
     // A body that breaks off is answered too: only its sender could mind.
     let _ = request.into_body().collect().await;
     let mut response = Response::new(Empty::new());
-    *response.status_mut() = if refused { StatusCode::NOT_FOUND } else { StatusCode::NO_CONTENT };
+    *response.status_mut() = status;
     Ok(response)
 }
