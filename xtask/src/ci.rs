@@ -140,7 +140,7 @@ impl Steps {
         self.step("packages", || must(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
         self.step("installation from packages and Git", || dist::install::run(&[]))?;
         self.step("diesel-async, SeaORM and sqlx 0.8", || drivers::run(&[]))?;
-        self.step("compatibility with the last release", || compat::run(&[]))?;
+        self.step("compatibility with earlier releases", || compat::run(&[]))?;
         self.step("TLS with two crypto providers in one application", two_providers)?;
         if has_subcommand("deny") {
             self.step("dependencies", || must(&mut cargo(&["deny", "check", "licenses", "bans", "sources"])))?;

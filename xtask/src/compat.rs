@@ -1,4 +1,4 @@
-//! `cargo xtask compat`: the compatibility checks that need a build of the last release.
+//! `cargo xtask compat`: the compatibility checks that need builds of the earlier releases.
 
 use std::path::Path;
 use std::process::Command;
@@ -10,27 +10,35 @@ use crate::Outcome;
 use crate::cargo::{bin_dir, cargo, has_subcommand, must, nextest, root};
 use crate::servers::{Purpose, Servers};
 
-/// The commit of release 0.1.0.
-const RELEASE: &str = "e82dd5c";
+/// Each release with its commit and the tests that run its binary.
+const RELEASES: [(&str, &str, &str); 2] =
+    [("0.1.0", "e82dd5c", "test(/^released::/)"), ("0.1.1", "1d55605", "test(/^released::|::released_relay_/)")];
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     if !arguments.is_empty() {
         return Err("usage: cargo xtask compat".to_owned());
     }
-    let checkout = bin_dir().with_file_name(format!("release-{RELEASE}"));
+    // One checkout for all releases, so that their dependencies are compiled once.
+    let checkout = bin_dir().with_file_name("releases");
     if !checkout.is_dir() {
         must(Command::new("git").args(["clone", "--quiet", "--no-checkout"]).arg(root()).arg(&checkout))?;
     }
-    must(Command::new("git").args(["checkout", "--quiet", RELEASE]).current_dir(&checkout))?;
-    must(
-        cargo(&["build", "--locked", "--package=outbox-relay", "--features=cli", "--target-dir=target"])
-            .current_dir(&checkout),
-    )?;
-    let (servers, mut test) = (Servers::acquire(Purpose::Tests, None, &[])?, nextest()?);
-    servers.lead(&mut test);
-    test.env("OUTBOX_RELEASED_BIN", checkout.join("target/debug/outbox-relay")).env(REQUIRE_VARIABLE, "pg");
-    must(test.args(["--run-ignored=all", "-E", "test(/^released::/)"]))?;
-    check_api(&checkout)
+    must(Command::new("git").args(["fetch", "--quiet"]).current_dir(&checkout))?;
+    let servers = Servers::acquire(Purpose::Tests, None, &[])?;
+    for (version, commit, tests) in RELEASES {
+        println!("== release {version}");
+        must(Command::new("git").args(["checkout", "--quiet", commit]).current_dir(&checkout))?;
+        must(
+            cargo(&["build", "--locked", "--package=outbox-relay", "--features=cli", "--target-dir=target"])
+                .current_dir(&checkout),
+        )?;
+        let mut test = nextest()?;
+        servers.lead(&mut test);
+        test.env("OUTBOX_RELEASED_BIN", checkout.join("target/debug/outbox-relay")).env(REQUIRE_VARIABLE, "pg");
+        must(test.args(["--run-ignored=all", "-E", tests]))?;
+        check_api(&checkout)?;
+    }
+    Ok(())
 }
 
 fn check_api(release: &Path) -> Outcome {

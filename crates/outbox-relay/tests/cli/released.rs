@@ -1,7 +1,6 @@
-//! Compatibility with release 0.1.0: its interface, its data and, with `cargo xtask compat`, its relay.
+//! Compatibility with earlier releases: their interface, their data and, with `cargo xtask compat`, their relays.
 
 use std::collections::BTreeSet;
-use std::process::{Command, Stdio};
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 use outbox_testkit::services::process::wait_until;
@@ -9,7 +8,7 @@ use serde_json::Value;
 
 use crate::api_client::Client;
 use crate::binary::relay;
-use crate::running::{PATIENCE, Running, lines};
+use crate::running::{PATIENCE, Running};
 
 #[test]
 fn released_flags_keys_routes_and_metrics_still_exist() {
@@ -78,16 +77,7 @@ fn released_relay_shares_a_route_with_this_one_on_the_new_schema() {
         ("OUTBOX__HISTORY__KEEP", "1d"),
     ];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
-    let mut command = Command::new(std::env::var_os("OUTBOX_RELEASED_BIN").unwrap());
-    command
-        .args(["run", "--set", "admin.listen=off"])
-        .env_clear()
-        .envs(env)
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut child = command.spawn().unwrap();
-    let old =
-        Running { stdout: lines(child.stdout.take().unwrap()), stderr: lines(child.stderr.take().unwrap()), child };
+    let old = Running::start_released(directory.path(), &env);
     let new = Running::start(directory.path(), &env);
     assert!(wait_until(2 * PATIENCE, || db.psql("SELECT count(DISTINCT owner) FROM outbox.buckets").unwrap() == "2"));
     db.psql("SELECT outbox.enqueue('order', (i % 200)::text, 'x', to_json(i)) FROM generate_series(1, 2000) AS i")

@@ -22,7 +22,15 @@ pub(crate) struct Running {
 impl Running {
     pub(crate) fn start(directory: &Path, env: &[(&str, &str)]) -> Self {
         let args = ["run", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json", "--set", "relay.lease=3s"];
-        let mut child = command(directory, &args, env).stdin(Stdio::null()).spawn().unwrap();
+        Self::spawn(command(directory, &args, env))
+    }
+
+    pub(crate) fn start_released(directory: &Path, env: &[(&str, &str)]) -> Self {
+        Self::spawn(released(directory, "run --set admin.listen=off --set relay.lease=3s", env))
+    }
+
+    fn spawn(mut command: Command) -> Self {
+        let mut child = command.stdin(Stdio::null()).spawn().unwrap();
         let stdout = lines(child.stdout.take().unwrap());
         let stderr = lines(child.stderr.take().unwrap());
         Self { child, stdout, stderr }
@@ -56,6 +64,14 @@ impl Drop for Running {
         let _ = self.child.kill(); // it may have ended
         let _ = self.child.wait();
     }
+}
+
+/// The binary of an earlier release, which `cargo xtask compat` builds.
+pub(crate) fn released(directory: &Path, args: &str, env: &[(&str, &str)]) -> Command {
+    let mut command = Command::new(std::env::var_os("OUTBOX_RELEASED_BIN").unwrap());
+    command.args(args.split(' ')).current_dir(directory).env_clear().envs(env.iter().copied());
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
 }
 
 pub(crate) fn lines(from: impl std::io::Read + Send + 'static) -> Receiver<String> {

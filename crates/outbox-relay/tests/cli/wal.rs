@@ -9,7 +9,7 @@ use outbox_testkit::services::require_or_skip;
 use tempfile::TempDir;
 
 use crate::binary::{Finished, relay};
-use crate::running::{PATIENCE, Running};
+use crate::running::{PATIENCE, Running, released};
 
 const CAPTURE: &str =
     "[capture]\nslot = 'app'\nidle_checkpoint = '200ms'\n[[capture.table]]\nname = 'public.outboxevent'\n";
@@ -26,13 +26,18 @@ fn call(directory: &TempDir, args: &str, code: i32) -> Finished {
 }
 
 fn prepared(settings: &str) -> Option<(Postgres, TempDir)> {
+    prepared_by(settings, |directory, args| call(directory, args, 0).stdout)
+}
+
+/// `run` executes a command and returns its output.
+fn prepared_by(settings: &str, run: impl Fn(&TempDir, &str) -> String) -> Option<(Postgres, TempDir)> {
     let server = require_or_skip("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")))?;
     let directory = tempfile::tempdir().unwrap();
     configure(&directory, &server.url(), &format!("{CAPTURE}{settings}"));
     let columns = "id serial, aggregatetype text DEFAULT 'order', aggregateid int, type text, payload json";
     server.psql(&format!("CREATE TABLE outboxevent ({columns})")).unwrap();
-    call(&directory, "migrate up", 0);
-    server.psql(&call(&directory, "wal sql", 0).stdout).unwrap();
+    run(&directory, "migrate up");
+    server.psql(&run(&directory, "wal sql")).unwrap();
     Some((server, directory))
 }
 
@@ -196,4 +201,33 @@ fn invalid_capture_settings_are_named() {
     configure(&directory, "postgres://localhost/unused", CAPTURE);
     let sql = call(&directory, r#"wal sql --set capture.table=[{"name":"a.b\"c"}]"#, 0).stdout;
     assert!(sql.contains(r#"CREATE PUBLICATION "app" FOR TABLE "a"."b""c""#), "{sql}");
+}
+
+#[test]
+#[ignore = "needs the released binary; run `cargo xtask compat`"]
+fn released_relay_hands_its_slot_over_without_a_gap() {
+    let run_released = |directory: &TempDir, args: &str| {
+        let output = released(directory.path(), args, &[]).output().unwrap();
+        assert!(output.status.success(), "{args}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let Some((server, directory)) = prepared_by("", run_released) else { return };
+    run_released(&directory, "wal init");
+    let mut old = Running::start_released(directory.path(), &[]);
+    insert(&server, "(7, 'before')");
+    published(&old, "before");
+    old.signal("-TERM");
+    assert_eq!(old.exit_code(), Some(0));
+
+    insert(&server, "(7, 'between')");
+    call(&directory, "migrate up", 0);
+    call(&directory, "check --connect", 0);
+    let (new, address) = start(&directory);
+    insert(&server, "(7, 'after')");
+    for expected in ["between", "after"] {
+        let line = new.stdout.recv_timeout(PATIENCE).unwrap();
+        assert!(line.contains(&format!(r#""event_type":"{expected}""#)), "{line}");
+    }
+    responds(&address, "/readyz", &["HTTP/1.1 200"]);
+    assert_eq!(call(&directory, "wal status --output json", 0).json()["state"], "on");
 }
