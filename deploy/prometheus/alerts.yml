@@ -142,7 +142,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxCaptureHalted.md
           summary: Change data capture is halted
-          description: Events may be missing. /readyz and `outbox-relay wal status` give the reason.
+          description: Capture cannot run, or events may be missing. /readyz and `outbox-relay wal status` give the reason.
 
       - alert: OutboxCaptureStopped
         expr: max by (job) (outbox_wal_slot_active) == 0
