@@ -93,7 +93,10 @@ impl Source {
         let options = format!("proto_version '1', publication_names {}, messages 'true'", escape_literal(&slot));
         let command = format!("START_REPLICATION SLOT {slot} LOGICAL {from} ({options})");
         match within(CALL_TIMEOUT, self.connection.start_stream(&command)).await {
-            Err(error) if error.sqlstate() == Some(OBJECT_IN_USE) => Ok(false),
+            Err(error) if error.sqlstate() == Some(OBJECT_IN_USE) => {
+                // Reads the end of the response, so that the command can be repeated.
+                within(CALL_TIMEOUT, self.connection.next_row()).await.map(|_| false)
+            }
             started => started.map(|()| true),
         }
     }
