@@ -55,6 +55,8 @@ pub struct Member {
     pub condition: Condition,
     /// The buckets that it owns.
     pub buckets: Buckets,
+    /// When it last renewed its lease, or else started, by the database's clock.
+    pub renewed: SystemTime,
 }
 
 /// The number of undelivered events with one aggregate type and event type.
@@ -84,7 +86,7 @@ impl Routing {
     }
 }
 
-type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>);
+type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64);
 
 /// Returns the routes in force, their pauses and their relays.
 ///
@@ -103,10 +105,10 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
         sqlx::query_as(sql(include_str!("sql/routes_relays.sql"))).persistent(false).fetch_all(&mut *tx).await?;
     tx.commit().await?;
     let pause = |(route, reason, actor, since)| Pause { route, reason, actor, since: system_time(since) };
-    let member = |(route, name, version, supports_pause, condition, buckets): MemberRow| {
+    let member = |(route, name, version, supports_pause, condition, buckets, renewed): MemberRow| {
         let condition = condition.as_deref().and_then(Condition::from_json).unwrap_or_default();
         let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
-        Member { route, name, version, supports_pause, condition, buckets }
+        Member { route, name, version, supports_pause, condition, buckets, renewed: system_time(renewed) }
     };
     Ok(Routing {
         routes: routes.flatten().and_then(|json| serde_json::from_str(&json).ok()),

@@ -1,5 +1,7 @@
 //! The health, backlog and pause of each route. Pure.
 
+use std::time::Duration;
+
 use outbox_core::{Buckets, rfc3339_micros};
 use outbox_pg::routes::{Backlog, Member, Routing};
 use outbox_pg::status::COUNT_LIMIT;
@@ -13,6 +15,9 @@ use crate::escape::excerpt;
 use crate::settings::Settings;
 
 const MAX_UNROUTED_TYPES: usize = 20;
+
+/// A renewal this soon after a pause may have read the state from before its commit.
+const COMMIT_MARGIN: Duration = Duration::from_millis(250);
 
 /// Counts cover the 5,000 oldest and 5,000 newest undelivered events.
 #[derive(Debug, Serialize, ToSchema)]
@@ -118,6 +123,17 @@ pub(super) fn outdated_relays(routing: &Routing, route: &str) -> Vec<String> {
         format!("relay {name} (version {version}) is too old to pause and keeps publishing; upgrade or stop it")
     };
     routing.members.iter().filter(|member| member.route == route && !member.supports_pause).map(warning).collect()
+}
+
+/// Warnings for the relays that have not read the route's pause yet.
+pub(super) fn unaware_relays(routing: &Routing, route: &str) -> Vec<String> {
+    let Some(pause) = routing.pause_of(route) else { return Vec::new() };
+    let has_read = |member: &Member| member.renewed.duration_since(pause.since).is_ok_and(|age| age > COMMIT_MARGIN);
+    let members = routing.members.iter().filter(|member| member.route == route && member.supports_pause);
+    members
+        .filter(|member| !has_read(member))
+        .map(|member| format!("relay {} has not seen the pause yet and may publish until it does", member.name))
+        .collect()
 }
 
 /// Accepts routes that are active or paused, and those in the local configuration, which may not be deployed yet.

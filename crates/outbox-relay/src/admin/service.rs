@@ -1,6 +1,6 @@
 //! The entry point for every admin operation.
 
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, NewEvent};
 use outbox_pg::events::Search;
@@ -9,6 +9,7 @@ use outbox_pg::operator::{self, Operator, Selector};
 use outbox_pg::wal::{self, CaptureStatus};
 use outbox_pg::{EnqueueError, Outbox, PgConfig, audit, blocked, dead_letters, retries, routes, scheduled, status};
 use sqlx::Connection as _;
+use tokio::time::{Instant, sleep};
 
 use super::check::{self, Finding};
 use super::database::{Database, Limits, query, read};
@@ -20,11 +21,15 @@ use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
     WholeDeadLetter,
 };
-use super::routes::{RouteChanged, RouteList, ensure_known, outdated_relays};
+use super::routes::{RouteChanged, RouteList, ensure_known, outdated_relays, unaware_relays};
 use crate::failure::with_causes;
 use crate::settings::Settings;
 
 const MAX_REASONS: u32 = 100;
+
+/// Relays renew every 5 s with the default lease.
+const PAUSE_WAIT: Duration = Duration::from_secs(7);
+const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs one operation on its own connection, which is opened only if the request is valid.
 #[derive(Debug)]
@@ -66,13 +71,26 @@ impl AdminService {
         let mut operator = Operator::default();
         (operator.os_user, operator.reason) = (change.actor, change.reason);
         let (conn, schema) = self.database.open().await?;
-        let (changed, warnings) = match change.paused {
-            true => {
-                (query(schema, routes::pause(conn, schema, route, &operator)).await?, outdated_relays(&routing, route))
+        if !change.paused {
+            let changed = query(schema, routes::resume(conn, schema, route, &operator)).await?;
+            return Ok(RouteChanged { changed, warnings: Vec::new() });
+        }
+        let changed = query(schema, routes::pause(conn, schema, route, &operator)).await?;
+        Ok(RouteChanged { changed, warnings: self.await_pause(route).await? })
+    }
+
+    /// Waits until the route's relays have read its pause, and returns a warning for each that has not. Otherwise a
+    /// relay could miss a short pause and publish events that were deleted during it.
+    async fn await_pause(&mut self, route: &str) -> Result<Vec<String>> {
+        let deadline = Instant::now() + PAUSE_WAIT;
+        loop {
+            let routing = read!(self.database, routes::list);
+            let unaware = unaware_relays(&routing, route);
+            if unaware.is_empty() || Instant::now() >= deadline {
+                return Ok([outdated_relays(&routing, route), unaware].concat());
             }
-            false => (query(schema, routes::resume(conn, schema, route, &operator)).await?, Vec::new()),
-        };
-        Ok(RouteChanged { changed, warnings })
+            sleep(PAUSE_POLL_INTERVAL).await;
+        }
     }
 
     pub(crate) async fn events(&mut self, settings: &Settings, request: EventQuery) -> Result<EventList> {

@@ -22,7 +22,7 @@ pub(crate) enum RoutesCommand {
     List,
     /// Stop publishing on a route, on all relays and across restarts
     ///
-    /// Each relay stops at its next lease renewal. Waiting events use no attempts.
+    /// Waits up to 7 s until each relay has stopped, at its next lease renewal. Waiting events use no attempts.
     #[command(after_help = EXAMPLES)]
     Pause {
         /// Route name
@@ -61,7 +61,7 @@ pub(super) async fn run(
         eprintln!("warning: {}", one_line(warning));
     }
     let summary = match (paused, result.changed) {
-        (true, true) => "paused; each relay stops publishing at its next lease renewal",
+        (true, true) => "paused",
         (true, false) => "already paused",
         (false, true) => "resumed",
         (false, false) => "not paused",

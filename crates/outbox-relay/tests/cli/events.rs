@@ -127,9 +127,11 @@ fn pause_holds_across_a_restart_and_uses_no_attempts() {
     let delivered = outbox.enqueue("order", 1);
     assert!(first.stdout.recv_timeout(PATIENCE).unwrap().contains(&delivered));
     assert!(wait_until(PATIENCE, || outbox.sql("SELECT count(*) FROM outbox.events") == "0"));
+    let has_renewed = format!("SELECT bool_and(renewed_at > '{}') FROM outbox.relays", outbox.sql("SELECT now()"));
     for changed in [true, false] {
         let paused = api.post("/routes/pause", r#"{"route": "orders", "reason": "maintenance", "actor": "ada"}"#);
         assert_eq!(paused, json!({ "changed": changed, "warnings": [] }));
+        assert_eq!(outbox.sql(&has_renewed), "t", "the call waits for the relay");
     }
     outbox.await_heartbeats();
     let held = outbox.enqueue("order", 1);

@@ -1,7 +1,8 @@
 -- Called by: routes::list. Live relays with the buckets that they own.
 -- Index: buckets_pkey (64 rows per relay). Locks: AccessShareLock.
 SELECT r.route, r.name, r.version, r.supports_pause, r.condition::text,
-       ARRAY(SELECT b.bucket FROM {schema}.buckets AS b WHERE b.route = r.route AND b.owner = r.id)
+       ARRAY(SELECT b.bucket FROM {schema}.buckets AS b WHERE b.route = r.route AND b.owner = r.id),
+       (extract(epoch FROM coalesce(r.renewed_at, r.started_at)) * 1000000)::bigint
   FROM {schema}.relays AS r
  WHERE r.lease_end >= clock_timestamp()
  ORDER BY r.route, r.name, r.id

@@ -110,7 +110,7 @@ async fn list_routes(call: Call, _: Query<NoFields>) -> Reply<RouteList> {
     call.run(call.admin().routes()).await
 }
 
-/// Pause a route on all relays, from their next lease renewal
+/// Pause a route on all relays, and wait up to 7 s until they have seen the pause
 #[utoipa::path(post, path = "/routes/pause", request_body = ChangeRoute, responses((status = OK, body = RouteChanged)))]
 async fn pause_route(call: Call, Body(body): Body<ChangeRoute>) -> Reply<RouteChanged> {
     let change = body.validate(true)?;
