@@ -163,7 +163,8 @@ impl PgConfig {
         hosts.iter().any(|host| matches!(host.get_ssl_mode(), PgSslMode::VerifyCa)).then_some(
             "`sslmode=verify-ca` also accepts any host's certificate from a CA in the system trust store, because the \
              driver cannot exclude that store; use `sslmode=verify-full`, or set both `database.ca_file` and \
-             SSL_CERT_FILE, which replaces the store for the whole process, to the private CA's file",
+             SSL_CERT_FILE, which replaces the store for the whole process, to the private CA's file, and unset \
+             SSL_CERT_DIR",
         )
     }
 

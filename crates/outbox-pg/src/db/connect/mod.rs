@@ -70,7 +70,7 @@ impl Connector {
                 Err(error) => error,
             };
             let text = error.to_string();
-            let explained = tls::explain(&target.redactor.redact(&text), host.get_ssl_mode());
+            let explained = explain(&target.redactor.redact(&text), host);
             if count == 1 && explained == text {
                 return Err(error);
             }
@@ -119,6 +119,17 @@ async fn log_in(
             Err(StoreError::new(error.kind(), format!("{error}; the password came from {}", source.name())))
         }
         other => other,
+    }
+}
+
+/// Appends a remedy to the driver's errors that give none.
+fn explain(error: &str, host: &PgConnectOptions) -> String {
+    if error.starts_with("no password from") {
+        error.to_owned()
+    } else if error.contains("saslprep password") {
+        format!("{error}; remove line breaks and other control characters from the password, such as in PGPASSWORD")
+    } else {
+        tls::explain(error, host.get_ssl_mode())
     }
 }
 
