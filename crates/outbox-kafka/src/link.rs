@@ -26,6 +26,9 @@ use crate::producers::{Lane, Producers};
 const TLS_RELOAD: Duration = Duration::from_secs(60);
 /// A topic's partition count is read again at this age, so that no record is partitioned by one older than 5 s.
 const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
+
+pub(crate) const QUOTA_EXCEEDED: &str =
+    "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)";
 /// Topics known to exist, remembered so that a batch costs no question. Beyond it all are asked for again.
 const MAX_KNOWN_TOPICS: usize = 10_000;
 
@@ -133,7 +136,10 @@ impl Session {
                 Err(PublishError::new(ErrorKind::Throttled, detail).with_topic(topic))
             }
             Ok(Err(error)) => Err(self.not_usable(topic, error)),
-            Err(_) => Err(unavailable(format!("cannot fetch topic metadata within {:?}", config.connect_timeout))),
+            Err(_) => Err(self.unless_throttled(unavailable(format!(
+                "cannot fetch topic metadata within {:?}",
+                config.connect_timeout
+            )))),
         }
     }
 
@@ -146,12 +152,21 @@ impl Session {
         let options = DescribeTopicsOptions::default().timeout(config.connect_timeout);
         let asked = self.admin.describe_topics(topics, options);
         let found = bounded(asked, config.connect_timeout, "cannot fetch topic metadata").await;
-        let found = found.inspect_err(|_| self.doubt())?;
+        let found = found.inspect_err(|_| self.doubt()).map_err(|error| self.unless_throttled(error))?;
         let judged = |(topic, found): (String, krafka::Result<TopicDescription>)| {
             let found = found.map(|topic| topic.partitions.len()).map_err(|error| self.not_usable(&topic, error));
             (topic, found)
         };
         Ok(found.into_iter().map(judged).collect())
+    }
+
+    /// A broker that enforces a quota also delays metadata requests on the same connection.
+    fn unless_throttled(&self, error: PublishError) -> PublishError {
+        if error.kind() == ErrorKind::Unavailable && self.is_throttled() {
+            PublishError::new(ErrorKind::Throttled, format!("{QUOTA_EXCEEDED}; {}", error.report()))
+        } else {
+            error
+        }
     }
 
     fn not_usable(&self, topic: &str, error: KrafkaError) -> PublishError {

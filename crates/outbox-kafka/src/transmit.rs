@@ -57,10 +57,7 @@ pub(crate) async fn transmit(
 }
 
 fn not_sent(is_throttled: bool) -> PublishError {
-    let cause = match is_throttled {
-        true => "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)",
-        false => "earlier records took too long",
-    };
+    let cause = if is_throttled { crate::link::QUOTA_EXCEEDED } else { "earlier records took too long" };
     PublishError::new(ErrorKind::Throttled, format!("{cause}; nothing was sent"))
 }
 

@@ -88,7 +88,7 @@ fn it_reads_units_and_lists_and_refuses_unknown_keys() {
         (r#"{"format":"plain"}"#, "unknown field `format`"),
         (r#"{"brokers":7}"#, "a list of strings, or a comma-separated string"),
         (r#"{"confirm_timeout":2}"#, "a duration with its unit"),
-        (r#"{"compression":"zstd"}"#, "unknown variant `zstd`"),
+        (r#"{"compression":"brotli"}"#, "unknown variant `brotli`"),
         (r#"{"sasl":"gssapi"}"#, "unknown variant `gssapi`"),
     ] {
         let error = read(json).unwrap_err().to_string();

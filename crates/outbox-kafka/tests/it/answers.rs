@@ -169,7 +169,7 @@ async fn a_cluster_that_gives_no_identity_is_misconfigured() {
 
 /// More than the client may hold: what finds no room is throttled, not queued without end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_buffer_throttles() {
+async fn records_behind_an_unanswered_one_are_returned_unsent() {
     let broker = broker(1).await;
     broker.on(ApiKey::Produce, |_| Control::Silence);
     let mut batch = events(40);
@@ -181,10 +181,7 @@ async fn a_full_buffer_throttles() {
     until(|| async { publisher.check().await.is_ok() }).await;
     let outcomes = publish(&publisher, &batch).await;
     let count = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
-    let (throttled, sent) = (count(ErrorKind::Throttled), count(ErrorKind::Unconfirmed));
-    let waited = count(ErrorKind::Unavailable);
-    assert_eq!((throttled, sent + waited), (40 - 33, 33), "{outcomes:?}");
-    assert!(sent >= 1, "one batch of the partition is on its way");
+    assert_eq!((count(ErrorKind::Unconfirmed), count(ErrorKind::Throttled)), (1, 39), "{outcomes:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
