@@ -76,6 +76,12 @@ pub trait PublisherHarness: Send + Sync {
         None
     }
 
+    /// Whether `check` waits for a response. Return `false` if the protocol has no harmless request, so that `check`
+    /// only connects and cannot notice a destination that hangs.
+    fn check_awaits_response(&self) -> bool {
+        true
+    }
+
     /// Returns all deliveries in order, once there are at least `count` or [`PATIENCE`] has elapsed.
     async fn arrived(&self, count: usize) -> Vec<Arrived>;
 

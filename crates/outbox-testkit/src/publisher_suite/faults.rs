@@ -68,7 +68,9 @@ pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherH
     }
     assert_all(&publish_within(IMPATIENCE, &*publisher, &events(20)).await, ErrorKind::Unconfirmed);
     let check = tokio::time::timeout(IMPATIENCE, publisher.check()).await.expect("the check must be bounded");
-    assert_eq!(check.expect_err("the broker hangs").kind(), ErrorKind::Unavailable);
+    if harness.check_awaits_response() {
+        assert_eq!(check.expect_err("the broker hangs").kind(), ErrorKind::Unavailable);
+    }
 }
 
 /// With high latency and default timeouts, every event is acknowledged and none is sent twice.

@@ -112,6 +112,10 @@ impl PublisherHarness for Proxied {
         Some(connect(self.config.clone()))
     }
 
+    fn check_awaits_response(&self) -> bool {
+        false
+    }
+
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
         let mut config = self.config.clone();
         config.url = config.url.replacen(SECRET_PATH, "missing", 1);
