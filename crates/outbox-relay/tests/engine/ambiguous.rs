@@ -43,7 +43,9 @@ async fn healthy_aggregates_keep_their_rate_beside_failing_ones() {
         insert(&store, (50..150).map(|n| format!("bad{n}")));
         let (running, started) = (run(config().with_max_attempts(3), &store, &publisher), Instant::now());
         publisher.wait_for(200).await;
-        assert!(started.elapsed() < 2 * 20 * LATENCY, "{kind}: {:?}", started.elapsed());
+        // Requests without a response earn no slots, so the first 50 are sent two at a time.
+        let slow_start = if kind == ErrorKind::Unconfirmed { 25 * LATENCY } else { Duration::ZERO };
+        assert!(started.elapsed() < slow_start + 2 * 20 * LATENCY, "{kind}: {:?}", started.elapsed());
         // An occasional success is enough to exhaust the failing events' attempts.
         while store.view(|view| view.dead_letters().len()) < 150 {
             elapse(10 * SECOND).await;

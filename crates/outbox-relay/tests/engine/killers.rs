@@ -266,7 +266,7 @@ async fn a_suspect_is_convicted_also_while_the_relay_is_careful() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b"]);
     let mut config = short_lease();
-    (config.max_attempts, config.retry_max) = (3, SECOND);
+    (config.max_attempts, config.retry_max, config.blame_after) = (3, SECOND, 10 * SECOND);
     twice_dead(&config, &store).await;
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         1 => Scripted::fail(ErrorKind::Unconfirmed),

@@ -50,6 +50,9 @@ const MAX_PROBED_TOPICS: usize = 32;
 /// The delay for an event whose crash marker could not be written.
 const MARKER_RETRY: Duration = Duration::from_secs(1);
 
+/// Limits the delay after a failure that uses no attempt. Until the next failure, nothing reports the problem.
+const MAX_UNCHARGED_DELAY: Duration = Duration::from_secs(1);
+
 /// A failure that is judged by the outcomes of other events.
 struct Ambiguous {
     flight: InFlight,
@@ -148,7 +151,7 @@ impl<'a> Dispatch<'a> {
 
     /// Starts an isolated event, a topic probe or a batch. Returns whether more may be ready.
     fn dispatch_next(&mut self, cx: &mut Context<'_>, grant: Grant) -> bool {
-        self.offer_slots(cx);
+        let has_offered = self.offer_slots(cx);
         let isolated_waits = cx.queue.has_suspect() || cx.queue.has_crash_test();
         if isolated_waits {
             self.topics.isolation_waits(cx.now);
@@ -180,7 +183,8 @@ impl<'a> Dispatch<'a> {
             };
             let batch = cx.queue.take(room, cx.now, |head| self.hold(head));
             if batch.is_empty() {
-                return false;
+                // A key that was offered a slot may have been parked instead, which leaves the slot to the next one.
+                return has_offered && !cx.queue.has_ready();
             }
             self.isolation.others_sent(batch.len());
             self.publish(cx, grant, batch, Purpose::Ordinary);
@@ -193,15 +197,18 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Wakes a waiting key for each topic that has a free slot. The keys of a stalled topic are all woken, to be parked.
-    fn offer_slots(&mut self, cx: &mut Context<'_>) {
-        let Some(slots) = &mut self.slots else { return };
+    /// Returns whether any key was woken.
+    fn offer_slots(&mut self, cx: &mut Context<'_>) -> bool {
+        let Some(slots) = &mut self.slots else { return false };
+        let mut woken = 0;
         for topic in cx.queue.saturated_topics() {
             if slots.detect_stall(&topic, cx.now) {
-                cx.queue.offer_slot(&topic, usize::MAX, cx.now);
+                woken += cx.queue.offer_slot(&topic, usize::MAX, cx.now);
             } else if slots.hold(&topic).is_none() {
-                cx.queue.offer_slot(&topic, 1, cx.now);
+                woken += cx.queue.offer_slot(&topic, 1, cx.now);
             }
         }
+        woken > 0
     }
 
     /// Publishes one event per paused topic. Unresponsive topics share a call, because each call may run to its timeout.
@@ -471,7 +478,8 @@ impl<'a> Dispatch<'a> {
         self.check_outage(cx, &error);
         let has_hung = is_lost && self.slots.as_ref().is_some_and(|slots| slots.is_stalled(&topic));
         if verdict == Verdict::Undecided && !has_hung {
-            event.backoff_until = Some(cx.now + cx.config.retry_initial.mul_f64(0.5 + cx.rng.f64() / 2.0));
+            let delay = cx.config.retry_initial.min(MAX_UNCHARGED_DELAY);
+            event.backoff_until = Some(cx.now + delay.mul_f64(0.5 + cx.rng.f64() / 2.0));
             cx.log_event(
                 event,
                 error.kind().as_str(),

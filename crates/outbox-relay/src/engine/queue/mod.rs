@@ -306,8 +306,8 @@ impl Queue {
     }
 
     /// Lets up to `count` of the keys that wait for a slot of the topic try again.
-    pub(super) fn offer_slot(&mut self, topic: &Arc<str>, count: usize, now: Instant) {
-        self.release(&State::Saturated(Arc::clone(topic)), count, now);
+    pub(super) fn offer_slot(&mut self, topic: &Arc<str>, count: usize, now: Instant) -> usize {
+        self.release(&State::Saturated(Arc::clone(topic)), count, now)
     }
 
     pub(super) fn unpark(&mut self, topic: &Arc<str>, now: Instant) {
@@ -323,14 +323,17 @@ impl Queue {
         self.release(&State::CrashTest, usize::MAX, now);
     }
 
-    fn release(&mut self, state: &State, count: usize, now: Instant) {
-        for key in std::iter::from_fn(|| self.keys.pop(state)).take(count).collect::<Vec<_>>() {
+    /// Returns the number of keys released.
+    fn release(&mut self, state: &State, count: usize, now: Instant) -> usize {
+        let keys: Vec<_> = std::iter::from_fn(|| self.keys.pop(state)).take(count).collect();
+        for &key in &keys {
             if let Some(next) = self.keys.head(key).map(|head| self.due_state(head, now)) {
                 // The key is on no list now, and must be listed even if its state stays the same.
                 self.keys.set_state(key, State::InFlight);
                 self.transition(key, next, now);
             }
         }
+        keys.len()
     }
 
     /// Returns an in-flight event to its key, to be published again.
