@@ -106,6 +106,7 @@ async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
             let file = directory.path().join("offset");
             fs::write(&file, offset).unwrap();
             let config = endpoint.lead(config).with("relay.retry_initial", "3s").with("relay.retry_max", "3s");
+            let config = config.with("relay.blame_after", "0s");
             let relay = config.start_with(&fake(&library, &file)).await;
             relay.wait_owner(seconds(20)).await;
             load::write(&mut db.connect().await, "one").await.unwrap();

@@ -166,6 +166,9 @@ async fn no_output_holds_a_secret() {
             heard.ask(&relay, &PATHS).await;
             endpoint.make().await;
             until(seconds(20), "one is delivered", async || endpoint.received().len() == 1).await;
+            heard.add(format!("the first log as {format}"), relay.log_text());
+            assert_eq!(relay.stop().await, Some(0));
+            let relay = config.clone().with("relay.blame_after", "0s").start().await;
             // Refused with an answer that quotes the event, or its headers alone; and one that is too long.
             endpoint.refuse(2);
             write(&db, &[("order", text), ("order", "'1'"), ("order", "to_json(repeat('planted', 200))")]).await;

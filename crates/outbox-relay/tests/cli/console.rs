@@ -39,7 +39,7 @@ fn operator_recovers_a_stuck_event_and_reader_changes_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let config = format!(
         "admin = {{ token = 'operator-0123456789', read_token = 'reader-0123456789' }}
-         relay = {{ name = '{MARKUP}', max_attempts = 1, on_dead = 'block' }}
+         relay = {{ name = '{MARKUP}', max_attempts = 1, blame_after = '0s', on_dead = 'block' }}
          history.keep = '1d'
          route = [{{ name = 'orders', webhook = {{ url = 'http://{endpoint}/', signing = 'none' }} }}]"
     );
