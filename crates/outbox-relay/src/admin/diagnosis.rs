@@ -72,7 +72,8 @@ impl Diagnosis {
             Cause::TopicPaused => (
                 "A topic of the route is paused",
                 "If this event or an earlier one of its aggregate uses a paused topic, fix that topic at the broker. \
-                 Otherwise the event is only queued.",
+                 If the destination refuses only that event, remove it with `events discard` or wait for \
+                 `blame_after`. Otherwise the event is only queued.",
             ),
             Cause::Queued => ("Queued", "Its relay reports no problem. It is in flight or behind the backlog."),
         };
