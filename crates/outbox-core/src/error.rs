@@ -59,6 +59,7 @@ pub struct PublishError {
     detail: String,
     topic: Option<String>,
     is_ambiguous: bool,
+    is_deferred: bool,
     source: Option<Arc<dyn Error + Send + Sync>>,
 }
 
@@ -67,7 +68,29 @@ impl PublishError {
     ///
     /// Control characters become spaces and the text is cut at 4 KiB, the limit of the table's column.
     pub fn new(kind: ErrorKind, detail: impl Into<String>) -> Self {
-        Self { kind, detail: clean(detail.into(), MAX_ERROR_BYTES), topic: None, is_ambiguous: false, source: None }
+        Self {
+            kind,
+            detail: clean(detail.into(), MAX_ERROR_BYTES),
+            topic: None,
+            is_ambiguous: false,
+            is_deferred: false,
+            source: None,
+        }
+    }
+
+    /// Reports an event of an [ordered batch](crate::Publisher::publish_in_order) that was not stored because it could not
+    /// safely follow its predecessor. The relay sends it again without a delay, an attempt or a pause.
+    ///
+    /// Its kind is `Unavailable`, which applies if the event has no predecessor in the batch.
+    #[must_use]
+    pub fn deferred() -> Self {
+        Self { is_deferred: true, ..Self::new(ErrorKind::Unavailable, "not sent behind an earlier event") }
+    }
+
+    /// Whether the error is [deferred](Self::deferred).
+    #[must_use]
+    pub const fn is_deferred(&self) -> bool {
+        self.is_deferred
     }
 
     /// Attaches the underlying cause.

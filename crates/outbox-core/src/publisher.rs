@@ -1,6 +1,7 @@
 //! The contract between a relay and an adapter for one broker.
 
 use std::borrow::Cow;
+use std::collections::HashSet;
 use std::fmt;
 
 use async_trait::async_trait;
@@ -13,7 +14,7 @@ use crate::{Envelope, ErrorKind, PublishError};
 pub struct Capabilities {
     /// Within one `publish` call, an aggregate's events arrive in slice order, and none is sent after the first that
     /// fails. Default `false`: the relay then publishes an aggregate's next event only after the previous one is
-    /// confirmed.
+    /// confirmed, or with [`Publisher::publish_in_order`].
     pub keeps_order_in_batch: bool,
     /// The broker deduplicates by event ID within its deduplication window. Default `false`.
     pub deduplicates: bool,
@@ -229,6 +230,30 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
 
     /// Sends a batch and waits for the broker's acknowledgements.
     async fn publish(&self, events: &[Envelope]) -> PublishReport;
+
+    /// Whether the relay should offer the events that follow this one to [`publish_in_order`](Self::publish_in_order).
+    ///
+    /// This is a hint, which may change as the publisher learns about the topic. It must be cheap. Default `false`.
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        let _ = event;
+        false
+    }
+
+    /// Like [`publish`](Self::publish), for a batch that holds several events of an aggregate, in order.
+    ///
+    /// The broker must store a prefix of each aggregate's events: never a later one without all earlier ones, whatever
+    /// fails. Events for which the publisher cannot ensure that are [deferred](PublishError::deferred). The default
+    /// publishes each aggregate's first event and defers the rest.
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        let mut seen = HashSet::new();
+        let is_first: Vec<bool> =
+            events.iter().map(|event| seen.insert((&event.aggregate_type, &event.aggregate_id))).collect();
+        let firsts: Vec<Envelope> =
+            events.iter().zip(&is_first).filter(|(_, is_first)| **is_first).map(|(event, _)| event.clone()).collect();
+        let mut outcomes = self.publish(&firsts).await.into_outcomes(firsts.len()).into_iter();
+        let outcome = |is_first: &bool| is_first.then(|| outcomes.next()).flatten();
+        is_first.iter().map(outcome).map(|outcome| outcome.unwrap_or_else(|| Err(PublishError::deferred()))).collect()
+    }
 
     /// Checks that the destination is reachable, connecting if necessary. Sends no event.
     ///

@@ -141,6 +141,7 @@ macro_rules! publisher_suite {
                 a_batch_beyond_the_brokers_limits_is_cut
                 awaited_calls_keep_order
                 order_within_a_batch_is_as_declared
+                an_ordered_batch_stores_a_prefix
                 a_second_copy_is_treated_as_declared
                 calls_run_side_by_side
             }

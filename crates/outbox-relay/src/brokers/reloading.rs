@@ -57,6 +57,9 @@ struct Client {
 
 impl Client {
     fn redact(&self, error: &PublishError) -> PublishError {
+        if error.is_deferred() {
+            return error.clone();
+        }
         error.clone().with_detail(self.redactor.redact(&error.report()))
     }
 
@@ -186,8 +189,17 @@ impl Reloading {
         Self { first, rotation, watcher }
     }
 
-    async fn send(&self, client: &Client, events: &[Envelope]) -> Vec<Outcome> {
-        let outcomes = client.publisher.publish(events).await.into_outcomes(events.len());
+    async fn call(&self, events: &[Envelope], in_order: bool) -> PublishReport {
+        let outcomes = match self.rotation.candidate_if(|candidate| candidate.ready) {
+            Some(candidate) => self.try_candidate(&candidate, events, in_order).await,
+            None => self.send(&self.rotation.current(), events, in_order).await,
+        };
+        outcomes.into_iter().collect()
+    }
+
+    async fn send(&self, client: &Client, events: &[Envelope], in_order: bool) -> Vec<Outcome> {
+        let call = if in_order { client.publisher.publish_in_order(events) } else { client.publisher.publish(events) };
+        let outcomes = call.await.into_outcomes(events.len());
         let relabel = |event: &Envelope, error: PublishError| {
             if error.topic().is_some() { error.with_topic(self.topic(event)) } else { error }
         };
@@ -200,10 +212,10 @@ impl Reloading {
 
     /// Publishes with the candidate. Falls back to the current client only if the whole batch was refused, so the
     /// fallback can neither duplicate nor reorder events.
-    async fn try_candidate(&self, candidate: &Arc<Client>, events: &[Envelope]) -> Vec<Outcome> {
+    async fn try_candidate(&self, candidate: &Arc<Client>, events: &[Envelope], in_order: bool) -> Vec<Outcome> {
         use ErrorKind::{Failed, Misconfigured, Rejected, Unavailable};
         let fallback = self.rotation.current();
-        let tried = self.send(candidate, events).await;
+        let tried = self.send(candidate, events, in_order).await;
         if tried.iter().any(Result::is_ok) {
             self.rotation.promote(candidate);
             return tried;
@@ -213,7 +225,7 @@ impl Reloading {
             self.rotation.suspend(candidate, error);
             return tried;
         }
-        let resent = self.send(&fallback, events).await;
+        let resent = self.send(&fallback, events, in_order).await;
         // The previous credentials may have been revoked, so their errors must not hide the candidate's.
         if all_failed_with(&resent, &[Unavailable, Misconfigured]) {
             return tried;
@@ -238,11 +250,15 @@ impl Publisher for Reloading {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let outcomes = match self.rotation.candidate_if(|candidate| candidate.ready) {
-            Some(candidate) => self.try_candidate(&candidate, events).await,
-            None => self.send(&self.rotation.current(), events).await,
-        };
-        outcomes.into_iter().collect()
+        self.call(events, false).await
+    }
+
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        self.rotation.current().publisher.can_batch_in_order(event)
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.call(events, true).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {

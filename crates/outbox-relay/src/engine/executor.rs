@@ -90,9 +90,17 @@ impl Executor {
             let empty = Envelope::new(0, event.envelope.event_id, empty);
             std::mem::replace(&mut event.envelope, empty)
         };
+        // The events of one key are adjacent.
+        let has_run = batch.windows(2).any(|pair| pair[0].event.key == pair[1].event.key);
         let envelopes: Vec<Envelope> = batch.iter_mut().map(take).collect();
         let limit = self.config.publish_timeout;
-        let result = match timeout(limit, AssertUnwindSafe(self.publisher.publish(&envelopes)).catch_unwind()).await {
+        let call = async {
+            match has_run && !self.publisher.capabilities().keeps_order_in_batch {
+                true => self.publisher.publish_in_order(&envelopes).await,
+                false => self.publisher.publish(&envelopes).await,
+            }
+        };
+        let result = match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
             Ok(Ok(report)) => Published::Outcomes(report.into_outcomes(batch.len())),
             Ok(Err(panic)) => Published::Panicked(panic_text(&*panic)),
             Err(_) => {

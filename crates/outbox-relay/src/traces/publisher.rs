@@ -27,6 +27,17 @@ impl TracedPublisher {
     pub(super) fn new(within: Arc<dyn Publisher>, watched: Arc<Watched>, spans: Spans) -> Self {
         Self { within, watched, spans }
     }
+
+    async fn traced(&self, events: &[Envelope], publish: impl Future<Output = PublishReport>) -> PublishReport {
+        let mut call = Call::begin(self, events);
+        if call.sent.is_empty() {
+            return publish.await;
+        }
+        let outcomes = publish.await.into_outcomes(events.len());
+        call.sent.retain(|(index, _)| !outcomes[*index].as_ref().is_err_and(PublishError::is_deferred));
+        call.end(&outcomes);
+        outcomes.into_iter().collect()
+    }
 }
 
 #[async_trait]
@@ -40,13 +51,15 @@ impl Publisher for TracedPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let mut call = Call::begin(self, events);
-        if call.sent.is_empty() {
-            return self.within.publish(events).await;
-        }
-        let outcomes = self.within.publish(events).await.into_outcomes(events.len());
-        call.end(&outcomes);
-        outcomes.into_iter().collect()
+        self.traced(events, self.within.publish(events)).await
+    }
+
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        self.within.can_batch_in_order(event)
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.traced(events, self.within.publish_in_order(events)).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {

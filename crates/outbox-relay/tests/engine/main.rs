@@ -17,6 +17,7 @@ mod locked;
 mod log_lines;
 mod metrics;
 mod observing;
+mod ordered_batches;
 mod ownership;
 mod pauses;
 mod poison;

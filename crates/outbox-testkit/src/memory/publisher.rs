@@ -1,7 +1,7 @@
 //! `Publisher` in memory: records what arrives, and answers as the test says.
 
 use std::borrow::Cow;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -42,6 +42,8 @@ pub struct MemoryPublisher {
     topic: Option<Topic>,
     latency: Duration,
     answer_timeout: Option<Duration>,
+    /// The events of one aggregate that an ordered batch stores. `None`: ordered batches are not offered.
+    max_run: Option<usize>,
     script: Mutex<Script>,
     state: Mutex<State>,
     changed: watch::Sender<()>,
@@ -56,6 +58,7 @@ impl MemoryPublisher {
             topic: None,
             latency: Duration::ZERO,
             answer_timeout: None,
+            max_run: None,
             script: Mutex::new(Arc::new(|_, _| Scripted::Confirm)),
             state: Mutex::default(),
             changed: watch::Sender::new(()),
@@ -88,6 +91,14 @@ impl MemoryPublisher {
     #[must_use]
     pub const fn with_answer_timeout(mut self, timeout: Duration) -> Self {
         self.answer_timeout = Some(timeout);
+        self
+    }
+
+    /// Accepts [ordered batches](Publisher::publish_in_order). Each stores up to `max_run` events of an aggregate, stops
+    /// at the first that fails, and defers the rest.
+    #[must_use]
+    pub const fn with_ordered_batches(mut self, max_run: usize) -> Self {
+        self.max_run = Some(max_run);
         self
     }
 
@@ -236,18 +247,48 @@ impl MemoryPublisher {
         }
     }
 
-    async fn send_all(&self, events: &[Envelope], report: &mut PublishReport) {
+    async fn call(&self, events: &[Envelope], max_run: Option<usize>) -> PublishReport {
+        let mut report = PublishReport::unfilled(events.len());
+        if events.is_empty() {
+            return report;
+        }
+        let _in_flight = InFlight::new(self, events);
+        let sent = self.send_all(events, max_run, &mut report);
+        match self.answer_timeout {
+            None => sent.await,
+            Some(timeout) => {
+                if tokio::time::timeout(timeout, sent).await.is_err() {
+                    for index in 0..events.len() {
+                        let error = PublishError::new(ErrorKind::Unconfirmed, format!("no answer after {timeout:?}"));
+                        report.set(index, Err(error));
+                    }
+                }
+            }
+        }
+        report
+    }
+
+    /// `max_run` is set for an ordered batch.
+    async fn send_all(&self, events: &[Envelope], max_run: Option<usize>, report: &mut PublishReport) {
         let mut outcomes = Vec::with_capacity(events.len());
-        let mut stopped = HashSet::new();
+        let (mut stopped, mut runs) = (HashSet::new(), HashMap::<_, usize>::new());
         for (index, event) in events.iter().enumerate() {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
+            if let Some(max_run) = max_run {
+                let run = runs.entry(aggregate).or_default();
+                *run += 1;
+                if *run > max_run || stopped.contains(&aggregate) {
+                    outcomes.push((index, Err(PublishError::deferred())));
+                    continue;
+                }
+            }
             if stopped.contains(&aggregate) {
                 let detail = "not sent: an earlier event of its aggregate failed";
                 outcomes.push((index, Err(PublishError::new(ErrorKind::Unavailable, detail))));
                 continue;
             }
             let outcome = self.send(event).await;
-            if self.capabilities.keeps_order_in_batch && !matches!(outcome, Some(Ok(_))) {
+            if (self.capabilities.keeps_order_in_batch || max_run.is_some()) && !matches!(outcome, Some(Ok(_))) {
                 stopped.insert(aggregate);
             }
             outcomes.extend(outcome.map(|outcome| (index, outcome)));
@@ -341,24 +382,15 @@ impl Publisher for MemoryPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let mut report = PublishReport::unfilled(events.len());
-        if events.is_empty() {
-            return report;
-        }
-        let _in_flight = InFlight::new(self, events);
-        let sent = self.send_all(events, &mut report);
-        match self.answer_timeout {
-            None => sent.await,
-            Some(timeout) => {
-                if tokio::time::timeout(timeout, sent).await.is_err() {
-                    for index in 0..events.len() {
-                        let error = PublishError::new(ErrorKind::Unconfirmed, format!("no answer after {timeout:?}"));
-                        report.set(index, Err(error));
-                    }
-                }
-            }
-        }
-        report
+        self.call(events, None).await
+    }
+
+    fn can_batch_in_order(&self, _event: &Envelope) -> bool {
+        self.max_run.is_some()
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.call(events, Some(self.max_run.unwrap_or(1))).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {

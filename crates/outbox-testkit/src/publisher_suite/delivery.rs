@@ -165,3 +165,43 @@ pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
     let sent = ids(batches.iter().flatten());
     assert_eq!(sorted(arrived_ids(&harness.arrived(sent.len()).await)), sorted(sent));
 }
+
+/// [`Publisher::publish_in_order`](outbox_core::Publisher::publish_in_order) acknowledges a prefix of each aggregate's
+/// events and stores nothing else. An oversized event ends its aggregate's prefix and affects no other aggregate.
+pub async fn an_ordered_batch_stores_a_prefix(harness: &dyn PublisherHarness) {
+    let publisher = harness.publisher().await;
+    let mut pending: Vec<_> =
+        (0..).zip("aaaaabbbbbccccc".chars()).map(|(number, key)| event(&key.to_string(), number)).collect();
+    let oversized = harness.claims().max_event_bytes.map(|max| {
+        fill(harness, &mut pending[7], max + 1);
+        pending[7].id
+    });
+    let mut acknowledged = Vec::new();
+    while !pending.is_empty() {
+        let report = tokio::time::timeout(super::PATIENCE, publisher.publish_in_order(&pending)).await;
+        let outcomes = report.expect("the call must be bounded").into_outcomes(pending.len());
+        let (mut stopped, mut blocked, mut deferred) = (Vec::new(), None, Vec::new());
+        for (event, outcome) in pending.into_iter().zip(outcomes) {
+            let is_behind = stopped.contains(&event.aggregate_id);
+            match outcome {
+                Ok(_) if !is_behind => {
+                    acknowledged.push(event);
+                    continue;
+                }
+                Err(error) if Some(event.id) == oversized && !error.is_deferred() && !is_behind => {
+                    blocked = Some(event.aggregate_id.clone());
+                }
+                Err(error) if error.is_deferred() || is_behind => deferred.push(event.clone()),
+                other => panic!("event {}: {other:?}", event.id),
+            }
+            stopped.push(event.aggregate_id);
+        }
+        deferred.retain(|event| Some(&event.aggregate_id) != blocked.as_ref());
+        pending = deferred;
+    }
+    assert_eq!(acknowledged.len(), if oversized.is_some() { 12 } else { 15 });
+    let mut arrived = harness.arrived(acknowledged.len()).await;
+    arrived.sort_by_key(|message| message.headers["aggregate-id"].clone());
+    acknowledged.sort_by_key(|event| event.id);
+    assert_eq!(arrived_ids(&arrived), ids(&acknowledged));
+}

@@ -11,6 +11,8 @@ pub(super) enum Action {
     Ack(Receipt),
     /// An earlier event of the aggregate failed in this batch, so this failure carries no information.
     Requeue,
+    /// The publisher could not send the event in order behind its predecessor.
+    Defer,
     Fail(Remedy, PublishError),
 }
 
@@ -29,11 +31,18 @@ pub(super) enum Remedy {
 
 /// Classifies the outcomes of one batch, each given with its ordering key.
 pub(super) fn classify(outcomes: impl Iterator<Item = (u64, Outcome)>, purpose: &Purpose) -> Vec<Action> {
-    let mut failed = BTreeSet::new();
-    let action = |(key, outcome): (u64, Outcome)| match outcome {
-        Ok(receipt) => Action::Ack(receipt),
-        Err(error) if failed.insert(key) => Action::Fail(remedy(&error, purpose), error),
-        Err(_) => Action::Requeue,
+    let (mut failed, mut previous) = (BTreeSet::new(), None);
+    let action = |(key, outcome): (u64, Outcome)| {
+        let has_predecessor = previous.replace(key) == Some(key);
+        match outcome {
+            Ok(receipt) => Action::Ack(receipt),
+            Err(error) if error.is_deferred() && has_predecessor => {
+                failed.insert(key);
+                Action::Defer
+            }
+            Err(error) if failed.insert(key) => Action::Fail(remedy(&error, purpose), error),
+            Err(_) => Action::Requeue,
+        }
     };
     outcomes.map(action).collect()
 }

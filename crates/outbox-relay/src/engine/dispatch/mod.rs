@@ -62,7 +62,7 @@ struct Ambiguous {
 
 #[derive(Debug)]
 pub(super) struct Dispatch<'a> {
-    /// Used only for its pure method `topic`.
+    /// Used only for its pure methods, `topic` and `can_batch_in_order`.
     publisher: &'a dyn Publisher,
     capabilities: Capabilities,
     destination: &'a mut Destination,
@@ -169,19 +169,15 @@ impl<'a> Dispatch<'a> {
         } else if let Some(pause) = self.topics.due(cx.now) {
             self.probe_topics(cx, grant, pause);
         } else {
-            let capabilities = self.capabilities;
-            let mut events = self.call_size(cx, cx.config.batch_size);
             // One call with every ready aggregate would make the relay and the broker take turns.
-            if capabilities.pipelines_batches && self.publishing == 0 {
-                events = events.min(cx.queue.ready_keys().div_ceil(2).max(MIN_SPLIT_BATCH));
-            }
+            let is_split = self.capabilities.pipelines_batches && self.publishing == 0;
             let room = Room {
-                events,
+                events: self.call_size(cx, cx.config.batch_size),
+                keys: if is_split { cx.queue.ready_keys().div_ceil(2).max(MIN_SPLIT_BATCH) } else { usize::MAX },
                 bytes: cx.window.free_bytes().min(cx.config.max_batch_bytes),
                 first_may_exceed: cx.window.unlocked() == 0,
-                several_per_key: capabilities.keeps_order_in_batch,
             };
-            let batch = cx.queue.take(room, cx.now, |head| self.hold(head));
+            let batch = cx.queue.take(room, cx.now, |head| self.hold(head), |head| self.takes_run(head));
             if batch.is_empty() {
                 // A key that was offered a slot may have been parked instead, which leaves the slot to the next one.
                 return has_offered && !cx.queue.has_ready();
@@ -365,6 +361,10 @@ impl<'a> Dispatch<'a> {
             match action {
                 Action::Ack(receipt) => acks.push((flight, receipt)),
                 Action::Requeue => self.requeue(cx, flight),
+                Action::Defer => {
+                    cx.queue.shorten_run(flight.event.key);
+                    self.requeue(cx, flight);
+                }
                 Action::Fail(remedy, error) => {
                     cx.reporter.counters.recorded.failed(&flight.event.envelope.event_type, error.kind());
                     // A destination that refuses a specific event is available, even if it acknowledges nothing.
@@ -590,6 +590,12 @@ impl<'a> Dispatch<'a> {
     fn paused_topic(&self, event: &Event) -> Option<Arc<str>> {
         let topic = self.topics.paused(&self.topic_if(event, !self.topics.is_empty())?)?;
         (self.topics.holds_all(&topic) || event.paused_topic || self.evidence.has_failed(event.id())).then_some(topic)
+    }
+
+    /// Whether the events behind this one may share its batch.
+    fn takes_run(&self, head: &Event) -> bool {
+        let hint = || catch_unwind(AssertUnwindSafe(|| self.publisher.can_batch_in_order(&head.envelope)));
+        self.capabilities.keeps_order_in_batch || hint().unwrap_or(false)
     }
 
     fn hold(&self, event: &Event) -> Option<Hold> {

@@ -125,7 +125,11 @@ impl World {
         }
         let broker = Arc::new(Mutex::new(Broker { seed, ..Broker::default() }));
         let script = Arc::clone(&broker);
-        let publisher = MemoryPublisher::new().with_capabilities(capabilities).with_script(move |event, nth| {
+        let publisher = match rng.usize(..6) {
+            max_run @ 1..4 => MemoryPublisher::new().with_ordered_batches(max_run * max_run),
+            _ => MemoryPublisher::new(),
+        };
+        let publisher = publisher.with_capabilities(capabilities).with_script(move |event, nth| {
             let scripted = script.lock().unwrap().respond(event, nth);
             // Unlike `panic!`, this prints nothing.
             if matches!(scripted, Scripted::Panic) { std::panic::resume_unwind(Box::new("injected")) } else { scripted }

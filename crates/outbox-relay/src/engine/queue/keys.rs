@@ -41,6 +41,8 @@ pub(super) struct KeyQueue {
     pub(super) bucket: u16,
     pub(super) bytes: usize,
     pub(super) in_flight: usize,
+    /// The limit for the key's next run. Lowered when the publisher defers events, and doubled with each batch.
+    pub(super) max_run: usize,
     pub(super) state: State,
     /// The write-back of the first event is stuck, so the key admits no more events.
     pub(super) is_held: bool,
@@ -106,6 +108,7 @@ impl Keys {
             bucket: event.bucket,
             bytes: 0,
             in_flight: 0,
+            max_run: usize::MAX,
             state: State::InFlight,
             is_held: false,
         });
@@ -121,6 +124,7 @@ impl Keys {
         self.update(key, |queue| {
             batch.extend(queue.events.drain(..count).inspect(|event| queue.bytes -= event.bytes));
             (queue.state, queue.in_flight) = (State::InFlight, queue.in_flight + count);
+            queue.max_run = queue.max_run.saturating_mul(2);
         });
     }
 

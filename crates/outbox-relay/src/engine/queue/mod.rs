@@ -48,11 +48,10 @@ const MIN_BATCH_SHARE: usize = 16;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
     pub(super) events: usize,
+    pub(super) keys: usize,
     pub(super) bytes: usize,
     /// The first event may exceed `bytes`, because nothing else is in flight.
     pub(super) first_may_exceed: bool,
-    /// The publisher preserves order within a batch.
-    pub(super) several_per_key: bool,
 }
 
 /// Why an event cannot be sent to its topic now.
@@ -223,15 +222,24 @@ impl Queue {
         true
     }
 
-    /// Takes a batch from the ready keys, round robin.
-    pub(super) fn take(&mut self, room: Room, now: Instant, hold: impl Fn(&Event) -> Option<Hold>) -> Vec<Pending> {
-        let (mut batch, mut bytes) = (Vec::new(), 0);
+    /// Takes a batch from the ready keys, round robin. If `takes_run` holds for a key's first event, the key contributes a
+    /// *run* of several events.
+    pub(super) fn take(
+        &mut self,
+        room: Room,
+        now: Instant,
+        hold: impl Fn(&Event) -> Option<Hold>,
+        takes_run: impl Fn(&Event) -> bool,
+    ) -> Vec<Pending> {
+        let (mut batch, mut bytes, mut keys) = (Vec::new(), 0, 0);
         // Equal shares keep a batch's IDs close together, so the store can delete them as a range.
-        let per_key = room.events.div_ceil(self.ready_keys().max(1)).max(MIN_BATCH_SHARE);
+        let per_key = room.events.div_ceil(self.ready_keys().min(room.keys).max(1)).max(MIN_BATCH_SHARE);
         while batch.len() < room.events
+            && keys < room.keys
             && let Some(key) = self.pop_sendable(&State::Ready, now, &hold)
         {
-            let Some((head, rest)) = self.keys.get(key).and_then(|queue| queue.events.split_first()) else { continue };
+            let Some(queue) = self.keys.get(key) else { continue };
+            let Some((head, rest)) = queue.events.split_first() else { continue };
             let alone = head.panicked;
             bytes += head.bytes;
             let fits = bytes <= room.bytes || batch.is_empty() && room.first_may_exceed;
@@ -241,8 +249,8 @@ impl Queue {
             }
             let mut count = 1;
             // The successors of a defective event wait until it has been given up.
-            if room.several_per_key && !alone && head.defect.is_none() {
-                for next in rest.iter().take(per_key.min(room.events - batch.len()) - 1) {
+            if !rest.is_empty() && !alone && head.defect.is_none() && takes_run(head) {
+                for next in rest.iter().take(per_key.min(queue.max_run).min(room.events - batch.len()) - 1) {
                     if !next.may_follow() || bytes + next.bytes > room.bytes {
                         break;
                     }
@@ -250,6 +258,7 @@ impl Queue {
                 }
             }
             self.keys.take(key, count, &mut batch);
+            keys += 1;
             self.refill_if_low(key);
             if alone {
                 break;
@@ -334,6 +343,11 @@ impl Queue {
             }
         }
         keys.len()
+    }
+
+    /// Records that the publisher deferred an event of the key's run, so the next run is no longer than what it accepted.
+    pub(super) fn shorten_run(&mut self, key: u64) {
+        self.keys.update(key, |queue| queue.max_run = queue.max_run.min(queue.in_flight - 1).max(1));
     }
 
     /// Returns an in-flight event to its key, to be published again.
