@@ -119,6 +119,10 @@ pub struct KafkaConfig {
     /// the topic's `max.message.bytes` (the broker's `message.max.bytes`). Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
+    /// The smallest `max.message.bytes` of the topics, at least 2 KiB. It enables ordered batches where the publisher may
+    /// not read that setting. A value that is too high can break order. Default none.
+    #[serde(deserialize_with = "some_bytes")]
+    pub topic_max_bytes: Option<usize>,
     /// How batches are compressed: `none`, `gzip`, `snappy`, `lz4` or `zstd`. Default `none`.
     pub compression: Compression,
     /// Whether to use TLS. The certificate and hostname are always verified. Default `false`.
@@ -164,6 +168,10 @@ pub struct KafkaConfig {
     pub value_converter: Converter,
 }
 
+fn some_bytes<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<usize>, D::Error> {
+    units::bytes(deserializer).map(Some)
+}
+
 impl Default for KafkaConfig {
     fn default() -> Self {
         Self {
@@ -174,6 +182,7 @@ impl Default for KafkaConfig {
             confirm_timeout: DEFAULT_CONFIRM_TIMEOUT,
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
+            topic_max_bytes: None,
             compression: Compression::default(),
             tls: false,
             ca_file: None,
@@ -260,6 +269,13 @@ impl KafkaConfig {
     #[must_use]
     pub const fn with_max_message_bytes(mut self, bytes: usize) -> Self {
         self.max_message_bytes = bytes;
+        self
+    }
+
+    /// Sets the size limit to assume for topics whose configuration cannot be read.
+    #[must_use]
+    pub const fn with_topic_max_bytes(mut self, bytes: usize) -> Self {
+        self.topic_max_bytes = Some(bytes);
         self
     }
 
@@ -415,6 +431,8 @@ impl KafkaConfig {
             "max_message_bytes",
             format!("must be 2KiB to 256MiB, got {} bytes", self.max_message_bytes),
         );
+        let is_usable = self.topic_max_bytes.is_none_or(|bytes| bytes >= 2 * RESERVED_BYTES);
+        need(is_usable, "topic_max_bytes", "must be at least 2KiB".to_owned());
         let has_codec = self.compression != Compression::Zstd || cfg!(feature = "zstd");
         need(has_codec, "compression", "`zstd` requires the `zstd` feature of outbox-kafka".to_owned());
         let is_converted = self.value_converter != Converter::String;

@@ -5,13 +5,16 @@ mod config;
 mod converter;
 mod encode;
 mod error;
+mod limits;
 mod link;
+mod ordered;
 mod pacer;
 mod producers;
 mod publisher;
 mod receive;
 mod topic;
 mod transmit;
+mod worker;
 
 pub use config::{
     Compression, DEFAULT_BROKER, DEFAULT_CLIENT_ID, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT,

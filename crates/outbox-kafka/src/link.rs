@@ -40,7 +40,7 @@ const PROBE_TOPIC: &str = "outbox-health-check";
 /// A producer with its identity at the cluster, and what is known by way of it.
 pub(crate) struct Session {
     kafka: Kafka,
-    admin: AdminClient,
+    pub(crate) admin: AdminClient,
     producers: Producers,
     pub(crate) pacer: Pacer,
     /// When each usable topic was last described.

@@ -2,16 +2,18 @@
 
 use std::time::Duration;
 
-use krafka::producer::{Acks, Producer, ProducerBuilder};
+use krafka::producer::{Acks, Producer, ProducerBuilder, murmur2};
 use krafka::{CloseOptions, Kafka, PartitionId};
 use tokio::sync::OnceCell;
 
 use crate::config::{Compression, KafkaConfig, Partitioner};
+use crate::ordered::MAX_PIECE_BYTES;
 
-/// Keeps a batch open while a call queues its records. The call then flushes, so no record waits this long.
-const LINGER: Duration = Duration::from_millis(5);
-/// Larger batches gain little, and more events must be resent when the broker rejects one.
-const MAX_BATCH_BYTES: usize = 256 * 1024;
+/// Keeps a batch open while a call queues its records. The call then flushes, so a record waits this long only if the
+/// buffer is full.
+const MAX_LINGER: Duration = Duration::from_secs(1);
+/// The size of the largest ordered batch. Two fit into a request.
+const MAX_BATCH_BYTES: usize = 4 * MAX_PIECE_BYTES;
 /// Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
 const MAX_REQUEST_BYTES: usize = 1_000_000;
 /// An allowance for the framing of a request.
@@ -66,12 +68,11 @@ impl Producers {
         // Compression adds up to 1% to data that it cannot shrink.
         let largest_request = config.max_message_bytes + config.max_message_bytes / 100 + REQUEST_OVERHEAD_BYTES;
         let (linger, batch_bytes, request_bytes) = match lane {
-            Lane::Batched => (LINGER, MAX_BATCH_BYTES.min(config.max_message_bytes), MAX_REQUEST_BYTES),
+            Lane::Batched => (MAX_LINGER.min(config.connect_timeout / 5), max_batch_bytes(config), MAX_REQUEST_BYTES),
             Lane::Single => (Duration::ZERO, 1, MAX_REQUEST_BYTES),
             Lane::Large => (Duration::ZERO, 1, largest_request),
         };
-        let builder = self
-            .kafka
+        self.kafka
             .producer()
             .acks(Acks::All)
             .idempotent(true)
@@ -82,11 +83,8 @@ impl Producers {
             .buffer_memory(MIN_BUFFER_BYTES.max(2 * largest_request))
             .delivery_timeout(config.confirm_timeout + linger)
             .max_block(config.connect_timeout)
-            .metrics_push(false);
-        match config.partitioner {
-            Partitioner::Murmur2 => builder,
-            Partitioner::Crc32 => builder.partitioner(Crc32),
-        }
+            .partitioner(KeyHash(config.partitioner))
+            .metrics_push(false)
     }
 
     pub(crate) async fn close(&self, limit: Duration) {
@@ -99,12 +97,21 @@ impl Producers {
     }
 }
 
-/// librdkafka's `consistent` partitioner. Its default, `consistent_random`, differs only for empty keys.
-struct Crc32;
+/// The size at which the client seals a batch.
+pub(crate) fn max_batch_bytes(config: &KafkaConfig) -> usize {
+    MAX_BATCH_BYTES.min(config.max_message_bytes)
+}
 
-impl krafka::producer::Partitioner for Crc32 {
+/// Maps a key to its partition.
+pub(crate) struct KeyHash(pub(crate) Partitioner);
+
+impl krafka::producer::Partitioner for KeyHash {
     fn partition(&self, _topic: &str, key: Option<&[u8]>, partition_count: usize) -> PartitionId {
-        let hash = crc32fast::hash(key.unwrap_or_default()) as usize;
-        PartitionId::try_from(hash % partition_count.max(1)).unwrap_or_default()
+        let hash = match self.0 {
+            Partitioner::Murmur2 => murmur2(key.unwrap_or_default()) & 0x7fff_ffff,
+            // librdkafka's `consistent` partitioner. Its default, `consistent_random`, differs only for empty keys.
+            Partitioner::Crc32 => crc32fast::hash(key.unwrap_or_default()),
+        };
+        PartitionId::try_from(hash as usize % partition_count.max(1)).unwrap_or_default()
     }
 }

@@ -1,13 +1,15 @@
 //! The publisher: encode, hand over, report.
 
 use std::borrow::Cow;
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use krafka::Kafka;
+use krafka::admin::ListTopicsOptions;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
-use krafka::{Kafka, Record};
 use outbox_core::{
     Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher,
     TopicTemplate,
@@ -17,9 +19,14 @@ use tokio_util::task::TaskTracker;
 
 use crate::config::{KafkaConfig, SaslMechanism};
 use crate::encode::encode;
-use crate::link::{Link, closed};
+use crate::limits::{self, Limits};
+use crate::link::{Link, closed, unavailable};
 use crate::topic;
-use crate::transmit::transmit;
+use crate::transmit::{Item, transmit};
+use crate::worker::{self, Worker};
+
+/// The limit on topics that [`KafkaPublisher::unbatched_topics`] examines.
+const MAX_EXAMINED_TOPICS: usize = 20;
 
 /// Publishes to topics of one Kafka cluster. See the [crate's documentation](crate) for its guarantees.
 pub struct KafkaPublisher {
@@ -27,11 +34,14 @@ pub struct KafkaPublisher {
     template: TopicTemplate,
     /// The calls under way. Each is a task of its own, so that a dropped call leaves nothing half done.
     calls: TaskTracker,
+    /// `None` with the caller's client.
+    worker: Option<Worker>,
 }
 
 struct Shared {
     config: KafkaConfig,
     link: Link,
+    limits: Limits,
 }
 
 impl KafkaPublisher {
@@ -65,7 +75,9 @@ impl KafkaPublisher {
 
     fn validated(config: KafkaConfig, msk_iam: Option<AuthConfig>) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
-            (Ok(template), Ok(())) => Ok(Self::new(config, template, Link::new(None, msk_iam))),
+            (Ok(template), Ok(())) => {
+                Ok(Self::new(config, template, Link::new(None, msk_iam), Some(Worker::default())))
+            }
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
                 errors.extend(connecting.err().unwrap_or_default());
@@ -84,11 +96,92 @@ impl KafkaPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Kafka, options: KafkaConfig) -> Result<Self, Errors<ConfigError>> {
         let template = options.check_publishing()?;
-        Ok(Self::new(options, template, Link::new(Some(client), None)))
+        Ok(Self::new(options, template, Link::new(Some(client), None), None))
     }
 
-    fn new(config: KafkaConfig, template: TopicTemplate, link: Link) -> Self {
-        Self { shared: Arc::new(Shared { config, link }), template, calls: TaskTracker::new() }
+    fn new(config: KafkaConfig, template: TopicTemplate, link: Link, worker: Option<Worker>) -> Self {
+        let shared = Arc::new(Shared { config, link, limits: Limits::default() });
+        Self { shared, template, calls: TaskTracker::new(), worker }
+    }
+
+    /// Describes each topic that cannot take ordered batches, with the remedy. For a template, examines up to 20 topics
+    /// that contain its literal text.
+    ///
+    /// # Errors
+    /// As [`Publisher::check`].
+    pub async fn unbatched_topics(&self) -> Result<Vec<String>, PublishError> {
+        let template = self.template.clone();
+        self.on_worker(|shared| async move {
+            let (session, config) = (shared.link.session(&shared.config).await?, &shared.config);
+            if config.topic_max_bytes.is_some() {
+                return Ok(Vec::new());
+            }
+            let listed = session.admin.list_topics(ListTopicsOptions::default().timeout(config.connect_timeout)).await;
+            let listed = listed.map_err(|error| unavailable("cannot list topics").with_source(error))?;
+            let matches = |topic: &&str| match template.is_static() {
+                true => *topic == template.as_str(),
+                false => template.literals().all(|literal| topic.contains(literal)),
+            };
+            let topics: Vec<&str> =
+                listed.iter().map(String::as_str).filter(matches).take(MAX_EXAMINED_TOPICS).collect();
+            let described = limits::describe(&session.admin, &topics, config).await;
+            Ok(described.into_iter().filter_map(|(topic, limit)| Some(limit.err()?.advice(topic))).collect())
+        })
+        .await?
+    }
+
+    /// Runs `work` on the client's thread. It continues if the returned future is dropped.
+    async fn on_worker<T, F>(&self, work: impl FnOnce(Arc<Shared>) -> F) -> Result<T, PublishError>
+    where
+        F: Future<Output = T> + Send + 'static,
+        T: Send + 'static,
+    {
+        if self.calls.is_closed() {
+            return Err(closed());
+        }
+        let handle = self.worker.as_ref().unwrap_or(&worker::SHARED).handle()?;
+        let task = self.calls.spawn_on(work(Arc::clone(&self.shared)), handle);
+        task.await.map_err(|_| PublishError::new(ErrorKind::Unconfirmed, "the send task ended without a result"))
+    }
+
+    async fn call(&self, events: &[Envelope], in_order: bool) -> PublishReport {
+        let mut report = PublishReport::unfilled(events.len());
+        let (mut indices, mut items) = (Vec::with_capacity(events.len()), Vec::with_capacity(events.len()));
+        // For each aggregate, its last item, or `None` once one of its events has failed.
+        let mut last = HashMap::new();
+        for (index, event) in events.iter().enumerate() {
+            let aggregate = (&event.aggregate_type, &event.aggregate_id);
+            let previous = if in_order { last.get(&aggregate).copied() } else { None };
+            let encoded = match previous {
+                Some(None) => Err(PublishError::deferred()),
+                _ => encode(event, &self.template, &self.shared.config),
+            };
+            if in_order {
+                last.insert(aggregate, encoded.is_ok().then_some(items.len()));
+            }
+            match encoded {
+                Ok(record) => {
+                    indices.push(index);
+                    items.push(Item { record, previous: previous.flatten() });
+                }
+                Err(error) => report.set(index, Err(error)),
+            }
+        }
+        if items.is_empty() {
+            return report;
+        }
+        let deadline = Instant::now() + self.patience();
+        let sending = self.on_worker(|shared| async move { shared.send(items, deadline).await });
+        // The task ends by the deadline itself; this is a backstop for an overloaded runtime.
+        let outcomes = match timeout_at(deadline + self.shared.config.connect_timeout, sending).await {
+            Ok(Ok(outcomes)) => outcomes,
+            Ok(Err(error)) => vec![Err(error); indices.len()],
+            Err(_) => Vec::new(),
+        };
+        for (index, outcome) in indices.into_iter().zip(outcomes) {
+            report.set(index, outcome);
+        }
+        report
     }
 
     /// The longest that a publish takes: connecting and finding topics, then waiting for the answers.
@@ -100,8 +193,6 @@ impl KafkaPublisher {
 
 #[async_trait]
 impl Publisher for KafkaPublisher {
-    /// No order within a batch: a partition holds many aggregates, and when a batch of it fails the client goes on with
-    /// the next one, in which a later event of the same aggregate may stand.
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS.with_max_event_bytes(self.shared.config.max_payload_bytes())
     }
@@ -115,50 +206,27 @@ impl Publisher for KafkaPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let mut report = PublishReport::unfilled(events.len());
-        if self.calls.is_closed() {
-            return PublishReport::all_failed(events.len(), &closed());
-        }
-        let (mut indices, mut records) = (Vec::new(), Vec::new());
-        for (index, event) in events.iter().enumerate() {
-            match encode(event, &self.template, &self.shared.config) {
-                Ok(record) => {
-                    indices.push(index);
-                    records.push(record);
-                }
-                Err(error) => report.set(index, Err(error)),
-            }
-        }
-        if records.is_empty() {
-            return report;
-        }
-        let deadline = Instant::now() + self.patience();
-        let shared = Arc::clone(&self.shared);
-        let sending = self.calls.spawn(async move { shared.send(records, deadline).await });
-        // The task ends by the deadline itself; this is a backstop for a runtime that is overloaded.
-        let outcomes = match timeout_at(deadline + self.shared.config.connect_timeout, sending).await {
-            Ok(Ok(outcomes)) => outcomes,
-            Ok(Err(_)) | Err(_) => {
-                let detail = "the send task ended without a result";
-                vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); indices.len()]
-            }
-        };
-        for (index, outcome) in indices.into_iter().zip(outcomes) {
-            report.set(index, outcome);
-        }
-        report
+        self.call(events, false).await
+    }
+
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        !self.shared.limits.is_unavailable(&self.topic(event))
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        self.call(events, true).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        if self.calls.is_closed() {
-            return Err(closed());
-        }
-        let session = self.shared.link.session(&self.shared.config).await?;
-        if self.template.is_static() {
-            session.probe(Some(self.template.as_str()), &self.shared.config).await
-        } else {
-            session.check_cluster(&self.shared.config).await
-        }
+        let topic = self.template.is_static().then(|| self.template.as_str().to_owned());
+        self.on_worker(|shared| async move {
+            let session = shared.link.session(&shared.config).await?;
+            match topic {
+                Some(topic) => session.probe(Some(&topic), &shared.config).await,
+                None => session.check_cluster(&shared.config).await,
+            }
+        })
+        .await?
     }
 
     async fn close(&self) {
@@ -177,10 +245,10 @@ impl fmt::Debug for KafkaPublisher {
 }
 
 impl Shared {
-    async fn send(&self, records: Vec<Record>, deadline: Instant) -> Vec<Outcome> {
+    async fn send(&self, items: Vec<Item>, deadline: Instant) -> Vec<Outcome> {
         match self.link.session(&self.config).await {
-            Ok(session) => transmit(&session, records, deadline, &self.config).await,
-            Err(error) => vec![Err(error); records.len()],
+            Ok(session) => transmit(&session, &self.limits, &items, deadline, &self.config).await,
+            Err(error) => vec![Err(error); items.len()],
         }
     }
 }

@@ -2,28 +2,41 @@
 
 use std::collections::{HashMap, HashSet};
 use std::error::Error as _;
-use std::sync::Arc;
+use std::ops::Range;
 
 use futures_util::FutureExt as _;
-use krafka::producer::DeliveryHandle;
+use krafka::producer::{DeliveryHandle, Partitioner as _, Producer};
 use krafka::{KrafkaError, Record};
 use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
+use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::KafkaConfig;
 use crate::encode::batch_bytes;
 use crate::error::{Stage, Verdict, classify, with_remedy};
+use crate::limits::Limits;
 use crate::link::Session;
-use crate::producers::Lane;
+use crate::ordered::{Batches, Partition};
+use crate::producers::{KeyHash, Lane, max_batch_bytes};
+
+/// An encoded event.
+pub(crate) struct Item {
+    pub(crate) record: Record,
+    /// In an ordered batch, the index of the aggregate's previous item.
+    pub(crate) previous: Option<usize>,
+}
+
+type Queued = Result<DeliveryHandle, PublishError>;
 
 /// One outcome for each record, in order. Everything has an end before `deadline`, which also bounds each wait.
 pub(crate) async fn transmit(
-    session: &Arc<Session>,
-    records: Vec<Record>,
+    session: &Session,
+    limits: &Limits,
+    items: &[Item],
     deadline: Instant,
     config: &KafkaConfig,
 ) -> Vec<Outcome> {
-    let all = |error: &PublishError| vec![Err(error.clone()); records.len()];
+    let all = |error: &PublishError| vec![Err(error.clone()); items.len()];
     // The topic is asked for below; here only whether anybody is there.
     if session.is_doubtful()
         && let Err(error) = session.probe(None, config).await
@@ -31,28 +44,28 @@ pub(crate) async fn transmit(
     {
         return all(&error);
     }
-    let call = Call { session, deadline, config };
-    let sizes: Vec<usize> = records.iter().map(batch_bytes).collect();
+    let call = Call { session, limits, items, deadline, config };
+    let sizes: Vec<usize> = items.iter().map(|item| batch_bytes(&item.record)).collect();
     // A wave needs its whole `confirm_timeout`, and then time to diagnose missing acknowledgements.
     let start_by = deadline - config.confirm_timeout - config.connect_timeout;
-    let (mut outcomes, mut unusable) = (Vec::with_capacity(records.len()), HashMap::new());
-    while outcomes.len() < records.len() {
+    let (mut outcomes, mut unusable) = (Vec::with_capacity(items.len()), HashMap::new());
+    while outcomes.len() < items.len() {
         let first = outcomes.len();
         let reserved = match first > 0 && Instant::now() >= start_by {
             true => None,
             false => session.pacer.reserve(&sizes[first..], start_by, || session.is_throttled()).await,
         };
         let Some(reservation) = reserved else {
-            outcomes.resize(records.len(), Err(not_sent(session.is_throttled())));
+            outcomes.resize(items.len(), Err(not_sent(session.is_throttled())));
             break;
         };
         let range = first..first + reservation.records;
-        let wave = call.send_wave(&records[range.clone()], &sizes[range.clone()], &mut unusable).await;
+        let wave = call.send_wave(range.clone(), &sizes, &outcomes, &mut unusable).await;
         let acknowledged = wave.iter().zip(&sizes[range]).filter(|(outcome, _)| outcome.is_ok());
         session.pacer.acknowledged(acknowledged.map(|(_, bytes)| bytes).sum());
         outcomes.extend(wave);
     }
-    call.explain_silence(&records, &mut outcomes).await;
+    call.explain_silence(&mut outcomes).await;
     outcomes
 }
 
@@ -61,38 +74,101 @@ fn not_sent(is_throttled: bool) -> PublishError {
     PublishError::new(ErrorKind::Throttled, format!("{cause}; nothing was sent"))
 }
 
+/// Seals the open batches, which the first poll of a flush does. Waiting would include the records of other calls.
+fn seal(producer: &Producer) {
+    let _ = producer.flush().now_or_never();
+}
+
 struct Call<'a> {
     session: &'a Session,
+    limits: &'a Limits,
+    items: &'a [Item],
     deadline: Instant,
     config: &'a KafkaConfig,
 }
 
 impl Call<'_> {
-    /// `unusable` holds the topics that have failed in this call.
+    /// Sends the items in `range`. `earlier` has the outcomes of all items before it, and `unusable` the topics that have
+    /// failed in this call.
     async fn send_wave(
         &self,
-        records: &[Record],
+        range: Range<usize>,
         sizes: &[usize],
+        earlier: &[Outcome],
         unusable: &mut HashMap<String, PublishError>,
     ) -> Vec<Outcome> {
-        let topics: HashSet<&str> = records.iter().map(|record| record.topic.as_str()).collect();
+        let (start, items) = (range.start, &self.items[range]);
+        let topics: HashSet<&str> = items.iter().map(|item| item.record.topic.as_str()).collect();
         let usable: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
         unusable.extend(self.session.find(usable, self.config).await);
-        let lanes: Vec<Lane> = sizes.iter().map(|bytes| Lane::Batched.for_size(*bytes)).collect();
-        let queued = self.queue(records.iter().zip(lanes.iter().copied()), unusable).await;
-        let (mut outcomes, mut suspects) = (Vec::with_capacity(records.len()), Vec::new());
-        for (index, ((waiting, record), lane)) in queued.into_iter().zip(records).zip(lanes).enumerate() {
-            let stage = if lane == Lane::Batched { Stage::Queued } else { Stage::QueuedAlone };
-            let (outcome, send_alone) = self.answer(waiting, record, stage).await;
-            if send_alone {
-                suspects.push(index);
+        let is_first = |item: &Item| item.previous.is_none_or(|at| earlier.get(at).is_some_and(Result::is_ok));
+        let mut queued = self.queue_runs(items, start, is_first, unusable).await;
+
+        let lane = |at: usize| Lane::Batched.for_size(sizes[start + at]);
+        let rest: Vec<usize> = (0..items.len()).filter(|at| queued[*at].is_none() && is_first(&items[*at])).collect();
+        let handles = self.queue(rest.iter().map(|at| (&items[*at].record, lane(*at))), unusable).await;
+        rest.into_iter().zip(handles).for_each(|(at, handle)| queued[at] = Some(handle));
+
+        let (mut outcomes, mut suspects) = (Vec::with_capacity(items.len()), Vec::new());
+        for (at, (queued, item)) in queued.into_iter().zip(items).enumerate() {
+            let stage = if lane(at) == Lane::Batched { Stage::Queued } else { Stage::QueuedAlone };
+            let queued = queued.unwrap_or_else(|| Err(PublishError::deferred()));
+            let (outcome, was_rejected) = self.answer(queued, &item.record, stage).await;
+            if was_rejected && is_first(item) {
+                suspects.push(at);
             }
-            outcomes.push(outcome);
+            // Only an aggregate's first record can be resent alone. The rejected batch stored none of the others.
+            outcomes.push(if was_rejected && !is_first(item) { Err(PublishError::deferred()) } else { outcome });
         }
         if !suspects.is_empty() {
-            self.send_alone(records, suspects, &mut outcomes).await;
+            self.send_alone(items, suspects, &mut outcomes).await;
         }
         outcomes
+    }
+
+    /// Queues one batch per partition, with as many records of each aggregate as fit. Leaves out the topics that have no
+    /// aggregate with several records. `start` is the index of the first item in the call.
+    async fn queue_runs(
+        &self,
+        items: &[Item],
+        start: usize,
+        is_first: impl Fn(&Item) -> bool,
+        unusable: &HashMap<String, PublishError>,
+    ) -> Vec<Option<Queued>> {
+        let mut queued: Vec<Option<Queued>> = items.iter().map(|_| None).collect();
+        let topics: HashSet<&str> =
+            items.iter().filter(|item| !is_first(item)).map(|item| item.record.topic.as_str()).collect();
+        let topics: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
+        let limits = self.limits.get(&self.session.admin, topics, self.config).await;
+        let Ok(producer) = self.session.producer(Lane::Batched, self.config).await else { return queued };
+
+        // Nothing below may await: the client's send loop shares this thread and must see all records at once.
+        let topic = |(name, limit): (&'_ str, usize)| {
+            let partitions = producer.partitions_for(name).now_or_never()?.ok()?.len();
+            Some((name.to_owned(), (partitions, limit.min(max_batch_bytes(self.config)))))
+        };
+        let topics: HashMap<String, (usize, usize)> = limits.into_iter().filter_map(topic).collect();
+        if topics.is_empty() {
+            return queued;
+        }
+        let (mut batches, mut placed) = (Batches::default(), vec![None::<Partition<'_>>; items.len()]);
+        seal(producer);
+        for (at, item @ Item { record, previous }) in items.iter().enumerate() {
+            let Some(&(partitions, limit)) = topics.get(&record.topic) else { continue };
+            let number = KeyHash(self.config.partitioner).partition(&record.topic, record.key.as_deref(), partitions);
+            let partition = (record.topic.as_str(), number);
+            let predecessor = previous.and_then(|previous| placed[previous.checked_sub(start)?]);
+            if (is_first(item) || predecessor == Some(partition))
+                && batches.add(partition, record.estimated_size(), limit)
+            {
+                let enqueued = unconstrained(producer.enqueue(record.clone().partition(number))).now_or_never();
+                if let Some(Ok(handle)) = enqueued {
+                    (queued[at], placed[at]) = (Some(Ok(handle)), Some(partition));
+                }
+            }
+        }
+        seal(producer);
+        queued
     }
 
     /// Queues records in order and starts sending them. A record that is not queued is never sent.
@@ -100,7 +176,7 @@ impl Call<'_> {
         &self,
         records: impl Iterator<Item = (&Record, Lane)>,
         unusable: &mut HashMap<String, PublishError>,
-    ) -> Vec<Result<DeliveryHandle, PublishError>> {
+    ) -> Vec<Queued> {
         let mut queued = Vec::with_capacity(records.size_hint().0);
         let mut stopped: Option<PublishError> = None;
         for (record, lane) in records {
@@ -123,8 +199,7 @@ impl Call<'_> {
             queued.push(outcome);
         }
         if let Ok(producer) = self.session.producer(Lane::Batched, self.config).await {
-            // The first poll seals the open batches. Waiting would include the records of other calls.
-            let _ = producer.flush().now_or_never();
+            seal(producer);
         }
         queued
     }
@@ -165,8 +240,8 @@ impl Call<'_> {
     }
 
     /// Sends each suspect in a batch of its own, so that the broker's refusal can be tied to the event.
-    async fn send_alone(&self, records: &[Record], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
-        let alone: Vec<(&Record, Lane)> = suspects.iter().map(|index| (&records[*index], Lane::Single)).collect();
+    async fn send_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
+        let alone: Vec<(&Record, Lane)> = suspects.iter().map(|index| (&items[*index].record, Lane::Single)).collect();
         let queued = self.queue(alone.iter().copied(), &mut HashMap::new()).await;
         for ((index, waiting), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
             // One that did not even get into the buffer keeps its outcome: it was sent once already.
@@ -177,7 +252,7 @@ impl Call<'_> {
     }
 
     /// A leader that can't be reached or does not answer is no event's fault, and no reason to keep what goes to other topics.
-    async fn explain_silence(&self, records: &[Record], outcomes: &mut [Outcome]) {
+    async fn explain_silence(&self, outcomes: &mut [Outcome]) {
         let silent: Vec<usize> = (0..outcomes.len()).filter(|at| is_silence(&outcomes[*at])).collect();
         if silent.is_empty() {
             return;
@@ -191,7 +266,7 @@ impl Call<'_> {
         for at in silent {
             if let Err(error) = &mut outcomes[at] {
                 let silence = PublishError::new(ErrorKind::Unconfirmed, error.report());
-                *error = silence.with_topic(&*records[at].topic);
+                *error = silence.with_topic(&*self.items[at].record.topic);
             }
         }
     }

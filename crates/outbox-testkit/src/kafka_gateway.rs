@@ -1,4 +1,4 @@
-//! Lets a test put its own proxy in front of the shared broker.
+//! Lets a test put its own proxy in front of a Kafka broker.
 //!
 //! After bootstrapping, a Kafka client connects to the address that the broker advertises, bypassing any proxy. The
 //! gateway sits between the proxy and the broker and replaces that address in responses with the proxy's.
@@ -13,21 +13,26 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
 /// A TCP forwarder to one broker. It stops accepting connections when dropped.
-pub(crate) struct Gateway {
-    pub(crate) address: String,
+#[derive(Debug)]
+pub struct Gateway {
+    /// Where it listens, as `host:port`.
+    pub address: String,
     rewriter: Arc<Rewriter>,
     accepting: JoinHandle<()>,
 }
 
 impl Gateway {
     /// Forwards to `broker`, which then appears to advertise `advertised`. Both are `host:port`.
-    pub(crate) async fn start(broker: &str, advertised: &str) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = listener.local_addr().unwrap().to_string();
+    ///
+    /// # Errors
+    /// An address is invalid, or no loopback port is free.
+    pub async fn start(broker: &str, advertised: &str) -> io::Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let address = listener.local_addr()?.to_string();
         let rewriter = Arc::new(Rewriter {
             broker: broker.to_owned(),
-            from: endpoint(broker),
-            to: endpoint(advertised),
+            from: endpoint(broker)?,
+            to: endpoint(advertised)?,
             largest_request: AtomicU32::new(0),
         });
         let shared = Arc::clone(&rewriter);
@@ -37,11 +42,12 @@ impl Gateway {
                 tokio::spawn(async move { rewriter.serve(client).await });
             }
         });
-        Self { address, rewriter, accepting }
+        Ok(Self { address, rewriter, accepting })
     }
 
     /// The size of the largest request so far, in bytes.
-    pub(crate) fn largest_request(&self) -> u32 {
+    #[must_use]
+    pub fn largest_request(&self) -> u32 {
         self.rewriter.largest_request.load(Ordering::Relaxed)
     }
 }
@@ -52,6 +58,7 @@ impl Drop for Gateway {
     }
 }
 
+#[derive(Debug)]
 struct Rewriter {
     broker: String,
     from: Vec<u8>,
@@ -82,12 +89,12 @@ impl Rewriter {
     async fn forward_responses(&self, mut broker: ReadHalf<'_>, mut client: WriteHalf<'_>) -> io::Result<()> {
         loop {
             let length = broker.read_u32().await?;
-            let mut response = vec![0_u8; usize::try_from(length).unwrap()];
+            let mut response = vec![0_u8; length as usize];
             broker.read_exact(&mut response).await?;
             if let Some(at) = response.windows(self.from.len()).position(|bytes| bytes == self.from.as_slice()) {
                 response = [&response[..at], self.to.as_slice(), &response[at + self.from.len()..]].concat();
             }
-            let length = u32::try_from(response.len()).unwrap().to_be_bytes();
+            let length = u32::try_from(response.len()).map_err(io::Error::other)?.to_be_bytes();
             let frame = [length.as_slice(), response.as_slice()].concat();
             client.write_all(&frame).await?;
         }
@@ -95,11 +102,11 @@ impl Rewriter {
 }
 
 /// Encodes `host:port` as responses do: a compact string followed by a 32-bit port.
-fn endpoint(address: &str) -> Vec<u8> {
-    let (host, port) = address.rsplit_once(':').unwrap();
+fn endpoint(address: &str) -> io::Result<Vec<u8>> {
+    let (host, port) = address.rsplit_once(':').ok_or_else(|| io::Error::other("the address has no port"))?;
     // The length is a varint, which takes one byte up to 127.
-    let mut bytes = i8::try_from(host.len() + 1).unwrap().to_be_bytes().to_vec();
+    let mut bytes = i8::try_from(host.len() + 1).map_err(io::Error::other)?.to_be_bytes().to_vec();
     bytes.extend_from_slice(host.as_bytes());
-    bytes.extend(port.parse::<i32>().unwrap().to_be_bytes());
-    bytes
+    bytes.extend(port.parse::<i32>().map_err(io::Error::other)?.to_be_bytes());
+    Ok(bytes)
 }

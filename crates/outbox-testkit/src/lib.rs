@@ -9,6 +9,7 @@ pub mod crypto;
 pub mod expected;
 pub mod golden;
 pub mod history;
+pub mod kafka_gateway;
 pub mod memory;
 pub mod proxy;
 pub mod publisher_suite;

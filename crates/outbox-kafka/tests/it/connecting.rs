@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_kafka::KafkaConfig;
+use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::services::process::free_port;
 
 use crate::broker::{Topic, address, connect, until};
-use crate::gateway::Gateway;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listener_scheme_is_accepted() {
@@ -20,7 +20,7 @@ async fn listener_scheme_is_accepted() {
 async fn unreachable_advertised_address_is_named() {
     let Some(address) = address() else { return };
     let closed = format!("127.0.0.1:{}", free_port().unwrap());
-    let gateway = Gateway::start(&address, &closed).await;
+    let gateway = Gateway::start(&address, &closed).await.unwrap();
     let publisher = connect(KafkaConfig::new(&gateway.address).with_connect_timeout(Duration::from_secs(1)));
     // On a busy machine, the short timeout may end an attempt before the bootstrap server responds.
     until(|| async {

@@ -8,12 +8,12 @@ use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Capabilities, Publisher};
 use outbox_kafka::{Compression, KafkaConfig};
+use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::OnceCell;
 
 use crate::broker::{Topic, address, connect};
-use crate::gateway::Gateway;
 
 mod uncompressed {
     outbox_testkit::publisher_suite!(super::none);
@@ -38,7 +38,7 @@ async fn lz4_compression() -> Option<Proxied> {
 pub(crate) async fn proxied(compression: Compression) -> Option<Proxied> {
     let broker = address()?;
     let proxy = FaultProxy::start(&broker).await.unwrap();
-    let gateway = Gateway::start(&broker, &proxy.addr().to_string()).await;
+    let gateway = Gateway::start(&broker, &proxy.addr().to_string()).await.unwrap();
     proxy.set_upstream(&gateway.address);
     let topic = Topic::created(&broker).await;
     let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use krafka::testing::FakeBroker;
 use outbox_kafka::KafkaConfig;
 use outbox_testkit::certificates::{Authority, Validity};
+use outbox_testkit::kafka_gateway::Gateway;
 use tempfile::NamedTempFile;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -13,7 +14,6 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
-use crate::gateway::Gateway;
 use crate::tls::acceptor;
 
 const SASL_HANDSHAKE: i16 = 17;
@@ -42,7 +42,7 @@ impl Managed {
         let tls = acceptor(&authority.issue("127.0.0.1", Validity::Valid), None);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let gateway = Gateway::start(&broker.bootstrap_servers(), &address).await;
+        let gateway = Gateway::start(&broker.bootstrap_servers(), &address).await.unwrap();
         let mut mock =
             Self { broker, address, ca_file, tls, transcript: Arc::default(), gateway, tasks: JoinSet::new() };
         let upstream = mock.gateway.address.clone();

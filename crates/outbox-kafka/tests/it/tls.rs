@@ -8,6 +8,7 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_kafka::KafkaConfig;
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
+use outbox_testkit::kafka_gateway::Gateway;
 use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
@@ -20,7 +21,6 @@ use tokio_rustls::rustls::server::WebPkiClientVerifier;
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
 use crate::broker::{Topic, arrived_ids, connect, error, events, ids, publish, until};
-use crate::gateway::Gateway;
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -41,7 +41,7 @@ impl Secured {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
         let broker = crate::broker::address()?;
-        let gateway = Gateway::start(&broker, &address).await;
+        let gateway = Gateway::start(&broker, &address).await.unwrap();
         let upstream = gateway.address.clone();
         let topic = Topic::created(&broker).await;
         let accepting = tokio::spawn(async move {

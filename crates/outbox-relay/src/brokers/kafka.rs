@@ -9,7 +9,8 @@ pub(super) const BROKER: Broker =
     Broker { name: "kafka", about: "Apache Kafka (feature `kafka`).", keys: KEYS, state: STATE };
 
 #[cfg(feature = "kafka")]
-const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State =
+    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "kafka"))]
 const STATE: State = State::Absent;
 
@@ -180,6 +181,13 @@ const KEYS: &[Key] = &[
         Default::Is("1MiB"),
         "Maximum uncompressed record size, including key and headers: 2KiB to 256MiB. Larger events are dead-lettered. Keep it within the topic's `max.message.bytes`.",
     ),
+    key(
+        KAFKA,
+        "topic_max_bytes",
+        Kind::Size,
+        Default::Absent("read from each topic"),
+        "The smallest `max.message.bytes` of the topics, at least 2KiB. Enables [ordered batches](brokers/kafka.md#ordered-batches) where the relay may not read that setting. A value that is too high can break order.",
+    ),
 ];
 
 #[cfg(feature = "kafka")]
@@ -194,6 +202,7 @@ mod publisher {
 
     use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::{Failure, with_causes};
+    use crate::settings::table::Examined;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
     /// The engine would end each call before the publisher can say which of its events were confirmed.
@@ -211,13 +220,26 @@ mod publisher {
     }
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
+        Ok(Arc::new(make(table, route)?))
+    }
+
+    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Examined {
+        let made = make(table, route);
+        Box::pin(async move {
+            let Ok(publisher) = made else { return Ok(Vec::new()) }; // reported with the configuration
+            let warnings = publisher.unbatched_topics().await;
+            publisher.close().await;
+            warnings
+        })
+    }
+
+    fn make(table: &Table, route: &RouteSettings) -> Result<KafkaPublisher, Failure> {
         let mut config: KafkaConfig = table.config()?;
         config.format = route.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);
         let chain = Arc::new(AwsCredentials::new().with_region(config.aws_region.as_deref()));
         let publisher = KafkaPublisher::connect_with(config, move |region| msk_credentials(Arc::clone(&chain), region));
-        let publisher = publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))?;
-        Ok(Arc::new(publisher))
+        publisher.map_err(|errors| Failure::Config(errors.into_iter().map(problem).collect()))
     }
 
     async fn msk_credentials(chain: Arc<AwsCredentials>, region: String) -> krafka::Result<AwsMskIamCredentials> {

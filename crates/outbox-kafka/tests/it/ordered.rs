@@ -1,0 +1,131 @@
+//! Ordered batches: the broker stores a prefix of each aggregate's events, whatever fails.
+
+use krafka::Kafka;
+use krafka::admin::{ConfigOp, ConfigResource};
+use krafka::error::ErrorCode;
+use krafka::testing::{ApiKey, Control, FakeBroker};
+use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
+use outbox_kafka::KafkaConfig;
+use outbox_testkit::services::kafka::create_topic;
+use tokio::task::block_in_place;
+
+use crate::broker::{PARTITIONS, Topic, address, connect, error, events, publish, until};
+
+/// Events of one aggregate, with payloads of these sizes.
+fn run(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
+    let sizes: Vec<usize> = sizes.into_iter().collect();
+    let mut run = events(i64::try_from(sizes.len()).unwrap());
+    for (event, bytes) in run.iter_mut().zip(sizes) {
+        (event.aggregate_id, event.payload) = ("one".to_owned(), Payload::bytes("x".repeat(bytes), "text/plain"));
+    }
+    run
+}
+
+async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
+    publisher.publish_in_order(events).await.into_outcomes(events.len())
+}
+
+/// Asserts that the acknowledged events are a prefix, and returns its length.
+#[track_caller]
+fn prefix(outcomes: &[Outcome]) -> usize {
+    let length = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
+    assert!(outcomes[length..].iter().all(Result::is_err), "an event passed event {length}");
+    length
+}
+
+/// Publishes as the relay does until an event fails. Returns the number of events before it.
+async fn drain(publisher: &dyn Publisher, events: &[Envelope]) -> (usize, Option<PublishError>) {
+    let mut done = 0;
+    while done < events.len() {
+        let outcomes = in_order(publisher, &events[done..]).await;
+        let length = prefix(&outcomes);
+        done += length;
+        if let Some(Err(error)) = outcomes.get(length).filter(|outcome| !error(outcome).is_deferred()) {
+            return (done, Some(error.clone()));
+        }
+    }
+    (done, None)
+}
+
+async fn assert_stored(topic: &Topic, expected: &[Envelope]) {
+    let stored: Vec<String> = topic.arrived(expected.len()).await.into_iter().map(|message| message.event_id).collect();
+    assert_eq!(stored, expected.iter().map(|event| event.event_id.to_string()).collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_call_stores_hundreds_of_events_of_one_aggregate() {
+    let Some(address) = address() else { return };
+    let (topic, events) = (Topic::created(&address).await, run([300; 700]));
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    assert_eq!(prefix(&in_order(&publisher, &events).await), 700);
+    assert_stored(&topic, &events).await;
+    assert_eq!(publisher.unbatched_topics().await.unwrap(), [""; 0]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_passes_an_event_above_the_topic_limit() {
+    let Some(address) = address() else { return };
+    let topic = Topic::bare(&address).await;
+    let limit = [("max.message.bytes", "20000")];
+    block_in_place(|| create_topic(&address, &topic.name, PARTITIONS.cast_unsigned(), &limit)).unwrap();
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let events = run((0..200).map(|at| if at == 70 { 30_000 } else { 300 }));
+    let (done, failure) = drain(&publisher, &events).await;
+    assert_eq!((done, failure.unwrap().kind()), (70, ErrorKind::Rejected));
+    assert_stored(&topic, &events[..70]).await;
+
+    let pipelined = publish(&publisher, &events[70..]).await;
+    assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events pass");
+}
+
+/// The publisher still has the old limit, so the broker rejects its batches and the client splits them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_passes_an_event_above_a_limit_that_was_just_lowered() {
+    let Some(address) = address() else { return };
+    let topic = Topic::created(&address).await;
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let events = run((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));
+    assert_eq!(prefix(&in_order(&publisher, &events[..2]).await), 2);
+
+    let admin = Kafka::builder(&address).connect().await.unwrap().admin();
+    let change = (ConfigResource::topic(&topic.name), vec![ConfigOp::set("max.message.bytes", "131072")]);
+    let altered = admin.incremental_alter_configs([change], Default::default()).await.unwrap();
+    assert!(altered.values().all(Result::is_ok), "{altered:?}");
+    until(|| async {
+        let described = admin.describe_configs([ConfigResource::topic(&topic.name)], Default::default()).await.unwrap();
+        let mut entries = described.into_values().flatten().flatten();
+        entries.any(|entry| entry.name == "max.message.bytes" && entry.value.as_deref() == Some("131072"))
+    })
+    .await;
+
+    let (done, failure) = drain(&publisher, &events[2..]).await;
+    assert_eq!((done, failure.unwrap().kind()), (998, ErrorKind::Rejected));
+    assert_stored(&topic, &events[..1_000]).await;
+}
+
+/// The fake broker has no `DescribeConfigs`, like a cluster that denies it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unknown_limit_means_one_event_per_aggregate_unless_it_is_configured() {
+    let broker = FakeBroker::start().await.unwrap();
+    assert!(broker.create_topic("orders", 1));
+    let (config, events) = (KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders"), run([300; 10]));
+    let publisher = connect(config.clone());
+    assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
+    assert!(!publisher.can_batch_in_order(&events[0]));
+    assert!(publisher.unbatched_topics().await.unwrap()[0].contains("grant DESCRIBE_CONFIGS on the topic"));
+
+    let publisher = connect(config.with_topic_max_bytes(1 << 20));
+    assert_eq!(prefix(&in_order(&publisher, &events).await), 10);
+    assert_eq!(broker.request_count(ApiKey::Produce), 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn rejected_batch_resends_only_the_first_event() {
+    let broker = FakeBroker::start().await.unwrap();
+    assert!(broker.create_topic("orders", 1));
+    broker.on_times(ApiKey::Produce, 1, |_| Control::Error(ErrorCode::InvalidRecord));
+    let config = KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders").with_topic_max_bytes(1 << 20);
+    let outcomes = in_order(&connect(config), &run([300; 2_000])).await;
+    assert_eq!((prefix(&outcomes), broker.all_records("orders").unwrap().len()), (1, 1));
+    assert!(outcomes[1..].iter().all(|outcome| error(outcome).is_deferred()));
+}
