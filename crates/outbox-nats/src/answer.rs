@@ -3,7 +3,7 @@
 use serde::Deserialize;
 
 /// The status of a message that tells that nobody listens on a subject: no stream takes it.
-const NO_RESPONDERS: u16 = 503;
+pub(crate) const NO_RESPONDERS: u16 = 503;
 
 /// An answer that speaks about the message.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,6 +2,8 @@
 
 mod address;
 mod answer;
+mod batch;
+mod batch_streams;
 mod config;
 mod connection;
 mod encode;

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use outbox_core::PublishError;
 use serde::Deserialize;
+use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::answer::Refusal;
@@ -138,7 +139,7 @@ fn judge(reply: Reply, subject: Option<&str>, session: &Session, config: &NatsCo
     let payload = match reply {
         Reply::Question { payload, .. } => payload,
         Reply::AnswersDenied(_) => return Err(down(Fault::AnswersDenied, session)),
-        Reply::PublishDenied(_) | Reply::Event(_) => return Ok(()),
+        Reply::PublishDenied(_) | Reply::Event(_) | Reply::Batch(_) => return Ok(()),
     };
     let told = serde_json::from_slice::<Told>(&payload).unwrap_or_default();
     let (Some(subject), None, Some(_)) = (subject, told.error, told.total) else { return Ok(()) };
@@ -164,6 +165,21 @@ pub(crate) async fn missing_stream(session: &Session, config: &NatsConfig) -> Re
 
 /// Names the streams that capture any of the template's subjects and have interest retention and no consumer.
 pub(crate) async fn discarding_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
+    let discards =
+        |stream: &Value| stream["config"]["retention"] == "interest" && stream["state"]["consumer_count"] == 0;
+    streams_where(session, config, discards).await
+}
+
+/// Names the streams that capture any of the template's subjects and do not accept batches.
+pub(crate) async fn unbatched_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
+    streams_where(session, config, |stream| stream["config"]["allow_batched"] != true).await
+}
+
+async fn streams_where(
+    session: &Session,
+    config: &NatsConfig,
+    matches: fn(&Value) -> bool,
+) -> Result<Vec<String>, PublishError> {
     let subject = subject_filter(&config.topic);
     let (request, deadline) =
         (serde_json::json!({ "subject": subject }).to_string(), Instant::now() + config.connect_timeout);
@@ -171,9 +187,7 @@ pub(crate) async fn discarding_streams(session: &Session, config: &NatsConfig) -
     else {
         return Ok(Vec::new());
     };
-    let list: serde_json::Value = serde_json::from_slice(&payload).unwrap_or_default();
-    let streams = list["streams"].as_array().into_iter().flatten();
-    let discarding =
-        streams.filter(|stream| stream["config"]["retention"] == "interest" && stream["state"]["consumer_count"] == 0);
-    Ok(discarding.filter_map(|stream| Some(stream["config"]["name"].as_str()?.to_owned())).collect())
+    let list: Value = serde_json::from_slice(&payload).unwrap_or_default();
+    let streams = list["streams"].as_array().into_iter().flatten().filter(|stream| matches(stream));
+    Ok(streams.filter_map(|stream| Some(stream["config"]["name"].as_str()?.to_owned())).collect())
 }

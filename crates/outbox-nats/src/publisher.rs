@@ -1,8 +1,11 @@
 //! The publisher: encode, keep the window, send, wait, report.
 
+mod ordered;
+
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -16,6 +19,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::answer::Answer;
+use crate::batch_streams::{BatchStreams, Known};
 use crate::config::NatsConfig;
 use crate::connection::{Link, unreachable};
 use crate::encode::{Encoder, Message, rejected};
@@ -37,6 +41,7 @@ pub struct NatsPublisher {
     link: Link,
     /// One permit for each event that may wait for an answer.
     window: Semaphore,
+    batch_streams: BatchStreams,
     closed: AtomicBool,
 }
 
@@ -79,7 +84,7 @@ impl NatsPublisher {
 
     fn new(encoder: Encoder, config: NatsConfig, link: Link) -> Self {
         let window = Semaphore::new(config.max_in_flight);
-        Self { config, encoder, link, window, closed: AtomicBool::new(false) }
+        Self { config, encoder, link, window, batch_streams: BatchStreams::default(), closed: AtomicBool::new(false) }
     }
 
     /// Names the streams that may receive this publisher's events and would acknowledge them without storing them, because they
@@ -88,10 +93,16 @@ impl NatsPublisher {
     /// # Errors
     /// As [`Publisher::check`].
     pub async fn discarding_streams(&self) -> Result<Vec<String>, PublishError> {
-        if self.is_closed() {
-            return Err(closed());
-        }
-        probe::discarding_streams(&*self.link.session(&self.config).await?, &self.config).await
+        probe::discarding_streams(&*self.session().await?, &self.config).await
+    }
+
+    /// Names the streams that may receive this publisher's events and lack `allow_batched`, so that each aggregate
+    /// delivers one event per round trip. Empty if the user may not list streams.
+    ///
+    /// # Errors
+    /// As [`Publisher::check`].
+    pub async fn unbatched_streams(&self) -> Result<Vec<String>, PublishError> {
+        probe::unbatched_streams(&*self.session().await?, &self.config).await
     }
 
     /// Describes the problem if no stream, or not `expected_stream`, captures any subject that the topic template can
@@ -102,10 +113,11 @@ impl NatsPublisher {
     /// # Errors
     /// As [`Publisher::check`].
     pub async fn missing_stream(&self) -> Result<Option<String>, PublishError> {
-        if self.is_closed() {
-            return Err(closed());
-        }
-        probe::missing_stream(&*self.link.session(&self.config).await?, &self.config).await
+        probe::missing_stream(&*self.session().await?, &self.config).await
+    }
+
+    async fn session(&self) -> Result<Arc<Session>, PublishError> {
+        if self.is_closed() { Err(closed()) } else { self.link.session(&self.config).await }
     }
 
     fn is_closed(&self) -> bool {
@@ -115,6 +127,30 @@ impl NatsPublisher {
     /// The longest that an event takes once there is a connection: its turn, then its answer.
     fn patience(&self) -> Duration {
         self.config.confirm_timeout.saturating_mul(2)
+    }
+
+    /// Sends ordinary messages, in order.
+    async fn publish_each(
+        &self,
+        session: &Session,
+        messages: Vec<(usize, Message)>,
+        turn_by: Instant,
+    ) -> Vec<(usize, Ended)> {
+        let send = |(index, message)| async move { (index, self.publish_one(session, message, turn_by).await) };
+        messages.into_iter().map(send).collect::<FuturesUnordered<_>>().collect().await
+    }
+
+    async fn settle(&self, session: &Session, ended: Vec<(usize, Ended)>, report: &mut PublishReport) {
+        let mut silent = Vec::new();
+        for (index, ended) in ended {
+            match ended {
+                Ended::Known(outcome) => report.set(index, outcome),
+                Ended::Silent(message) => silent.push((index, message)),
+            }
+        }
+        if !silent.is_empty() {
+            self.explain_silence(session, silent, report).await;
+        }
     }
 
     /// Sends one event when the window has room, and waits for its answer.
@@ -150,8 +186,8 @@ impl NatsPublisher {
                 Err(verdict(Fault::PublishDenied, &message, detail))
             }
             Reply::AnswersDenied(_) => Err(self.explain(Fault::AnswersDenied, &message, session)),
-            // Only questions are answered so.
-            Reply::Question { .. } => Err(self.explain(Fault::TimedOut, &message, session)),
+            // These are never sent to a wait for a single event.
+            Reply::Question { .. } | Reply::Batch(_) => Err(self.explain(Fault::TimedOut, &message, session)),
         };
         Ended::Known(outcome)
     }
@@ -248,8 +284,7 @@ impl Publisher for NatsPublisher {
         if messages.is_empty() {
             return report;
         }
-        let opened = if self.is_closed() { Err(closed()) } else { self.link.session(&self.config).await };
-        let session = match opened {
+        let session = match self.session().await {
             Ok(session) => session,
             Err(error) => {
                 messages.iter().for_each(|(index, _)| report.set(*index, Err(error.clone())));
@@ -257,31 +292,24 @@ impl Publisher for NatsPublisher {
             }
         };
         let turn_by = Instant::now() + self.config.confirm_timeout;
-        // Polled in this order for the first time, so they also go out in it.
-        let send = |(index, message): (usize, Message)| {
-            let session = &session;
-            async move { (index, self.publish_one(session, message, turn_by).await) }
-        };
-        let mut outcomes: FuturesUnordered<_> = messages.into_iter().map(send).collect();
-        let mut silent = Vec::new();
-        while let Some((index, ended)) = outcomes.next().await {
-            match ended {
-                Ended::Known(outcome) => report.set(index, outcome),
-                Ended::Silent(message) => silent.push((index, message)),
-            }
-        }
-        drop(outcomes);
-        if !silent.is_empty() {
-            self.explain_silence(&session, silent, &mut report).await;
-        }
+        let ended = self.publish_each(&session, messages, turn_by).await;
+        self.settle(&session, ended, &mut report).await;
         report
     }
 
-    async fn check(&self) -> Result<(), PublishError> {
-        if self.is_closed() {
-            return Err(closed());
+    fn can_batch_in_order(&self, event: &Envelope) -> bool {
+        !self.batch_streams.are_unsupported() && self.batch_streams.get(&self.topic(event)) != Known::Unsupported
+    }
+
+    async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
+        match self.session().await {
+            Ok(session) => self.publish_runs(&session, events).await,
+            Err(error) => PublishReport::all_failed(events.len(), &error),
         }
-        let session = self.link.session(&self.config).await?;
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        let session = self.session().await?;
         let topic = self.encoder.topic();
         let subject = topic.is_static().then(|| topic.as_str());
         probe::probe(&session, subject, &self.config).await

@@ -8,10 +8,11 @@ use std::time::Duration;
 use async_nats::connection::State;
 use async_nats::{Client, ClientError, Event, PublishErrorKind, ServerError, Subscriber};
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::stream::{Select, StreamExt, select};
 use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
 
+use crate::batch;
 use crate::encode::Message;
 use crate::error::{Denial, Fault, denial};
 use crate::waiting::{Awaits, Wait, Waiting};
@@ -28,6 +29,8 @@ pub(crate) struct Watch {
     ended: AtomicBool,
     /// The server does not deliver answers on this connection.
     answers_denied: AtomicBool,
+    /// The same for the replies to batches, whose subjects have more tokens.
+    batch_replies_denied: AtomicBool,
     /// The server's last words, to explain a loss.
     last_words: Mutex<Option<String>>,
 }
@@ -41,8 +44,12 @@ impl Watch {
             Event::Closed | Event::ClientError(ClientError::MaxReconnects) => self.end(),
             Event::ServerError(ServerError::Other(words)) => match denial(words) {
                 Some(Denial::Publish(subject)) => self.waiting.deny(subject, words),
+                Some(Denial::Subscription(subject)) if subject.ends_with(batch::SUFFIX) => {
+                    self.batch_replies_denied.store(true, Ordering::Relaxed);
+                    self.waiting.deny_batches();
+                }
                 Some(Denial::Subscription(_)) => {
-                    // Our only subscription. It stays refused on this connection, whatever is granted later.
+                    // The subscription stays refused on this connection, whatever is granted later.
                     self.say(words);
                     self.answers_denied.store(true, Ordering::Relaxed);
                     self.waiting.deny_answers(words);
@@ -82,7 +89,8 @@ impl Session {
     pub(crate) async fn over(client: Client, watch: Arc<Watch>) -> Result<Self, async_nats::SubscribeError> {
         let inbox = client.new_inbox();
         let answers = client.subscribe(format!("{inbox}.*")).await?;
-        let reader = tokio::spawn(read(answers, Arc::clone(&watch)));
+        let batch_replies = client.subscribe(format!("{inbox}.*.*.*.*.*.{}", batch::SUFFIX)).await?;
+        let reader = tokio::spawn(read(select(answers, batch_replies), inbox.len() + 1, Arc::clone(&watch)));
         Ok(Self { client, inbox, watch, reader })
     }
 
@@ -134,8 +142,30 @@ impl Session {
     /// # Cancel safety
     /// Dropped, it has sent the whole message or nothing.
     pub(crate) async fn send(&self, message: &mut Message, wait: &Wait) -> Result<(), Fault<'static>> {
+        self.send_with_reply(message, self.reply_subject(wait)).await
+    }
+
+    /// Like [`Session::send`], for the message at `position` of a batch.
+    pub(crate) async fn send_in_batch(
+        &self,
+        message: &mut Message,
+        wait: &Wait,
+        position: usize,
+        length: usize,
+    ) -> Result<(), Fault<'static>> {
+        // The inbox's random token makes the batch ID unique among a stream's publishers.
+        let (inbox, unique) = (&self.inbox, self.inbox.rsplit('.').next().unwrap_or_default());
+        let reply = format!("{inbox}.{}-{unique}.{}", wait.token(), batch::reply_suffix(position, length));
+        self.send_with_reply(message, reply).await
+    }
+
+    pub(crate) fn receives_batch_replies(&self) -> bool {
+        !self.watch.batch_replies_denied.load(Ordering::Relaxed)
+    }
+
+    async fn send_with_reply(&self, message: &mut Message, reply: String) -> Result<(), Fault<'static>> {
         self.usable()?;
-        let (subject, reply) = (message.subject.clone(), self.reply_subject(wait));
+        let subject = message.subject.clone();
         let (headers, body) = (std::mem::take(&mut message.headers), message.body.clone());
         let sent = self.client.publish_with_reply_and_headers(subject, reply, headers, body).await;
         sent.map_err(|error| self.not_sent(&error))
@@ -191,11 +221,14 @@ impl fmt::Debug for Session {
 }
 
 /// Hands answers to those who wait, until the client ends.
-async fn read(mut answers: Subscriber, watch: Arc<Watch>) {
+async fn read(mut answers: Select<Subscriber, Subscriber>, prefix_bytes: usize, watch: Arc<Watch>) {
     while let Some(message) = answers.next().await {
-        let token = message.subject.as_str().rsplit('.').next().and_then(|token| token.parse().ok());
-        if let Some(token) = token {
-            watch.waiting.answer(token, message.status.map(|status| status.as_u16()), message.payload);
+        let rest = message.subject.as_str().get(prefix_bytes..).unwrap_or_default();
+        let Some(token) = rest.split('-').next().and_then(|token| token.parse().ok()) else { continue };
+        let status = message.status.map(|status| status.as_u16());
+        match batch::position(rest) {
+            Some(position) => watch.waiting.answer_batch(token, position, status, &message.payload),
+            None => watch.waiting.answer(token, status, message.payload),
         }
     }
     watch.end();

@@ -7,14 +7,19 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::answer::{self, Answer};
+use crate::batch::{Ending, Progress, Support};
 
 /// What came back.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
     /// JetStream's answer to an event.
     Event(Answer),
+    Batch(Ending),
     /// Whatever came to a question.
-    Question { status: Option<u16>, payload: Bytes },
+    Question {
+        status: Option<u16>,
+        payload: Bytes,
+    },
     /// The server does not let us publish on this subject; its words.
     PublishDenied(String),
     /// The server does not let us receive answers; its words.
@@ -26,6 +31,8 @@ pub(crate) enum Reply {
 pub(crate) enum Awaits {
     /// An answer of JetStream; anything else is passed over.
     Confirm,
+    /// The end of a batch.
+    Batch(Progress),
     /// Any message.
     Anything,
 }
@@ -78,12 +85,31 @@ impl Waiting {
         let Some(entry) = state.entries.get(&token) else { return };
         let reply = match entry.awaits {
             Awaits::Anything => Reply::Question { status, payload },
+            Awaits::Batch(_) => return,
             Awaits::Confirm => match answer::read(status, &payload) {
                 Some(answer) => Reply::Event(answer),
                 None => return,
             },
         };
         Self::resolve(&mut state, token, reply);
+    }
+
+    /// Takes a reply to the message at `position` of a batch.
+    pub(crate) fn answer_batch(&self, token: u64, position: usize, status: Option<u16>, payload: &[u8]) {
+        let mut state = self.lock();
+        if let Some(Entry { awaits: Awaits::Batch(progress), .. }) = state.entries.get_mut(&token)
+            && let Some(ending) = progress.reply(position, status, payload)
+        {
+            Self::resolve(&mut state, token, Reply::Batch(ending));
+        }
+    }
+
+    /// Ends all batches, because the server refuses to deliver their replies.
+    pub(crate) fn deny_batches(&self) {
+        let mut state = self.lock();
+        for (_, entry) in state.entries.extract_if(|_, entry| matches!(entry.awaits, Awaits::Batch(_))) {
+            let _ = entry.reply.send(Reply::Batch(Ending::unacknowledged(Support::Missing)));
+        }
     }
 
     /// The server refuses what is published on this subject. It does not say which message it means, so all that wait

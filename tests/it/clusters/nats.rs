@@ -1,9 +1,10 @@
-//! A JetStream stream with three replicas.
+//! A JetStream stream with three replicas, which accepts ordered batches.
 
-use async_nats::jetstream::{self, stream};
+use async_nats::jetstream;
 use outbox_core::EventId;
 use outbox_testkit::services::nats::{Binary, Nats, Version};
 use outbox_testkit::services::require_or_skip;
+use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT};
@@ -23,8 +24,12 @@ impl Cluster for NatsCluster {
         let started = block_in_place(|| Nats::start_cluster(&Binary::find(Version::New)?));
         let nodes = require_or_skip("nats", started)?;
         let admin = jetstream::new(async_nats::connect(nodes[0].url()).await.unwrap());
-        let config = stream::Config { name: STREAM.to_owned(), num_replicas: NODES, ..stream::Config::default() };
-        until(STEP_LIMIT, "the stream is created", async || admin.create_stream(config.clone()).await.is_ok()).await;
+        let config = json!({ "name": STREAM, "num_replicas": NODES, "allow_batched": true });
+        until(STEP_LIMIT, "the stream is created", async || {
+            let response: Result<Value, _> = admin.request(format!("STREAM.CREATE.{STREAM}"), &config).await;
+            response.is_ok_and(|response| response["error"].is_null())
+        })
+        .await;
         Some(Self { nodes })
     }
 

@@ -6,6 +6,7 @@ mod contract;
 mod credentials;
 mod limits;
 mod managed;
+mod ordered;
 mod outages;
 mod permissions;
 mod server;

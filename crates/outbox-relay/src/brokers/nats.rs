@@ -165,6 +165,12 @@ mod publisher {
             };
             let mut warnings: Vec<String> = publisher.discarding_streams().await?.iter().map(warning).collect();
             warnings.extend(publisher.missing_stream().await?);
+            warnings.extend(publisher.unbatched_streams().await?.iter().map(|name| {
+                format!(
+                    "stream {name:?} gets one event per aggregate and round trip; if aggregates need more, set \
+                     allow_batched on it, which needs NATS 2.14"
+                )
+            }));
             Ok(warnings)
         })
     }

@@ -1,0 +1,147 @@
+//! JetStream's fast batch protocol with gap mode `fail`, in which a stream stores a prefix of a batch. Pure.
+//!
+//! The protocol is specified in ADR-50 of the NATS architecture repository, and needs nats-server 2.14.
+
+use serde::Deserialize;
+
+use crate::answer::{NO_RESPONDERS, Refusal};
+
+/// Ends every reply subject of a batch.
+pub(crate) const SUFFIX: &str = "$FI";
+
+/// The stream does not have `allow_batched`.
+const NOT_ENABLED: u64 = 10205;
+
+/// Messages per flow control reply. The replies are ignored, because `max_in_flight` bounds the unacknowledged messages.
+const FLOW: u16 = 1_000;
+
+/// Returns the part of a reply subject that follows the batch ID. Positions start at 1.
+pub(crate) fn reply_suffix(position: usize, length: usize) -> String {
+    let operation = match position {
+        _ if position == length => 2,
+        1 => 0,
+        _ => 1,
+    };
+    format!("{FLOW}.fail.{position}.{operation}.{SUFFIX}")
+}
+
+/// Returns the position of the message that a reply refers to.
+pub(crate) fn position(reply_subject: &str) -> Option<usize> {
+    reply_subject.strip_suffix(SUFFIX)?.rsplit('.').nth(2)?.parse().ok()
+}
+
+/// What a batch revealed about its stream.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Support {
+    /// The stream with this name accepts batches.
+    Stream(String),
+    Missing,
+    Unknown,
+}
+
+/// The result of a batch.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Ending {
+    /// The length of the prefix that is known to be stored.
+    pub(crate) stored: usize,
+    /// Reported only for a batch of one message.
+    pub(crate) duplicate: bool,
+    pub(crate) support: Support,
+}
+
+impl Ending {
+    pub(crate) const fn unacknowledged(support: Support) -> Self {
+        Self { stored: 0, duplicate: false, support }
+    }
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Response {
+    /// Present in flow control, gap and error notices, all of which precede the acknowledgement.
+    r#type: Option<String>,
+    stream: String,
+    seq: u64,
+    count: Option<usize>,
+    duplicate: bool,
+    error: Option<Refusal>,
+}
+
+/// Follows the replies to one batch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Progress {
+    length: usize,
+    /// The number of messages before the first that was refused.
+    unrefused: usize,
+}
+
+impl Progress {
+    pub(crate) const fn new(length: usize) -> Self {
+        Self { length, unrefused: length }
+    }
+
+    /// Takes a reply to the message at `position`, and returns the result if the batch has ended.
+    pub(crate) fn reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<Ending> {
+        if status == Some(NO_RESPONDERS) {
+            return self.refused(position, Support::Unknown);
+        }
+        let Response { r#type: None, stream, seq, count, duplicate, error } = serde_json::from_slice(payload).ok()?
+        else {
+            return None;
+        };
+        match (error.map(|error| error.err_code), count) {
+            (Some(0), _) => None,
+            (Some(NOT_ENABLED), _) => self.refused(position, Support::Missing),
+            (Some(_), _) => self.refused(position, Support::Unknown),
+            (None, _) if stream.is_empty() => None,
+            // A batch skips a duplicate even if its original is not replicated yet. Only a message that the batch
+            // stored itself, which gives it a sequence, proves that everything before it in the log is committed.
+            (None, Some(_)) if seq == 0 => Some(Ending::unacknowledged(Support::Stream(stream))),
+            (None, Some(count)) => {
+                Some(Ending { stored: count.min(self.unrefused), duplicate, support: Support::Stream(stream) })
+            }
+            // An older server treats each message as an ordinary one.
+            (None, None) => {
+                (seq > 0).then(|| Ending { stored: usize::from(position == 1), duplicate, support: Support::Missing })
+            }
+        }
+    }
+
+    /// The message after a refused one ends the batch with an acknowledgement, unless it is refused too.
+    fn refused(&mut self, position: usize, support: Support) -> Option<Ending> {
+        self.unrefused = self.unrefused.min(position.saturating_sub(1));
+        (position == self.length).then(|| Ending::unacknowledged(support))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const REFUSED: &str = r#"{"error":{"code":400,"err_code":10054},"stream":"S","seq":0}"#;
+
+    /// Returns the stored prefix of a batch of five messages.
+    fn stored(replies: &[(usize, &str)]) -> Option<usize> {
+        let mut progress = Progress::new(5);
+        let ending = replies.iter().find_map(|(position, reply)| progress.reply(*position, None, reply.as_bytes()));
+        ending.map(|ending| ending.stored)
+    }
+
+    #[test]
+    fn only_an_acknowledgement_with_a_sequence_confirms_a_prefix() {
+        let all = r#"{"stream":"S","seq":9,"batch":"b","count":5}"#;
+        assert_eq!(stored(&[(1, r#"{"type":"ack","seq":3,"msgs":500}"#), (2, "{}"), (3, REFUSED)]), None);
+        assert_eq!(stored(&[(5, all)]), Some(5));
+        assert_eq!(stored(&[(3, REFUSED), (5, all)]), Some(2));
+        assert_eq!(stored(&[(4, r#"{"stream":"S","seq":9,"batch":"b","count":3}"#)]), Some(3));
+        assert_eq!(stored(&[(5, r#"{"stream":"S","seq":0,"batch":"b","count":5}"#)]), Some(0));
+        assert_eq!(stored(&[(4, REFUSED), (5, REFUSED)]), Some(0));
+    }
+
+    #[test]
+    fn reply_subjects_carry_the_position() {
+        let suffixes = [(1, 3), (2, 3), (3, 3), (1, 1)].map(|(position, length)| reply_suffix(position, length));
+        assert_eq!(suffixes, ["1000.fail.1.0.$FI", "1000.fail.2.1.$FI", "1000.fail.3.2.$FI", "1000.fail.1.2.$FI"]);
+        assert_eq!([position(&suffixes[2]), position("_INBOX.x.7")], [Some(3), None]);
+    }
+}

@@ -1,0 +1,76 @@
+//! Remembers which subjects lead to a stream that accepts batches.
+//!
+//! This is learned from acknowledgements, which needs no permission and also works for streams in other accounts.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use crate::batch::Support;
+
+/// The delay before a subject without support is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Beyond this, all subjects are learned again.
+const MAX_SUBJECTS: usize = 10_000;
+
+/// Longer subjects are never batched, so that the protocol line has room for the longer reply subject.
+const MAX_SUBJECT_BYTES: usize = 1_024;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Known {
+    Stream(Arc<str>),
+    Unsupported,
+    Untried,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    /// The subject's stream, or when to try it again.
+    subjects: HashMap<String, Result<Arc<str>, Instant>>,
+    has_stream: bool,
+    /// While no stream has accepted a batch, one refusal stands for all subjects until this time.
+    retry_at: Option<Instant>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct BatchStreams(Mutex<State>);
+
+impl BatchStreams {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether no subject is worth trying.
+    pub(crate) fn are_unsupported(&self) -> bool {
+        let state = self.state();
+        !state.has_stream && state.retry_at.is_some_and(|at| Instant::now() < at)
+    }
+
+    pub(crate) fn get(&self, subject: &str) -> Known {
+        match self.state().subjects.get(subject) {
+            Some(Ok(stream)) => Known::Stream(Arc::clone(stream)),
+            Some(Err(retry_at)) if Instant::now() < *retry_at => Known::Unsupported,
+            _ if subject.len() > MAX_SUBJECT_BYTES => Known::Unsupported,
+            _ => Known::Untried,
+        }
+    }
+
+    pub(crate) fn learn(&self, subject: &str, support: &Support) {
+        let mut state = self.state();
+        if state.subjects.len() >= MAX_SUBJECTS {
+            state.subjects.clear();
+        }
+        match support {
+            Support::Stream(stream) => {
+                state.has_stream = true;
+                state.subjects.insert(subject.to_owned(), Ok(stream.as_str().into()));
+            }
+            Support::Missing => {
+                let retry_at = *state.retry_at.insert(Instant::now() + RETRY_DELAY);
+                state.subjects.insert(subject.to_owned(), Err(retry_at));
+            }
+            Support::Unknown => drop(state.subjects.remove(subject)),
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! Ordered batches: a stream stores a prefix of each aggregate's events, whatever fails.
+
+use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
+use outbox_testkit::services::nats::Version;
+use serde_json::{Value, json};
+
+use crate::server::{LINES, Place, error, events, own_with, publish, url};
+
+/// Events of one aggregate, with payloads of these sizes.
+fn run(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
+    let sizes: Vec<usize> = sizes.into_iter().collect();
+    let mut run = events(i64::try_from(sizes.len()).unwrap());
+    for (event, bytes) in run.iter_mut().zip(sizes) {
+        (event.aggregate_id, event.payload) = (aggregate.to_owned(), Payload::bytes("x".repeat(bytes), "text/plain"));
+    }
+    run
+}
+
+/// Creates or updates the place's stream, with `allow_batched` unless `config` says otherwise.
+async fn set_stream(place: &Place, action: &str, mut config: Value) {
+    let defaults = json!({ "name": place.prefix, "subjects": [format!("{}.>", place.prefix)], "allow_batched": true });
+    for (key, value) in defaults.as_object().unwrap() {
+        config.as_object_mut().unwrap().entry(key).or_insert(value.clone());
+    }
+    let response: Value = place.jetstream.request(format!("STREAM.{action}.{}", place.prefix), &config).await.unwrap();
+    assert!(response["error"].is_null(), "{response}");
+}
+
+async fn batching(config: Value) -> Option<Place> {
+    let place = Place::bare(&url(Version::New)?).await;
+    set_stream(&place, "CREATE", config).await;
+    Some(place)
+}
+
+async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
+    publisher.publish_in_order(events).await.into_outcomes(events.len())
+}
+
+/// Publishes as the relay does until an event fails. Returns the number of calls, and the failure with its index.
+async fn drain(publisher: &dyn Publisher, events: &[Envelope]) -> (usize, Option<(usize, ErrorKind)>) {
+    let (mut calls, mut done) = (0, 0);
+    while done < events.len() {
+        let outcomes = in_order(publisher, &events[done..]).await;
+        let length = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
+        assert!(outcomes[length..].iter().all(Result::is_err), "an event passed event {length}");
+        (calls, done) = (calls + 1, done + length);
+        let failure = outcomes.get(length).map(error).filter(|error| length == 0 || !error.is_deferred());
+        if let Some(kind) = failure.map(PublishError::kind) {
+            return (calls, Some((done, kind)));
+        }
+    }
+    (calls, None)
+}
+
+async fn assert_stored(place: &Place, expected: &[Envelope]) {
+    let stored: Vec<String> = place.arrived().await.into_iter().map(|message| message.event_id).collect();
+    assert_eq!(stored, expected.iter().map(|event| event.event_id.to_string()).collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_call_stores_hundreds_of_events_until_batches_are_disabled() {
+    let Some(place) = batching(json!({})).await else { return };
+    let (publisher, events) = (place.publisher(), run("one", [300; 705]));
+    assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "a trial and a batch");
+    assert_eq!(publisher.unbatched_streams().await.unwrap(), [""; 0]);
+
+    set_stream(&place, "UPDATE", json!({ "allow_batched": false })).await;
+    assert_eq!(drain(&publisher, &events[700..]).await, (5, None));
+    assert_stored(&place, &events).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn stream_without_batches_gets_one_event_per_call() {
+    for line in LINES {
+        let Some(url) = url(line) else { continue };
+        let place = Place::with_stream(&url).await;
+        let (publisher, events) = (place.publisher(), run("one", [300; 5]));
+        assert_eq!(drain(&publisher, &events).await, (5, None));
+        assert!(!publisher.can_batch_in_order(&events[0]));
+        assert_eq!(publisher.unbatched_streams().await.unwrap(), [place.prefix.as_str()]);
+        assert_stored(&place, &events).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_passes_an_event_that_the_stream_refuses() {
+    for (config, kind) in [
+        (json!({ "max_msg_size": 20_000 }), ErrorKind::Rejected),
+        (json!({ "max_bytes": 60_000, "discard": "new" }), ErrorKind::Throttled),
+    ] {
+        let Some(place) = batching(config).await else { return };
+        let (publisher, events) =
+            (place.publisher(), run("one", (0..40).map(|at| if at == 30 { 50_000 } else { 300 })));
+        assert_eq!(drain(&publisher, &events).await, (3, Some((30, kind))));
+        assert_stored(&place, &events[..30]).await;
+
+        let other = run("other", [300; 2]);
+        let outcomes = in_order(&publisher, &[&events[30..], &other].concat()).await;
+        assert!(outcomes[..10].iter().all(Result::is_err) && outcomes[10].is_ok(), "{outcomes:?}");
+
+        let pipelined = publish(&publisher, &events[30..32]).await;
+        assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events pass");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn duplicates_are_skipped_and_trusted_only_beside_a_new_event() {
+    let Some(place) = batching(json!({})).await else { return };
+    let (publisher, events) = (place.publisher(), run("one", [300; 20]));
+    drain(&publisher, &events[..10]).await;
+    assert_eq!(drain(&publisher, &events[..10]).await, (10, None));
+    assert_eq!(drain(&publisher, &events).await, (1, None));
+    assert_stored(&place, &events).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn user_who_may_not_receive_batch_replies_still_publishes() {
+    let permissions = r#"permissions: { subscribe: ["_INBOX.*", "_INBOX.*.*"] }"#;
+    let users =
+        format!("no_auth_user: relay\nauthorization {{ users: [{{ user: relay, password: x, {permissions} }}] }}");
+    let Some(server) = own_with(Version::New, &users) else { return };
+    let place = Place::bare(&server.url()).await;
+    set_stream(&place, "CREATE", json!({})).await;
+    let events = run("one", [300; 5]);
+    assert_eq!(drain(&place.publisher(), &events).await, (5, None));
+    assert_stored(&place, &events).await;
+}
