@@ -7,7 +7,7 @@ use crate::cargo::{must, nextest};
 use crate::servers::{Broker, Purpose, Servers};
 use crate::test::{build, lead_to_binaries};
 
-const HELP: &str = "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats]
+const HELP: &str = "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats|kafka]
 
   --minutes N  duration of fault injection per seed (default 1)
   --seed S     first seed (default 1); the seed determines the fault schedule
@@ -35,8 +35,8 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     if minutes == 0 || seeds == 0 {
         return Err("--minutes and --seeds must be at least 1".to_owned());
     }
-    if !["rabbitmq", "nats"].contains(&broker.as_str()) {
-        return Err(format!("--broker must be rabbitmq or nats, got `{broker}`"));
+    if !["rabbitmq", "nats", "kafka"].contains(&broker.as_str()) {
+        return Err(format!("--broker must be rabbitmq, nats or kafka, got `{broker}`"));
     }
 
     println!("== services");
@@ -49,7 +49,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         command.args(["--no-capture", "-E", TEST]);
         servers.lead(&mut command);
         lead_to_binaries(&mut command);
-        command.env(REQUIRE_VARIABLE, "pg,amqp,nats");
+        command.env(REQUIRE_VARIABLE, "pg,amqp,nats,kafka");
         command.env("OUTBOX_CHAOS_SEED", seed.to_string()).env("OUTBOX_CHAOS_BROKER", &broker);
         must(command.env("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()))?;
     }

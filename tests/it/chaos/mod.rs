@@ -7,6 +7,7 @@ mod schedule;
 
 use std::time::Duration;
 
+use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::nats::Version;
 use outbox_testkit::services::postgres;
@@ -18,7 +19,7 @@ use uuid::Uuid;
 use self::schedule::{Fault, Schedule, Side};
 use crate::database::{Database, authority, run as run_sql};
 use crate::deadline::{pass, seconds, until, within};
-use crate::destination::{ByUrl, Destination as _, NatsStream, RabbitMqQueue};
+use crate::destination::{ByUrl, Destination as _, KafkaTopic, NatsStream, RabbitMqQueue};
 use crate::load::{self, Background, Load};
 use crate::relay::{Relay, RelayConfig};
 
@@ -72,10 +73,15 @@ async fn the_promises_hold() {
         }
         "nats" => {
             if let Some(destination) = NatsStream::own(Version::New).await {
+                run(wanted, destination.batching()).await;
+            }
+        }
+        "kafka" => {
+            if let Some(destination) = KafkaTopic::own() {
                 run(wanted, destination).await;
             }
         }
-        other => panic!("OUTBOX_CHAOS_BROKER must be rabbitmq or nats, got `{other}`"),
+        other => panic!("OUTBOX_CHAOS_BROKER must be rabbitmq, nats or kafka, got `{other}`"),
     }
 }
 
@@ -84,6 +90,8 @@ struct Member {
     config: RelayConfig,
     to_database: FaultProxy,
     to_broker: FaultProxy,
+    /// Keeps a Kafka client on the proxy after it has bootstrapped.
+    _gateway: Option<Gateway>,
     relay: Option<Relay>,
 }
 
@@ -92,11 +100,18 @@ impl Member {
         let to_database = FaultProxy::start(authority(database)).await.unwrap();
         let to_broker = FaultProxy::start(authority(&destination.url())).await.unwrap();
         let config = destination.lead(RelayConfig::new(&to_database.url_for(database))?);
-        let key = format!("route.0.{}.url", destination.kind());
-        let config = config.with(&key, &to_broker.url_for(&destination.url()));
+        let (config, gateway) = if destination.kind() == "kafka" {
+            let proxy = to_broker.addr().to_string();
+            let gateway = Gateway::start(authority(&destination.url()), &proxy).await.unwrap();
+            to_broker.set_upstream(&gateway.address);
+            (config.with("route.0.kafka.brokers", &proxy), Some(gateway))
+        } else {
+            let key = format!("route.0.{}.url", destination.kind());
+            (config.with(&key, &to_broker.url_for(&destination.url())), None)
+        };
         let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
         let relay = Some(config.start().await);
-        Some(Self { config, to_database, to_broker, relay })
+        Some(Self { config, to_database, to_broker, _gateway: gateway, relay })
     }
 
     fn proxy(&self, side: Side) -> &FaultProxy {

@@ -13,7 +13,7 @@ use outbox_testkit::services::require_or_skip;
 use tokio::task::block_in_place;
 use uuid::Uuid;
 
-use super::{Destination, Mortal, event_id, own};
+use super::{ByUrl, Destination, Mortal, event_id, own};
 use crate::relay::RelayConfig;
 
 const PARTITIONS: u32 = 3;
@@ -133,5 +133,11 @@ impl Mortal for KafkaTopic {
 
     async fn come_back(&mut self) {
         block_in_place(|| own(&mut self.broker).start_again()).unwrap();
+    }
+}
+
+impl ByUrl for KafkaTopic {
+    fn url(&self) -> String {
+        format!("kafka://{}", self.address)
     }
 }

@@ -19,6 +19,7 @@ use crate::relay::RelayConfig;
 const AT_ONCE: usize = 100;
 
 pub(crate) struct NatsStream {
+    allows_batches: bool,
     server: Option<Nats>,
     url: String,
     /// The stream's name, and the first token of its subjects.
@@ -53,6 +54,11 @@ impl NatsStream {
         Self { name: name.to_owned(), ..Self::at(url, None).await }
     }
 
+    /// Makes the stream accept ordered batches.
+    pub(crate) fn batching(self) -> Self {
+        Self { allows_batches: true, ..self }
+    }
+
     /// Changes what it was started with, without a restart.
     pub(crate) fn reload(&mut self, extra: &str) {
         block_in_place(|| own(&mut self.server).reload(extra)).unwrap();
@@ -70,6 +76,7 @@ impl NatsStream {
         let jetstream = jetstream::new(async_nats::connect(&url).await.unwrap());
         Self {
             server,
+            allows_batches: false,
             url,
             name: format!("it{}", Uuid::now_v7().simple()),
             jetstream,
@@ -99,7 +106,13 @@ impl Destination for NatsStream {
     async fn make(&mut self) {
         let subjects = vec![format!("{}.>", self.name)];
         let config = stream::Config { name: self.name.clone(), subjects, ..stream::Config::default() };
-        self.jetstream.create_stream(config).await.unwrap();
+        let mut config = serde_json::to_value(config).unwrap();
+        if self.allows_batches {
+            config["allow_batched"] = true.into();
+        }
+        let created: serde_json::Value =
+            self.jetstream.request(format!("STREAM.CREATE.{}", self.name), &config).await.unwrap();
+        assert!(created["error"].is_null(), "{created}");
     }
 
     async fn arrived(&mut self) -> Vec<EventId> {
