@@ -116,6 +116,16 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(defaults::throughput::round_trip(settings, servers)),
     },
     Scenario {
+        name: "defaults-batches-kafka",
+        about: "ordered batches to Kafka, by aggregates and round-trip time",
+        run: |settings, servers| Box::pin(defaults::batches::kafka(settings, servers)),
+    },
+    Scenario {
+        name: "defaults-batches-nats",
+        about: "ordered batches to NATS, by aggregates and round-trip time",
+        run: |settings, servers| Box::pin(defaults::batches::nats(settings, servers)),
+    },
+    Scenario {
         name: "defaults-memory",
         about: "peak memory at one and ten times the backlog",
         run: |settings, servers| Box::pin(defaults::memory::run(settings, servers)),

@@ -21,7 +21,7 @@ use crate::settings::Settings;
 
 const PARTITIONS: u32 = 3;
 
-/// As the project's publisher sets them.
+/// Enough to fill batches without a flush.
 const LINGER: Duration = Duration::from_millis(5);
 const BATCH_BYTES: usize = 256 * 1024;
 
@@ -31,7 +31,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let report = Report::new("Kafka", format!("{ABOUT}\n{BROKER}"));
     let contestants = vec![
         Contestant::new("relay", "this relay").against(&["client"]),
-        Contestant::new("client", "krafka alone, idempotent, with the same batches"),
+        Contestant::new("client", "krafka alone, idempotent, batches of 256 KiB"),
     ];
     let place = async |_: &str| Topic::make(servers.kafka()?).await;
     compare(settings, servers, report, 200_000, contestants, place).await
@@ -39,7 +39,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
 
 /// An empty topic.
 #[derive(Debug)]
-struct Topic {
+pub(crate) struct Topic {
     address: String,
     name: String,
     producer: Producer,
@@ -47,7 +47,7 @@ struct Topic {
 }
 
 impl Topic {
-    async fn make(broker: &Kafka) -> Outcome<Self> {
+    pub(crate) async fn make(broker: &Kafka) -> Outcome<Self> {
         // Of a topic that is made again under its name clients remember the old one.
         static MADE: AtomicU32 = AtomicU32::new(0);
         let (address, name) = (broker.address(), format!("bench-{}", MADE.fetch_add(1, Relaxed)));
@@ -61,6 +61,11 @@ impl Topic {
             .batch_size(BATCH_BYTES)
             .metrics_push(false);
         Ok(Self { address, name, producer: producer.build().await?, broker: broker.process() })
+    }
+
+    /// The settings of a relay process that reaches the broker at this address.
+    pub(crate) fn route_through(&self, address: String) -> Vec<(&'static str, String)> {
+        vec![("KAFKA__BROKERS", address), ("KAFKA__TOPIC", self.name.clone())]
     }
 }
 

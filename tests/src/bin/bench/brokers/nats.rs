@@ -51,6 +51,15 @@ impl Stream {
         Ok(Self { url, client, broker: server.process() })
     }
 
+    /// Makes the stream accept ordered batches.
+    pub(crate) async fn batching(self) -> Outcome<Self> {
+        let jetstream = async_nats::jetstream::new(self.client.clone());
+        let mut config = serde_json::to_value(&jetstream.get_stream(NAME).await?.cached_info().config)?;
+        config["allow_batched"] = true.into();
+        let updated: serde_json::Value = jetstream.request(format!("STREAM.UPDATE.{NAME}"), &config).await?;
+        if updated["error"].is_null() { Ok(self) } else { Err(format!("cannot allow batches: {updated}").into()) }
+    }
+
     /// The settings of a relay process that publishes to it.
     pub(crate) fn route(&self) -> Vec<(&'static str, String)> {
         Self::route_through(self.url.clone())

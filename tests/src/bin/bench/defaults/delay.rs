@@ -22,7 +22,11 @@ pub(super) struct DelayProxy {
 
 impl DelayProxy {
     pub(super) async fn start(upstream: SocketAddr, delay: Duration) -> io::Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        Self::on(TcpListener::bind("127.0.0.1:0").await?, upstream, delay)
+    }
+
+    /// For an upstream that must know the proxy's address.
+    pub(super) fn on(listener: TcpListener, upstream: SocketAddr, delay: Duration) -> io::Result<Self> {
         let (address, mut task) = (listener.local_addr()?, JoinSet::new());
         task.spawn(async move {
             let mut connections = JoinSet::new();

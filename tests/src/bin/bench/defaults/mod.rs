@@ -1,5 +1,6 @@
 //! The `defaults` group: scenarios that run the shipped binary with its default settings.
 
+pub(crate) mod batches;
 pub(crate) mod database;
 mod delay;
 mod drain;

@@ -13,8 +13,8 @@ use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;
 use crate::{Outcome, baselines};
 
-const ABOUT: &str = "The binary drains a backlog with default settings. Times include process startup.";
-const ROUND_TRIP: Duration = Duration::from_millis(10);
+pub(super) const ABOUT: &str = "The binary drains a backlog with default settings. Times include process startup.";
+pub(super) const ROUND_TRIP: Duration = Duration::from_millis(10);
 
 pub(crate) async fn nats(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new("Few aggregates to NATS", ABOUT);

@@ -1,0 +1,66 @@
+//! Throughput with ordered batches, by the number of aggregates and the distance to the broker.
+
+use outbox_testkit::kafka_gateway::Gateway;
+use tokio::net::TcpListener;
+
+use super::delay::DelayProxy;
+use super::drain;
+use super::throughput::{ABOUT, ROUND_TRIP};
+use crate::Outcome;
+use crate::backlog::Backlog;
+use crate::brokers::kafka::Topic;
+use crate::brokers::nats::Stream;
+use crate::report::{Contestant, Report};
+use crate::servers::{Servers, note_postgres};
+use crate::settings::Settings;
+
+const EVENTS: i64 = 200_000;
+const BASELINE: &[&str] = &["near_10000"];
+
+const CONTESTANTS: [Contestant; 5] = [
+    Contestant::new("near_10000", "10,000 aggregates"),
+    Contestant::new("near_50", "50 aggregates").against(BASELINE),
+    Contestant::new("near_1", "one aggregate").against(BASELINE),
+    Contestant::new("far_50", "50 aggregates, responses delayed by 10 ms").against(BASELINE),
+    Contestant::new("far_1", "one aggregate, responses delayed by 10 ms").against(BASELINE),
+];
+
+/// Returns the contestant's backlog, and whether its broker is distant.
+fn case(settings: &Settings, name: &str) -> Outcome<(Backlog, bool)> {
+    let (distance, aggregates) = name.split_once('_').ok_or("unknown contestant")?;
+    Ok((Backlog { aggregates: aggregates.parse()?, ..drain::backlog(settings, EVENTS) }, distance == "far"))
+}
+
+async fn report(title: &'static str, settings: &Settings, servers: &Servers) -> Outcome<Report> {
+    let mut report = Report::new(title, format!("{ABOUT}\nIt holds {} events.", settings.events(EVENTS)));
+    note_postgres(&mut report, &servers.postgres()?).await?;
+    Ok(report)
+}
+
+pub(crate) async fn kafka(settings: &Settings, servers: &Servers) -> Outcome<Report> {
+    let mut report = report("Ordered batches to Kafka", settings, servers).await?;
+    let (broker, listener) = (servers.kafka()?, TcpListener::bind("127.0.0.1:0").await?);
+    let gateway = Gateway::start(&broker.address(), &listener.local_addr()?.to_string()).await?;
+    let proxy = DelayProxy::on(listener, gateway.address.parse()?, ROUND_TRIP)?;
+    let turn = async |name: &'static str| {
+        let ((backlog, is_far), topic) = (case(settings, name)?, Topic::make(broker).await?);
+        let route = topic.route_through(if is_far { proxy.address().to_string() } else { broker.address() });
+        drain::run(servers, backlog, topic, &route).await
+    };
+    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    Ok(report)
+}
+
+pub(crate) async fn nats(settings: &Settings, servers: &Servers) -> Outcome<Report> {
+    let mut report = report("Ordered batches to NATS", settings, servers).await?;
+    let nats = servers.nats()?;
+    report.note("NATS", nats.version());
+    let proxy = DelayProxy::start(nats.url().trim_start_matches("nats://").parse()?, ROUND_TRIP).await?;
+    let turn = async |name: &'static str| {
+        let (backlog, is_far) = case(settings, name)?;
+        let route = Stream::route_through(if is_far { format!("nats://{}", proxy.address()) } else { nats.url() });
+        drain::run(servers, backlog, Stream::make(nats).await?.batching().await?, &route).await
+    };
+    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    Ok(report)
+}
