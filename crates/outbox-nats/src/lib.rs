@@ -8,6 +8,7 @@ mod config;
 mod connection;
 mod encode;
 mod error;
+mod fresh;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -24,6 +24,7 @@ use crate::config::NatsConfig;
 use crate::connection::{Link, unreachable};
 use crate::encode::{Encoder, Message, rejected};
 use crate::error::{Fault, classify};
+use crate::fresh::Fresh;
 use crate::probe::{self, Silence, no_stream};
 use crate::session::Session;
 use crate::waiting::{Awaits, Reply};
@@ -42,6 +43,7 @@ pub struct NatsPublisher {
     /// One permit for each event that may wait for an answer.
     window: Semaphore,
     batch_streams: BatchStreams,
+    fresh: Fresh,
     closed: AtomicBool,
 }
 
@@ -84,7 +86,15 @@ impl NatsPublisher {
 
     fn new(encoder: Encoder, config: NatsConfig, link: Link) -> Self {
         let window = Semaphore::new(config.max_in_flight);
-        Self { config, encoder, link, window, batch_streams: BatchStreams::default(), closed: AtomicBool::new(false) }
+        Self {
+            config,
+            encoder,
+            link,
+            window,
+            batch_streams: BatchStreams::default(),
+            fresh: Fresh::default(),
+            closed: AtomicBool::new(false),
+        }
     }
 
     /// Names the streams that may receive this publisher's events and would acknowledge them without storing them, because they
@@ -140,7 +150,23 @@ impl NatsPublisher {
         messages.into_iter().map(send).collect::<FuturesUnordered<_>>().collect().await
     }
 
-    async fn settle(&self, session: &Session, ended: Vec<(usize, Ended)>, report: &mut PublishReport) {
+    async fn settle(
+        &self,
+        session: &Session,
+        events: &[Envelope],
+        ended: Vec<(usize, Ended)>,
+        report: &mut PublishReport,
+    ) {
+        if !self.batch_streams.are_unsupported() {
+            let events_where = |is_new: bool| {
+                let matching = ended.iter().filter(move |(_, ended)| {
+                    matches!(ended, Ended::Known(Ok(Receipt { duplicate: false, .. }))) == is_new
+                });
+                matching.map(|(index, _)| &events[*index])
+            };
+            self.fresh.insert(events_where(true));
+            self.fresh.remove(events_where(false));
+        }
         let mut silent = Vec::new();
         for (index, ended) in ended {
             match ended {
@@ -292,13 +318,16 @@ impl Publisher for NatsPublisher {
             }
         };
         let turn_by = Instant::now() + self.config.confirm_timeout;
+        self.fresh.remove(events);
         let ended = self.publish_each(&session, messages, turn_by).await;
-        self.settle(&session, ended, &mut report).await;
+        self.settle(&session, events, ended, &mut report).await;
         report
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        !self.batch_streams.are_unsupported() && self.batch_streams.get(&self.topic(event)) != Known::Unsupported
+        !self.batch_streams.are_unsupported()
+            && self.fresh.contains(event)
+            && self.batch_streams.get(&self.topic(event)) != Known::Unsupported
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {

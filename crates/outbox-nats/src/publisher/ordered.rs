@@ -36,12 +36,13 @@ impl NatsPublisher {
     pub(super) async fn publish_runs(&self, session: &Session, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         let Plan { ordinary, batches, trials } = self.plan(session, events, &mut report);
+        self.fresh.remove(events);
         let turn_by = Instant::now() + self.config.confirm_timeout;
         let batches =
             batches.into_values().chain(trials).map(|items| self.publish_batch(session, events, items, turn_by));
         let (mut ended, batched) = join(self.publish_each(session, ordinary, turn_by), join_all(batches)).await;
         ended.extend(batched.into_iter().flatten());
-        self.settle(session, ended, &mut report).await;
+        self.settle(session, events, ended, &mut report).await;
         report
     }
 
@@ -66,10 +67,12 @@ impl NatsPublisher {
             let known = if can_batch { self.batch_streams.get(&message.subject) } else { Known::Unsupported };
             let has_room = |stream| plan.batches.get(stream).map_or(0, Vec::len) < self.config.max_in_flight;
             let is_first = previous.is_none();
+            let may_join = |stream: &Arc<str>| match &previous {
+                None => self.fresh.contains(event),
+                Some(previous) => previous.as_ref() == Some(stream),
+            };
             match &known {
-                Known::Stream(stream)
-                    if (is_first || previous.flatten().as_ref() == Some(stream)) && has_room(stream) =>
-                {
+                Known::Stream(stream) if may_join(stream) && has_room(stream) => {
                     plan.batches.entry(Arc::clone(stream)).or_default().push(Item { index, message, is_first });
                     streams.insert(aggregate, Some(Arc::clone(stream)));
                 }

@@ -104,12 +104,12 @@ async fn nothing_passes_an_event_that_the_stream_refuses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn duplicates_are_skipped_and_trusted_only_beside_a_new_event() {
+async fn events_that_may_have_been_sent_before_are_not_batched() {
     let Some(place) = batching(json!({})).await else { return };
     let (publisher, events) = (place.publisher(), run("one", [300; 20]));
     drain(&publisher, &events[..10]).await;
     assert_eq!(drain(&publisher, &events[..10]).await, (10, None));
-    assert_eq!(drain(&publisher, &events).await, (1, None));
+    assert_eq!(drain(&place.publisher(), &events).await, (12, None), "ten duplicates, a new event and a batch");
     assert_stored(&place, &events).await;
 }
 
