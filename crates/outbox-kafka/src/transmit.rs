@@ -19,6 +19,9 @@ use crate::link::Session;
 use crate::ordered::{Batches, Partition};
 use crate::producers::{KeyHash, Lane, max_batch_bytes};
 
+/// The client takes 4,096 commands per turn, and may seal a batch between turns.
+const MAX_ORDERED_RECORDS: usize = 4_000;
+
 /// An encoded event.
 pub(crate) struct Item {
     pub(crate) record: Record,
@@ -153,7 +156,7 @@ impl Call<'_> {
         }
         let (mut batches, mut placed) = (Batches::default(), vec![None::<Partition<'_>>; items.len()]);
         seal(producer);
-        for (at, item @ Item { record, previous }) in items.iter().enumerate() {
+        for (at, item @ Item { record, previous }) in items.iter().enumerate().take(MAX_ORDERED_RECORDS) {
             let Some(&(partitions, limit)) = topics.get(&record.topic) else { continue };
             let number = KeyHash(self.config.partitioner).partition(&record.topic, record.key.as_deref(), partitions);
             let partition = (record.topic.as_str(), number);
