@@ -18,6 +18,7 @@ use outbox_core::{
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use self::ordered::OrderedCall;
 use crate::answer::Answer;
 use crate::batch_streams::{BatchStreams, Known};
 use crate::config::NatsConfig;
@@ -332,7 +333,10 @@ impl Publisher for NatsPublisher {
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
         match self.session().await {
-            Ok(session) => self.publish_runs(&session, events).await,
+            Ok(session) => {
+                let turn_by = Instant::now() + self.config.confirm_timeout;
+                OrderedCall { publisher: self, session: &session, events, turn_by }.run().await
+            }
             Err(error) => PublishReport::all_failed(events.len(), &error),
         }
     }

@@ -32,22 +32,32 @@ struct Plan {
     trials: Vec<Vec<Item>>,
 }
 
-impl NatsPublisher {
-    pub(super) async fn publish_runs(&self, session: &Session, events: &[Envelope]) -> PublishReport {
+/// One call of `publish_in_order`.
+#[derive(Clone, Copy)]
+pub(super) struct OrderedCall<'a> {
+    pub(super) publisher: &'a NatsPublisher,
+    pub(super) session: &'a Session,
+    pub(super) events: &'a [Envelope],
+    /// No message is sent after this.
+    pub(super) turn_by: Instant,
+}
+
+impl OrderedCall<'_> {
+    pub(super) async fn run(self) -> PublishReport {
+        let Self { publisher, session, events, turn_by } = self;
         let mut report = PublishReport::unfilled(events.len());
-        let Plan { ordinary, batches, trials } = self.plan(session, events, &mut report);
-        self.fresh.remove(events);
-        let turn_by = Instant::now() + self.config.confirm_timeout;
-        let batches =
-            batches.into_values().chain(trials).map(|items| self.publish_batch(session, events, items, turn_by));
-        let (mut ended, batched) = join(self.publish_each(session, ordinary, turn_by), join_all(batches)).await;
+        let Plan { ordinary, batches, trials } = self.plan(&mut report);
+        publisher.fresh.remove(events);
+        let batches = batches.into_values().chain(trials).map(|items| self.publish_batch(items));
+        let (mut ended, batched) = join(publisher.publish_each(session, ordinary, turn_by), join_all(batches)).await;
         ended.extend(batched.into_iter().flatten());
-        self.settle(session, events, ended, &mut report).await;
+        publisher.settle(session, events, ended, &mut report).await;
         report
     }
 
     /// Decides how each event is sent, and reports those that are not.
-    fn plan(&self, session: &Session, events: &[Envelope], report: &mut PublishReport) -> Plan {
+    fn plan(self, report: &mut PublishReport) -> Plan {
+        let Self { publisher, session, events, .. } = self;
         let mut plan = Plan::default();
         // The stream whose batch an aggregate's next event may join.
         let mut streams: HashMap<_, Option<Arc<str>>> = HashMap::new();
@@ -55,7 +65,7 @@ impl NatsPublisher {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
             let previous = streams.insert(aggregate, None);
             let encoded =
-                if previous == Some(None) { Err(PublishError::deferred()) } else { self.encoder.encode(event) };
+                if previous == Some(None) { Err(PublishError::deferred()) } else { publisher.encoder.encode(event) };
             let message = match encoded {
                 Ok(message) => message,
                 Err(error) => {
@@ -64,11 +74,11 @@ impl NatsPublisher {
                 }
             };
             let can_batch = session.receives_batch_replies() && message.bytes() <= session.max_payload();
-            let known = if can_batch { self.batch_streams.get(&message.subject) } else { Known::Unsupported };
-            let has_room = |stream| plan.batches.get(stream).map_or(0, Vec::len) < self.config.max_in_flight;
+            let known = if can_batch { publisher.batch_streams.get(&message.subject) } else { Known::Unsupported };
+            let has_room = |stream| plan.batches.get(stream).map_or(0, Vec::len) < publisher.config.max_in_flight;
             let is_first = previous.is_none();
             let may_join = |stream: &Arc<str>| match &previous {
-                None => self.fresh.contains(event),
+                None => publisher.fresh.contains(event),
                 Some(previous) => previous.as_ref() == Some(stream),
             };
             match &known {
@@ -84,20 +94,15 @@ impl NatsPublisher {
         plan
     }
 
-    async fn publish_batch(
-        &self,
-        session: &Session,
-        events: &[Envelope],
-        mut items: Vec<Item>,
-        turn_by: Instant,
-    ) -> Vec<(usize, Ended)> {
-        let result = self.send_batch(session, &mut items, turn_by).await;
+    async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, Ended)> {
+        let Self { publisher, session, events, turn_by } = self;
+        let result = self.send_batch(&mut items).await;
         let Ending { stored, duplicate, support } = result.clone().unwrap_or(Ending::unacknowledged(Support::Unknown));
         // A batch that ends early may have met a subject that has moved to another stream.
         if items.len() == 1 || !matches!(support, Support::Stream(_)) {
-            items.iter().for_each(|item| self.batch_streams.learn(&item.message.subject, &support));
+            items.iter().for_each(|item| publisher.batch_streams.learn(&item.message.subject, &support));
         } else if let Some(item) = items.get(stored).filter(|_| stored > 0) {
-            self.batch_streams.learn(&item.message.subject, &Support::Unknown);
+            publisher.batch_streams.learn(&item.message.subject, &Support::Unknown);
         }
         let receipt = if duplicate { Receipt::duplicate() } else { Receipt::confirmed() };
         let (mut ended, mut again) = (Vec::with_capacity(items.len()), Vec::new());
@@ -105,31 +110,27 @@ impl NatsPublisher {
             let outcome = match result {
                 _ if position < stored => Ended::Known(Ok(receipt.clone())),
                 Err(Fault::TimedOut) => Ended::Silent(message),
-                Err(fault) => self.ended(fault, &message, session),
+                Err(fault) => publisher.ended(fault, &message, session),
                 Ok(_) if !is_first => Ended::Known(Err(PublishError::deferred())),
                 // Another attempt would exceed the duration of a call.
                 Ok(_) if Instant::now() > turn_by => Ended::Silent(message),
                 Ok(_) => {
-                    again.extend(self.encoder.encode(&events[index]).map(|message| (index, message)));
+                    again.extend(publisher.encoder.encode(&events[index]).map(|message| (index, message)));
                     continue;
                 }
             };
             ended.push((index, outcome));
         }
-        ended.extend(self.publish_each(session, again, turn_by).await);
+        ended.extend(publisher.publish_each(session, again, turn_by).await);
         ended
     }
 
-    async fn send_batch(
-        &self,
-        session: &Session,
-        items: &mut [Item],
-        turn_by: Instant,
-    ) -> Result<Ending, Fault<'static>> {
+    async fn send_batch(self, items: &mut [Item]) -> Result<Ending, Fault<'static>> {
+        let Self { publisher, session, turn_by, .. } = self;
         let length = items.len();
-        let permits = self.window.acquire_many(u32::try_from(length).unwrap_or(u32::MAX));
+        let permits = publisher.window.acquire_many(u32::try_from(length).unwrap_or(u32::MAX));
         let _permits = match timeout_at(turn_by, permits).await {
-            Ok(Ok(permits)) if !self.is_closed() => permits,
+            Ok(Ok(permits)) if !publisher.is_closed() => permits,
             Ok(_) => return Err(Fault::Unreachable),
             Err(_) => return Err(Fault::WindowFull),
         };
@@ -144,6 +145,6 @@ impl NatsPublisher {
                 _ => Ok(Ending::unacknowledged(Support::Unknown)),
             }
         };
-        timeout_at(Instant::now() + self.config.confirm_timeout, exchange).await.unwrap_or(Err(Fault::TimedOut))
+        timeout_at(Instant::now() + publisher.config.confirm_timeout, exchange).await.unwrap_or(Err(Fault::TimedOut))
     }
 }
