@@ -27,7 +27,7 @@ async fn new_partition_count_is_used_within_five_seconds() {
         }
         let count = |partitions| block_in_place(|| record_count(&address, &topic.name, partitions)).unwrap();
         let before = count(6);
-        // The documented bound, not a wait for a condition.
+        // tidy: the documented bound is the subject, and a real broker needs the real clock.
         tokio::time::sleep(Duration::from_secs(5)).await;
         let outcomes = publish(&publisher, &events(60)).await;
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");

@@ -134,6 +134,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, In
     };
     match request.uri().path().strip_prefix("/remote/") {
         Some("hanging") => std::future::pending().await,
+        // tidy: simulates the latency of a remote endpoint.
         Some(_) => tokio::time::sleep(REMOTE_LATENCY).await,
         None => {}
     }
