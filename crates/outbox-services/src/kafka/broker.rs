@@ -18,7 +18,7 @@ const START_LIMIT: Duration = Duration::from_secs(120);
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 const CONFIG_FILE: &str = "server.properties";
-const CLUSTER_ID: &str = "b3V0Ym94LXRlc3Qta2Fma2E";
+const CLUSTER_ID: &str = "b3V0Ym94LXRlc3RrYWZrYQ";
 
 /// The controller rejects a restarted broker until the session of the previous process has expired.
 const RESTART_ARGUMENTS: [&str; 2] = ["--override", "broker.session.timeout.ms=1500"];
