@@ -79,7 +79,7 @@ impl Session {
 
     /// Whether a broker has delayed this client recently because of a quota.
     pub(crate) fn is_throttled(&self) -> bool {
-        self.pacer.observe(self.kafka.metrics().connections.throttle_delays)
+        self.pacer.observe(self.kafka.metrics().connections.throttle_delay_ms)
     }
 
     /// Describes the topics that are new or were described too long ago, and returns the errors of unusable ones.

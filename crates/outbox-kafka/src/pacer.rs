@@ -25,14 +25,19 @@ const UNTHROTTLED_WAIT: Duration = Duration::from_secs(1);
 /// The broker counts as throttling for this long after it last did.
 const THROTTLE_MEMORY: Duration = Duration::from_secs(30);
 
+/// The delay within one [`QUOTA_PERIOD`] that counts as throttling. The client also reports a delay of a few milliseconds
+/// when its thread is preempted just before a write.
+const MIN_THROTTLE_DELAY_MS: u64 = 500;
+
 #[derive(Debug)]
 struct State {
     outstanding: usize,
     /// Acknowledged bytes, decaying over [`QUOTA_PERIOD`].
     recent: usize,
     decayed: Instant,
-    /// The client's count of throttled requests, and when it last rose.
-    throttles: u64,
+    /// The client's total throttle delay in milliseconds at the start of the current period, and that start.
+    baseline: (u64, Instant),
+    /// When the broker was last seen throttling.
     throttled: Option<Instant>,
 }
 
@@ -66,7 +71,8 @@ pub(crate) struct Reservation<'a> {
 
 impl Pacer {
     pub(crate) fn new() -> Self {
-        let state = State { outstanding: 0, recent: 0, decayed: Instant::now(), throttles: 0, throttled: None };
+        let now = Instant::now();
+        let state = State { outstanding: 0, recent: 0, decayed: now, baseline: (0, now), throttled: None };
         Self { state: Mutex::new(state), released: Notify::new() }
     }
 
@@ -74,14 +80,19 @@ impl Pacer {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes the client's count of throttled requests, and returns whether the broker is throttling.
-    pub(crate) fn observe(&self, throttles: u64) -> bool {
+    /// Takes the client's total throttle delay, and returns whether the broker is throttling. Call it at least once per
+    /// publish, so that unrelated short delays do not add up.
+    pub(crate) fn observe(&self, delay_ms: u64) -> bool {
         let (mut state, now) = (self.state(), Instant::now());
-        if std::mem::replace(&mut state.throttles, throttles) < throttles {
+        let is_delayed = delay_ms.saturating_sub(state.baseline.0) >= MIN_THROTTLE_DELAY_MS;
+        if is_delayed {
             if !state.is_throttled(now) {
                 tracing::warn!("kafka is throttling this client because it exceeds a quota; slowing down");
             }
             state.throttled = Some(now);
+        }
+        if is_delayed || now - state.baseline.1 >= QUOTA_PERIOD {
+            state.baseline = (delay_ms, now);
         }
         state.is_throttled(now)
     }
@@ -152,12 +163,22 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn occasional_short_delays_are_not_throttling() {
+        let pacer = Pacer::new();
+        for second in 1..=100 {
+            tokio::time::advance(Duration::from_secs(1)).await;
+            assert!(!pacer.observe(20 * second), "after {second} s");
+        }
+        assert!(pacer.observe(2_000 + MIN_THROTTLE_DELAY_MS));
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn full_window_holds_records_back_only_while_throttled() {
         let pacer = Pacer::new();
         let _full = pacer.try_reserve(&SIZES, false).unwrap();
         let deadline = || Instant::now() + QUOTA_PERIOD;
-        assert!(pacer.reserve(&SIZES, deadline(), || pacer.observe(1)).await.is_none());
+        assert!(pacer.reserve(&SIZES, deadline(), || pacer.observe(2_000)).await.is_none());
         tokio::time::advance(THROTTLE_MEMORY).await;
-        assert_eq!(pacer.reserve(&SIZES, deadline(), || pacer.observe(1)).await.unwrap().records, SIZES.len());
+        assert_eq!(pacer.reserve(&SIZES, deadline(), || pacer.observe(2_000)).await.unwrap().records, SIZES.len());
     }
 }

@@ -68,6 +68,8 @@ pub(crate) async fn transmit(
         session.pacer.acknowledged(acknowledged.map(|(_, bytes)| bytes).sum());
         outcomes.extend(wave);
     }
+    // Keeps the pacer's measurement current.
+    session.is_throttled();
     call.explain_silence(&mut outcomes).await;
     outcomes
 }

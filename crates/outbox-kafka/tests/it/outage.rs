@@ -43,7 +43,7 @@ async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
     let (sent, failures) = sending.await.unwrap();
     kinds.extend(failures.keys());
     let passing = [ErrorKind::Unavailable, ErrorKind::Unconfirmed];
-    assert!(kinds.iter().all(|kind| passing.contains(kind)), "nothing that costs an attempt: {failures:?}");
+    assert!(kinds.iter().all(|kind| passing.contains(kind)), "unexpected kind in {kinds:?}");
     assert!(failures.values().sum::<usize>() > 0, "the kills were felt");
 
     let arrived = topic.arrived(EVENTS).await;
