@@ -17,13 +17,34 @@ pub fn rfc3339_micros(time: SystemTime) -> String {
     let days = micros.div_euclid(MICROS_PER_DAY);
     let in_day = micros.rem_euclid(MICROS_PER_DAY);
     let (year, month, day) = civil_from_days(days);
-    let (seconds, fraction) = (in_day / 1_000_000, in_day % 1_000_000);
-    let (hour, minute, second) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
-    let year = match year {
-        0..=9999 => format!("{year:04}"),
-        _ => format!("{year:+05}"),
-    };
-    format!("{year}-{month:02}-{day:02}T{hour:02}:{minute:02}:{second:02}.{fraction:06}Z")
+    // This runs once per event, and `format!` with padding is several times slower.
+    let mut text = String::with_capacity(30);
+    if !(0..=9999).contains(&year) {
+        text.push(if year < 0 { '-' } else { '+' });
+    }
+    let narrow = |number: i128| u64::try_from(number.unsigned_abs()).unwrap_or(u64::MAX);
+    let (seconds, fraction) = (narrow(in_day) / 1_000_000, narrow(in_day) % 1_000_000);
+    for (number, width, separator) in [
+        (narrow(year), 4, '-'),
+        (narrow(month), 2, '-'),
+        (narrow(day), 2, 'T'),
+        (seconds / 3600, 2, ':'),
+        (seconds / 60 % 60, 2, ':'),
+        (seconds % 60, 2, '.'),
+        (fraction, 6, 'Z'),
+    ] {
+        push_padded(&mut text, number, width);
+        text.push(separator);
+    }
+    text
+}
+
+/// Appends a decimal number with at least `width` digits.
+fn push_padded(text: &mut String, number: u64, width: u32) {
+    if number >= 10 || width > 1 {
+        push_padded(text, number / 10, width.saturating_sub(1));
+    }
+    text.push(char::from(b'0' + (number % 10) as u8));
 }
 
 /// Parses the output of [`rfc3339_micros`] or any RFC 3339 timestamp with up to nine fractional digits. Returns `None`

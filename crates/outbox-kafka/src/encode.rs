@@ -45,11 +45,9 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
         *id = source_id.into();
     }
     let system = message.system.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
-    let headers: krafka::Headers = system
-        .chain([("content-type", message.content_type.as_ref())])
-        .chain(message.own.iter().copied())
-        .map(|(name, value)| (name.to_owned(), Some(Bytes::copy_from_slice(value.as_bytes()))))
-        .collect();
+    let headers = copy_headers(
+        &system.chain([("content-type", message.content_type.as_ref())]).chain(message.own.iter().copied()),
+    );
     if headers.len() > MAX_HEADERS {
         return Err(rejected(format!("the event has {} headers, at most {MAX_HEADERS} are allowed", headers.len())));
     }
@@ -65,6 +63,14 @@ pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaC
         )));
     }
     Ok(record)
+}
+
+/// All values share one buffer, which saves two allocations per header.
+fn copy_headers<'a>(headers: &(impl Iterator<Item = (&'a str, &'a str)> + Clone)) -> krafka::Headers {
+    let mut values = Vec::with_capacity(headers.clone().map(|(_, value)| value.len()).sum());
+    headers.clone().for_each(|(_, value)| values.extend_from_slice(value.as_bytes()));
+    let mut values = Bytes::from(values);
+    headers.clone().map(|(name, value)| (name.to_owned(), Some(values.split_to(value.len())))).collect()
 }
 
 /// The size of a batch with this record alone, not compressed: what a broker compares with `message.max.bytes`.

@@ -1,12 +1,12 @@
 //! The publisher: encode, hand over, report.
 
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use foldhash::HashMap;
 use krafka::Kafka;
 use krafka::admin::ListTopicsOptions;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
@@ -148,7 +148,7 @@ impl KafkaPublisher {
         let mut report = PublishReport::unfilled(events.len());
         let (mut indices, mut items) = (Vec::with_capacity(events.len()), Vec::with_capacity(events.len()));
         // For each aggregate, its last item, or `None` once one of its events has failed.
-        let mut last = HashMap::new();
+        let mut last = HashMap::default();
         for (index, event) in events.iter().enumerate() {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
             let previous = if in_order { last.get(&aggregate).copied() } else { None };

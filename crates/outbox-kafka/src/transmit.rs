@@ -1,9 +1,9 @@
 //! Sends the records of one call in waves that the pacer admits, and resends rejected batches one record at a time.
 
-use std::collections::{HashMap, HashSet};
 use std::error::Error as _;
 use std::ops::Range;
 
+use foldhash::{HashMap, HashSet};
 use futures_util::FutureExt as _;
 use krafka::producer::{DeliveryHandle, Partitioner as _, Producer};
 use krafka::{KrafkaError, Record};
@@ -51,7 +51,7 @@ pub(crate) async fn transmit(
     let sizes: Vec<usize> = items.iter().map(|item| batch_bytes(&item.record)).collect();
     // A wave needs its whole `confirm_timeout`, and then time to diagnose missing acknowledgements.
     let start_by = deadline - config.confirm_timeout - config.connect_timeout;
-    let (mut outcomes, mut unusable) = (Vec::with_capacity(items.len()), HashMap::new());
+    let (mut outcomes, mut unusable) = (Vec::with_capacity(items.len()), HashMap::default());
     while outcomes.len() < items.len() {
         let first = outcomes.len();
         let reserved = match first > 0 && Instant::now() >= start_by {
@@ -226,11 +226,16 @@ impl Call<'_> {
         record: &Record,
         stage: Stage,
     ) -> (Outcome, bool) {
-        let handle = match waiting {
+        let mut handle = match waiting {
             Ok(handle) => handle,
             Err(error) => return (Err(error), false),
         };
-        match timeout_at(self.deadline, handle).await {
+        // A batch's records complete together, so all but the first need no timer.
+        let result = match unconstrained(&mut handle).now_or_never() {
+            Some(result) => Ok(result),
+            None => timeout_at(self.deadline, handle).await,
+        };
+        match result {
             Ok(Ok(_)) => (Ok(Receipt::confirmed()), false),
             Ok(Err(error)) => {
                 let verdict = classify(&error, stage);
@@ -247,7 +252,7 @@ impl Call<'_> {
     /// Sends each suspect in a batch of its own, so that the broker's refusal can be tied to the event.
     async fn send_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
         let alone: Vec<(&Record, Lane)> = suspects.iter().map(|index| (&items[*index].record, Lane::Single)).collect();
-        let queued = self.queue(alone.iter().copied(), &mut HashMap::new()).await;
+        let queued = self.queue(alone.iter().copied(), &mut HashMap::default()).await;
         for ((index, waiting), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
             // One that did not even get into the buffer keeps its outcome: it was sent once already.
             if waiting.is_ok() {
