@@ -74,6 +74,8 @@ pub(super) struct Dispatch<'a> {
     /// A suspect that lost its acknowledgement again and awaits the next probe.
     suspect: Option<InFlight>,
     publishing: usize,
+    /// The last batch was filled by the runs of fewer aggregates than it has events.
+    has_full_runs: bool,
     commands: Vec<Command>,
     records: Vec<(InFlight, Record)>,
 }
@@ -92,6 +94,7 @@ impl<'a> Dispatch<'a> {
             isolation: Isolation::new(cx.config.window),
             suspect: None,
             publishing: 0,
+            has_full_runs: false,
             commands: Vec::new(),
             records: Vec::new(),
         }
@@ -170,10 +173,11 @@ impl<'a> Dispatch<'a> {
             self.probe_topics(cx, grant, pause);
         } else {
             // One call with every ready aggregate would make the relay and the broker take turns.
-            let is_split = self.capabilities.pipelines_batches && self.publishing == 0;
+            let is_split = (self.capabilities.pipelines_batches || self.has_full_runs) && self.publishing == 0;
+            let ready_keys = cx.queue.ready_keys();
             let room = Room {
                 events: self.call_size(cx, cx.config.batch_size),
-                keys: if is_split { cx.queue.ready_keys().div_ceil(2).max(MIN_SPLIT_BATCH) } else { usize::MAX },
+                keys: if is_split { ready_keys.div_ceil(2).max(MIN_SPLIT_BATCH) } else { usize::MAX },
                 bytes: cx.window.free_bytes().min(cx.config.max_batch_bytes),
                 first_may_exceed: cx.window.unlocked() == 0,
             };
@@ -182,6 +186,7 @@ impl<'a> Dispatch<'a> {
                 // A key that was offered a slot may have been parked instead, which leaves the slot to the next one.
                 return has_offered && !cx.queue.has_ready();
             }
+            self.has_full_runs = batch.len() == room.events && ready_keys < batch.len();
             self.isolation.others_sent(batch.len());
             self.publish(cx, grant, batch, Purpose::Ordinary);
         }

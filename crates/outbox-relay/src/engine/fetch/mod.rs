@@ -145,7 +145,7 @@ impl Fetch {
     fn request(&self, cx: &mut Context<'_>, refill: Option<&Refill>) -> ReadRequest {
         let (scope, max_events, max_bytes) = match refill.cloned() {
             Some(Refill { keys, after, through, room }) => {
-                (ReadScope::Keys { keys, after, through }, cx.config.batch_size.min(room), cx.queue.refill_bytes())
+                (ReadScope::Keys { keys, after, through }, room, cx.queue.refill_bytes())
             }
             None => (ReadScope::Forward, self.size.events(), cx.config.max_batch_bytes),
         };

@@ -102,7 +102,7 @@ impl Queue {
             is_ordered: config.ordering == Ordering::Aggregate,
             keys: Keys::default(),
             returned: Vec::new(),
-            spill: Spill::new(config.ordering, config.batch_size),
+            spill: Spill::new(config.ordering, config.batch_size).with_run_budget(config.queue_events / 2),
             budget: Load { events: config.queue_events, bytes: config.queue_bytes },
             refill_bytes: (config.max_batch_bytes / 4).max(1),
             evicted_parked: HashMap::new(),
@@ -258,6 +258,9 @@ impl Queue {
                 }
             }
             self.keys.take(key, count, &mut batch);
+            if self.is_ordered {
+                self.spill.took(key, count);
+            }
             keys += 1;
             self.refill_if_low(key);
             if alone {
@@ -446,6 +449,7 @@ impl Queue {
 
     /// Spills prefetched events, so that reads can continue past a few slow keys.
     pub(super) fn shed_prefetch(&mut self) {
+        self.spill.forget_runs();
         let keys = self.keys.iter().filter(|(key, queue)| queue.events.len() > self.spill.share(*key));
         for key in keys.map(|(key, _)| key).collect::<BTreeSet<_>>() {
             self.spill_after(key, self.spill.share(key));
@@ -520,7 +524,8 @@ impl Queue {
 
     fn is_low(&self, queue: &KeyQueue) -> bool {
         let limit = if self.is_large(queue) { EVENTS_PER_KEY } else { self.spill.share(queue.store_key) };
-        let has_room = queue.events.len() <= limit / 4 && queue.bytes <= self.refill_bytes / 4;
+        let low = if self.is_large(queue) { 0 } else { self.spill.reserve(queue.store_key) };
+        let has_room = queue.events.len() <= low.max(limit / 4) && queue.bytes <= self.refill_bytes / 4;
         has_room && !queue.state.is_stuck() && !queue.is_held
     }
 

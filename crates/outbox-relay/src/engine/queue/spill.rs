@@ -20,6 +20,11 @@ pub(super) const MAX_SPILLED_KEYS: usize = 1_000_000;
 /// Keys per refill: enough to fill a batch when each has one event.
 const KEYS_PER_READ: usize = 1_000;
 
+/// A key that is published in runs may queue this many runs, and is refilled when [`LOW_RUNS`] are left. Those keep the
+/// publisher busy during the refill.
+const QUEUED_RUNS: usize = 5;
+const LOW_RUNS: usize = 2;
+
 /// The limit on heavy keys, because the store compares each row with them.
 const MAX_HEAVY: usize = 100;
 
@@ -33,6 +38,8 @@ struct Dropped {
     drops: usize,
     /// Refills since the key was last stuck. Each doubles its share.
     reads: u32,
+    /// The length of the key's last run, or 0 if it is published one event at a time.
+    run: usize,
     is_heavy: bool,
     /// On an unordered route, events spilled while a refill was pending or running. They are read after all pages of
     /// `range`, so that ready events do not wait behind stuck ones.
@@ -79,6 +86,8 @@ pub(super) struct Spill {
     ordering: Ordering,
     /// The batch size. A key becomes heavy after spilling this many events.
     batch: usize,
+    /// The events that keys with runs may queue together.
+    run_budget: usize,
     heavy: Vec<u64>,
     keys: HashMap<u64, Dropped>,
     requested: VecDeque<u64>,
@@ -91,14 +100,18 @@ pub(crate) struct Refill {
     pub(crate) keys: Vec<u64>,
     pub(crate) after: i64,
     pub(crate) through: i64,
-    /// Events for which the keys have room.
+    /// The number of events to read: those for which the keys have room, and at most a batch unless they have runs.
     pub(crate) room: usize,
 }
 
 impl Spill {
     pub(super) fn new(ordering: Ordering, batch: usize) -> Self {
         let (keys, requested, gates) = (HashMap::default(), VecDeque::new(), BinaryHeap::new());
-        Self { ordering, batch, heavy: Vec::new(), keys, requested, gates }
+        Self { ordering, batch, run_budget: batch, heavy: Vec::new(), keys, requested, gates }
+    }
+
+    pub(super) fn with_run_budget(self, run_budget: usize) -> Self {
+        Self { run_budget, ..self }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -135,6 +148,7 @@ impl Spill {
             state: State::Behind,
             drops: 0,
             reads: 0,
+            run: 0,
             is_heavy: false,
             next: None,
             next_from: None,
@@ -155,15 +169,36 @@ impl Spill {
 
     /// Forgets everything.
     pub(super) fn clear(&mut self) {
-        *self = Self::new(self.ordering, self.batch);
+        *self = Self::new(self.ordering, self.batch).with_run_budget(self.run_budget);
     }
 
     /// The number of events a spilled key may queue. A small refill costs nearly as much as a large one, so a few
     /// lagging keys share a whole batch. Each starts small because it may be stuck.
+    ///
+    /// A key that is published in runs gets several runs instead. It drains them in a few round trips, so it delays reads
+    /// of other keys only briefly.
     pub(super) fn share(&self, key: u64) -> usize {
-        let reads = self.keys.get(&key).map_or(0, |dropped| dropped.reads);
-        let fair = (self.batch / self.keys.len().max(1)).max(EVENTS_PER_KEY);
+        let (reads, run) = self.keys.get(&key).map_or((0, 0), |dropped| (dropped.reads, dropped.run));
+        let keys = self.keys.len().max(1);
+        let fair = (self.batch / keys).max(EVENTS_PER_KEY).max((QUEUED_RUNS * run).min(self.run_budget / keys));
         EVENTS_PER_KEY.saturating_mul(1 << reads).min(fair)
+    }
+
+    /// The events that a key with runs still has queued when it is refilled.
+    pub(super) fn reserve(&self, key: u64) -> usize {
+        self.keys.get(&key).map_or(0, |dropped| (LOW_RUNS * dropped.run).min(self.share(key) / 2))
+    }
+
+    /// Records that a batch took this many of the key's events.
+    pub(super) fn took(&mut self, key: u64, events: usize) {
+        if let Some(dropped) = self.keys.get_mut(&key) {
+            dropped.run = if events > 1 { events } else { 0 };
+        }
+    }
+
+    /// Returns all keys to the share that they have without runs.
+    pub(super) fn forget_runs(&mut self) {
+        self.keys.values_mut().for_each(|dropped| dropped.run = 0);
     }
 
     /// The events that the next forward read may skip. No refill may be in flight.
@@ -270,22 +305,24 @@ impl Spill {
 
     /// Starts one refill for the keys that have waited longest.
     pub(super) fn begin(&mut self) -> Option<Refill> {
-        let mut keys = Vec::new();
+        let (mut keys, mut has_runs) = (Vec::new(), false);
         let (mut first, mut last, mut room) = (i64::MAX, i64::MIN, 0_usize);
         while keys.len() < KEYS_PER_READ
             && let Some(key) = self.requested.pop_front()
         {
-            let share = self.share(key);
+            let share = self.share(key) - self.reserve(key);
             if let Some(dropped) = self.keys.get_mut(&key)
                 && dropped.state == State::Requested
             {
                 dropped.state = State::Reading(None);
                 room = room.saturating_add(share);
+                has_runs |= dropped.run > 0;
                 first = first.min(dropped.range.first);
                 last = last.max(dropped.range.last);
                 keys.push(key);
             }
         }
+        let room = room.min(if has_runs { self.run_budget.max(self.batch) } else { self.batch });
         // IDs are normally positive; saturate in case the table holds others.
         (!keys.is_empty()).then(|| Refill { keys, after: first.saturating_sub(1), through: last, room })
     }

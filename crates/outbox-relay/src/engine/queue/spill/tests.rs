@@ -146,3 +146,25 @@ fn a_gate_holds_until_its_time() {
     spill.open_gates(later);
     assert_eq!(reading(&mut spill).keys, [1]);
 }
+
+#[test]
+fn key_with_runs_queues_five_runs_within_the_budget() {
+    let mut spill = Spill::new(Ordering::Aggregate, 1_000).with_run_budget(4_000);
+    spill.drop_event(1, 1);
+    spill.drop_event(1, 1_000_000);
+    let refill_after = |spill: &mut Spill, run| {
+        spill.took(1, run);
+        spill.request(1);
+        let refill = reading(spill);
+        spill.end(&refill, refill.after + 1);
+        (spill.share(1), refill.room)
+    };
+    for _ in 0..8 {
+        refill_after(&mut spill, 1);
+    }
+    assert_eq!(refill_after(&mut spill, 1), (1_000, 1_000));
+    assert_eq!(refill_after(&mut spill, 500), (2_500, 1_500));
+    assert_eq!(refill_after(&mut spill, 1_000), (4_000, 2_000));
+    spill.forget_runs();
+    assert_eq!((spill.share(1), spill.reserve(1)), (1_000, 0));
+}
