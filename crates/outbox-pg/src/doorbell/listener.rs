@@ -7,13 +7,13 @@ use sqlx::{Acquire, Connection, Executor};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::state::{Cover, Key, Ring};
+use super::state::{Holder, LockResult, Notification};
 use crate::SchemaName;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
 
 /// What a relay says with its notification when it has given the key back; producers say nothing.
-const RETURNED: &str = "returned";
+const RELEASE_PAYLOAD: &str = "returned";
 
 /// The longest time to connect, login included.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ pub(super) enum ListenError {
         "this connection shares its session with others, behind a pooler in transaction mode; set database.listen_url to a \
          direct connection"
     )]
-    Shared,
+    Pooled,
     /// Notifications don't come through.
     #[error(
         "a notification sent to this connection did not arrive within {ECHO_DEADLINE:?}, as behind a pooler in \
@@ -52,7 +52,7 @@ pub(super) enum ListenError {
     NoEcho,
     /// No answer in time.
     #[error("no response from the database within {0:?}")]
-    Late(Duration),
+    Timeout(Duration),
     /// The connection closed.
     #[error("the connection closed")]
     Closed,
@@ -67,10 +67,10 @@ pub(super) enum ListenError {
 pub(super) struct Listener {
     listener: PgListener,
     /// The number of the table `events`, whose trigger rings.
-    events: i64,
+    table_oid: i64,
     schema: SchemaName,
     channel: String,
-    answered: Instant,
+    last_response: Instant,
 }
 
 impl Listener {
@@ -82,67 +82,67 @@ impl Listener {
     ) -> Result<Self, ListenError> {
         let (second, host) = listening.select_host().await?;
         let mut listener = within(CONNECT_DEADLINE, dedicated::connect(host)).await?;
-        let events = rings_for(&mut listener, schema).await?;
-        prove(&mut listener, second, notifying).await?;
-        let channel = format!("outbox_{events}");
+        let table_oid = checked_table_oid(&mut listener, schema).await?;
+        verify_session(&mut listener, second, notifying).await?;
+        let channel = format!("outbox_{table_oid}");
         within(RESPONSE_TIMEOUT, listener.listen(&channel)).await?;
         within(RESPONSE_TIMEOUT, dedicated::configure(&mut listener)).await?;
-        Ok(Self { listener, events, schema: schema.clone(), channel, answered: Instant::now() })
+        Ok(Self { listener, table_oid, schema: schema.clone(), channel, last_response: Instant::now() })
     }
 
     /// Forgets what has rung so far, and then tries to get the key. Never waits for it.
-    pub(super) async fn ask(&mut self) -> Result<Key, ListenError> {
+    pub(super) async fn try_lock(&mut self) -> Result<LockResult, ListenError> {
         while self.listener.next_buffered().is_some() {}
         // Prepared once: the session is proved to be its own.
-        let ask = sqlx::query_as(include_str!("sql/doorbell_ask.sql")).bind(self.events);
-        let answer: (bool, bool) = within(RESPONSE_TIMEOUT, ask.fetch_one(&mut self.listener)).await?;
-        self.answered = Instant::now();
-        Ok(match answer {
-            (true, _) => Key::Got,
-            (false, true) => Key::Held,
-            (false, false) => Key::Busy,
+        let query = sqlx::query_as(include_str!("sql/doorbell_try_lock.sql")).bind(self.table_oid);
+        let row: (bool, bool) = within(RESPONSE_TIMEOUT, query.fetch_one(&mut self.listener)).await?;
+        self.last_response = Instant::now();
+        Ok(match row {
+            (true, _) => LockResult::Acquired,
+            (false, true) => LockResult::HeldByRelay,
+            (false, false) => LockResult::HeldByProducers,
         })
     }
 
     /// Gives the key back, and notifies whom it covered.
-    pub(super) async fn give_back(&mut self) -> Result<(), ListenError> {
-        let back = sqlx::query(include_str!("sql/doorbell_give_back.sql")).persistent(false);
-        let back = back.bind(self.events).bind(&self.channel).bind(RETURNED).execute(&mut self.listener);
-        within(RESPONSE_TIMEOUT, back).await?;
-        self.answered = Instant::now();
+    pub(super) async fn unlock(&mut self) -> Result<(), ListenError> {
+        let query = sqlx::query(include_str!("sql/doorbell_unlock.sql")).persistent(false);
+        let query = query.bind(self.table_oid).bind(&self.channel).bind(RELEASE_PAYLOAD).execute(&mut self.listener);
+        within(RESPONSE_TIMEOUT, query).await?;
+        self.last_response = Instant::now();
         Ok(())
     }
 
     /// Whether commits that notify wait for each other at this moment.
-    pub(super) async fn is_crowded(&mut self) -> Result<bool, ListenError> {
-        let crowded = sqlx::query_scalar(include_str!("sql/doorbell_crowd.sql")).fetch_one(&mut self.listener);
-        let crowded = within(RESPONSE_TIMEOUT, crowded).await?;
-        self.answered = Instant::now();
-        Ok(crowded)
+    pub(super) async fn has_notify_contention(&mut self) -> Result<bool, ListenError> {
+        let contended = sqlx::query_scalar(include_str!("sql/doorbell_contention.sql")).fetch_one(&mut self.listener);
+        let contended = within(RESPONSE_TIMEOUT, contended).await?;
+        self.last_response = Instant::now();
+        Ok(contended)
     }
 
     /// Takes what rings, for as long as nobody waits for it: what is not read stays in the server's queue, which is one for
     /// all its databases. Returns when the session is lost.
-    pub(super) async fn ignore(&mut self) -> ListenError {
+    pub(super) async fn discard_notifications(&mut self) -> ListenError {
         loop {
-            if let Err(why) = self.rung(Cover::Other).await {
-                return why;
+            if let Err(error) = self.recv(Holder::OtherRelay).await {
+                return error;
             }
         }
     }
 
     /// Whether the last sign of life is old.
-    pub(super) fn is_silent(&self) -> bool {
-        self.answered.elapsed() >= PING_INTERVAL
+    pub(super) fn is_check_due(&self) -> bool {
+        self.last_response.elapsed() >= PING_INTERVAL
     }
 
     /// A sign of life, if the last one is old: whether the trigger is there still, and the table.
-    pub(super) async fn check(&mut self) -> Result<(), ListenError> {
-        if self.is_silent() {
-            if rings_for(&mut self.listener, &self.schema).await? != self.events {
+    pub(super) async fn health_check(&mut self) -> Result<(), ListenError> {
+        if self.is_check_due() {
+            if checked_table_oid(&mut self.listener, &self.schema).await? != self.table_oid {
                 return Err(ListenError::Replaced { schema: self.schema.quoted().to_owned() });
             }
-            self.answered = Instant::now();
+            self.last_response = Instant::now();
         }
         Ok(())
     }
@@ -151,15 +151,15 @@ impl Listener {
     ///
     /// Cancel safe: what has arrived and is not returned is returned by the next call, or forgotten by
     /// [`Listener::ask`].
-    pub(super) async fn rung(&mut self, cover: Cover) -> Result<Ring, ListenError> {
+    pub(super) async fn recv(&mut self, holder: Holder) -> Result<Notification, ListenError> {
         loop {
             match self.listener.try_recv().await {
-                Ok(Some(heard)) if heard.channel() == self.channel => {
-                    if heard.payload() != RETURNED {
-                        return Ok(Ring::Commit);
+                Ok(Some(notification)) if notification.channel() == self.channel => {
+                    if notification.payload() != RELEASE_PAYLOAD {
+                        return Ok(Notification::Commit);
                     }
-                    if cover.ends_with_return() {
-                        return Ok(Ring::Return);
+                    if holder.wakes_on_release() {
+                        return Ok(Notification::Release);
                     }
                 }
                 Ok(Some(_)) => {}
@@ -171,28 +171,32 @@ impl Listener {
 }
 
 /// The number of the table whose trigger rings.
-async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, ListenError> {
-    let looking = async {
+async fn checked_table_oid(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, ListenError> {
+    let lookup = async {
         // In a transaction: at first nothing has proved that this is one session.
-        let mut looking = Acquire::begin(listener).await?;
+        let mut transaction = Acquire::begin(listener).await?;
         let ready = sqlx::query_as(include_str!("sql/doorbell_ready.sql")).persistent(false);
-        let ready: Option<(i64, bool)> = ready.bind(schema.as_str()).fetch_optional(&mut *looking).await?;
-        looking.commit().await?;
+        let ready: Option<(i64, bool)> = ready.bind(schema.as_str()).fetch_optional(&mut *transaction).await?;
+        transaction.commit().await?;
         Ok(ready)
     };
-    match within(RESPONSE_TIMEOUT, looking).await? {
-        Some((events, true)) => Ok(events),
+    match within(RESPONSE_TIMEOUT, lookup).await? {
+        Some((table_oid, true)) => Ok(table_oid),
         _ => Err(ListenError::NoTrigger { schema: schema.quoted().to_owned() }),
     }
 }
 
 /// Proves that this session is nobody else's, and that a notification from another connection reaches it.
-async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Connector) -> Result<(), ListenError> {
+async fn verify_session(
+    listener: &mut PgListener,
+    second: PgConnection,
+    notifying: &Connector,
+) -> Result<(), ListenError> {
     // First without listening: in a pooler's session that would last, and its next users get what they never asked for.
     if within(CONNECT_DEADLINE, dedicated::is_pooled(listener, second)).await? {
-        return Err(ListenError::Shared);
+        return Err(ListenError::Pooled);
     }
-    within(RESPONSE_TIMEOUT, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_forget.sql")))).await?;
+    within(RESPONSE_TIMEOUT, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_trim_queue.sql")))).await?;
     let echo = format!("outbox_echo_{}", Uuid::now_v7().simple());
     within(RESPONSE_TIMEOUT, listener.listen(&echo)).await?;
     let mut other = notifying.connect().await?;
@@ -204,15 +208,15 @@ async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Conn
         other.close().await
     };
     within(CONNECT_DEADLINE, sent).await?;
-    heard(listener, &echo).await?;
+    await_echo(listener, &echo).await?;
     within(RESPONSE_TIMEOUT, listener.unlisten(&echo)).await
 }
 
-async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), ListenError> {
+async fn await_echo(listener: &mut PgListener, channel: &str) -> Result<(), ListenError> {
     let deadline = Instant::now() + ECHO_DEADLINE;
     loop {
         match timeout_at(deadline, listener.try_recv()).await {
-            Ok(Ok(Some(heard))) if heard.channel() == channel => return Ok(()),
+            Ok(Ok(Some(notification))) if notification.channel() == channel => return Ok(()),
             Ok(Ok(Some(_))) => {}
             Ok(Ok(None)) => return Err(ListenError::Closed),
             Ok(Err(error)) => return Err(error.into()),
@@ -224,6 +228,6 @@ async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), ListenErr
 async fn within<T>(deadline: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, ListenError> {
     match timeout(deadline, call).await {
         Ok(result) => Ok(result?),
-        Err(_) => Err(ListenError::Late(deadline)),
+        Err(_) => Err(ListenError::Timeout(deadline)),
     }
 }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep};
 use self::listener::{ListenError, Listener};
 use self::notify_rate::NotifyRate;
 use self::routes::{RouteWakeup, Routes};
-use self::state::{Bell, Cover, Key, Seen};
+use self::state::{Holder, Input, LockResult, State};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::schema::SchemaName;
@@ -34,11 +34,11 @@ const LINGER: Duration = Duration::from_millis(20);
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// How often a sleeping relay may read without having been rung: below it would read all the time, and above clocks overflow.
-const FALLBACKS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
+const FALLBACK_RANGE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
 
 /// Between two tries to open the listening session, on average: half of it at least, so that relays which lost theirs
 /// together do not come back together.
-const REOPEN_PAUSE: Duration = Duration::from_secs(5);
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen, routes
 /// poll with a backoff from 2 ms to 50 ms.
@@ -80,7 +80,7 @@ impl DoorbellError {
     /// Whether notifications don't reach the connection, as behind a pooler in transaction mode.
     #[must_use]
     pub const fn lacks_notifications(&self) -> bool {
-        matches!(self.0, ListenError::Shared | ListenError::NoEcho)
+        matches!(self.0, ListenError::Pooled | ListenError::NoEcho)
     }
 }
 
@@ -93,9 +93,9 @@ impl Doorbell {
     pub fn new(config: &PgConfig, fallback: Duration) -> Result<Self, ConfigError> {
         config.listen_options()?;
         let (listening, notifying) = (config.listen_connector(), config.validated_connector()?);
-        if !FALLBACKS.contains(&fallback) {
-            let (least, most) = (format_duration(*FALLBACKS.start()), format_duration(*FALLBACKS.end()));
-            let problem = format!("must be {least} to {most}, got {}", format_duration(fallback));
+        if !FALLBACK_RANGE.contains(&fallback) {
+            let (min, max) = (format_duration(*FALLBACK_RANGE.start()), format_duration(*FALLBACK_RANGE.end()));
+            let problem = format!("must be {min} to {max}, got {}", format_duration(fallback));
             return Err(ConfigError::new("fallback", problem));
         }
         let schema = config.schema.clone();
@@ -128,132 +128,134 @@ impl Doorbell {
     /// # Cancel safety
     /// Dropping the future closes the listening session; the routes poll from then on.
     pub async fn run(self) -> Infallible {
-        let _awake = self.routes.awake_at_the_end();
-        let mut told = String::new();
+        let _guard = self.routes.wake_on_drop();
+        let mut last_logged = String::new();
         loop {
-            let why = match Listener::open(&self.listening, &self.notifying, &self.schema).await {
-                Ok(mut line) => {
+            let error = match Listener::open(&self.listening, &self.notifying, &self.schema).await {
+                Ok(mut listener) => {
                     tracing::info!("listening for commit notifications; idle routes wake on commit");
-                    told.clear();
+                    last_logged.clear();
                     self.routes.set_listening(true);
-                    let why = self.serve(&mut line).await;
+                    let error = self.serve(&mut listener).await;
                     self.routes.set_listening(false);
-                    why
+                    error
                 }
-                Err(why) => why,
+                Err(error) => error,
             };
             self.routes.wake(WakeCause::Doorbell);
             // Each reason once until it listens again; an outage is told by the routes.
-            let text = why.to_string();
-            if text == told {
+            let text = error.to_string();
+            if text == last_logged {
                 tracing::debug!(error = text, "the doorbell is still not listening");
             } else {
                 tracing::warn!(error = text, "commit notifications are unavailable; idle routes poll every 50 ms");
-                told = text;
+                last_logged = text;
             }
-            sleep(REOPEN_PAUSE.mul_f64(0.5 + fastrand::f64())).await;
+            sleep(RECONNECT_DELAY.mul_f64(0.5 + fastrand::f64())).await;
         }
     }
 
     /// Goes from state to state until the session is lost.
-    async fn serve(&self, line: &mut Listener) -> ListenError {
-        let mut bell = Bell::Awake;
+    async fn serve(&self, listener: &mut Listener) -> ListenError {
+        let mut state = State::Awake;
         // A ring wakes all relays together: the fallback parts them again.
         let (opened, beat) = (Instant::now(), Beat::new(self.fallback, fastrand::f64()));
         let mut rate = NotifyRate::default();
-        let (mut attempt, mut found) = (1_u32, self.routes.found());
+        let (mut attempt, mut found) = (1_u32, self.routes.found_count());
         // A commit has rung, and what it told of is not all read yet.
-        let (mut cause, mut is_rung) = (WakeCause::Check, false);
+        let (mut cause, mut commit_pending) = (WakeCause::Check, false);
         loop {
-            let seen = match bell {
-                Bell::Awake => {
-                    rate.rests();
-                    let linger = if rate.is_rare() { Duration::ZERO } else { LINGER };
+            let input = match state {
+                State::Awake => {
+                    rate.stop_measuring();
+                    let linger = if rate.is_low() { Duration::ZERO } else { LINGER };
                     tokio::select! {
-                        () = self.routes.until_idle(linger) => Ok(Seen::Nothing),
-                        lost = line.ignore() => Err(lost),
+                        () = self.routes.until_idle(linger) => Ok(Input::Idle),
+                        lost = listener.discard_notifications() => Err(lost),
                     }
                 }
-                Bell::Asking => {
-                    let answer = self.while_awake(line.is_silent(), line.ask()).await;
-                    if matches!(answer, Ok(Key::Busy)) {
-                        rate.kept_awake();
-                        let is_quiet = std::mem::replace(&mut found, self.routes.found()) == found;
+                State::Locking => {
+                    let response = self.poll_routes_during(listener.is_check_due(), listener.try_lock()).await;
+                    if matches!(response, Ok(LockResult::HeldByProducers)) {
+                        rate.record_lock_conflict();
+                        let is_quiet = std::mem::replace(&mut found, self.routes.found_count()) == found;
                         attempt = if is_quiet { attempt.saturating_add(1) } else { 1 };
                         sleep(BUSY_BACKOFF.delay(attempt)).await;
                     }
-                    answer.map(Seen::Answer)
+                    response.map(Input::LockAttempted)
                 }
-                Bell::Verifying(cover) => {
-                    rate.listens(Instant::now());
+                State::Verifying(holder) => {
+                    rate.start_measuring(Instant::now());
                     let verified = self.routes.read_once_more(std::mem::replace(&mut cause, WakeCause::Check));
                     tokio::select! {
-                        seen = verified => Ok(seen),
-                        rung = line.rung(cover) => rung.map(Seen::from),
+                        input = verified => Ok(input),
+                        notification = listener.recv(holder) => notification.map(Input::from),
                         // One route may be held up by its destination for long; the others are not to wait for it.
-                        () = sleep(beat.pause(opened.elapsed())) => self.fall_back(line, cover).await,
+                        () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
                     }
                 }
-                Bell::Asleep(cover) => {
+                State::Asleep(holder) => {
                     tokio::select! {
-                        () = self.routes.work() => Ok(Seen::Work),
-                        rung = line.rung(cover) => rung.map(Seen::from),
-                        () = sleep(beat.pause(opened.elapsed())) => self.fall_back(line, cover).await,
+                        () = self.routes.until_events_found() => Ok(Input::EventsFound),
+                        notification = listener.recv(holder) => notification.map(Input::from),
+                        () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
                     }
                 }
-                Bell::GivingBack => line.give_back().await.map(|()| Seen::GivenBack),
+                State::Unlocking => listener.unlock().await.map(|()| Input::Unlocked),
             };
-            let seen = match seen {
-                Ok(seen) => seen,
-                Err(why) => return why,
+            let input = match input {
+                Ok(input) => input,
+                Err(error) => return error,
             };
-            match seen {
-                Seen::Rung => {
-                    rate.rang(Instant::now(), self.routes.reading());
-                    (cause, is_rung) = (WakeCause::Doorbell, true);
-                    if rate.may_be_crowded() && bell.holds_key() {
-                        match line.is_crowded().await {
-                            Ok(true) => rate.crowded(),
+            match input {
+                Input::CommitNotified => {
+                    rate.record_notification(Instant::now(), self.routes.active_count());
+                    (cause, commit_pending) = (WakeCause::Doorbell, true);
+                    if rate.is_contention_check_due() && state.holds_lock() {
+                        match listener.has_notify_contention().await {
+                            Ok(true) => rate.record_contention(),
                             Ok(false) => {}
-                            Err(why) => return why,
+                            Err(error) => return error,
                         }
                     }
                 }
                 // Its holder had a reason, which the other relays need not find out one by one.
-                Seen::Returned => rate.crowded(),
-                Seen::Nothing => is_rung = false,
+                Input::ReleaseNotified => rate.record_contention(),
+                Input::Idle => commit_pending = false,
                 _ => {}
             }
             // Work that no commit has told of may mean that nobody rings any more. And who owns nothing has no use for the key.
-            let stays = is_rung && rate.is_rare() && self.routes.reading() > 0;
-            let next = bell.after(if stays { seen.when_rare() } else { seen });
-            if next.is_awake() && !bell.is_awake() {
+            let stays_asleep = commit_pending && rate.is_low() && self.routes.active_count() > 0;
+            let next = state.next(if stays_asleep { input.at_low_rate() } else { input });
+            if next.is_awake() && !state.is_awake() {
                 self.routes.wake(WakeCause::Doorbell);
-            } else if !next.is_awake() && bell.is_awake() {
+            } else if !next.is_awake() && state.is_awake() {
                 self.routes.sleep();
             }
-            bell = next;
+            state = next;
         }
     }
 
     /// What the fallback finds to do. To ask for the key is a sign of life too.
-    async fn fall_back(&self, line: &mut Listener, cover: Cover) -> Result<Seen, ListenError> {
-        match cover {
-            Cover::Other if line.is_silent() => Ok(Seen::Doubtful),
-            _ => self.while_awake(line.is_silent(), line.check()).await.map(|()| Seen::Look),
+    async fn fallback_poll(&self, listener: &mut Listener, holder: Holder) -> Result<Input, ListenError> {
+        match holder {
+            Holder::OtherRelay if listener.is_check_due() => Ok(Input::HolderUnconfirmed),
+            _ => {
+                self.poll_routes_during(listener.is_check_due(), listener.health_check()).await.map(|()| Input::Recheck)
+            }
         }
     }
 
     /// Awaits an answer that may never come, where nothing has come for long: until then the routes poll.
-    async fn while_awake<T>(&self, is_silent: bool, answer: impl Future<Output = T>) -> T {
-        if is_silent {
+    async fn poll_routes_during<T>(&self, is_check_due: bool, response: impl Future<Output = T>) -> T {
+        if is_check_due {
             self.routes.wake(WakeCause::Check);
         }
-        let answer = answer.await;
-        if is_silent {
+        let response = response.await;
+        if is_check_due {
             self.routes.sleep();
         }
-        answer
+        response
     }
 }
 

@@ -9,16 +9,16 @@ use outbox_core::{Activity, Backoff, WakeCause, Wakeup};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::state::Seen;
+use super::state::Input;
 
 /// The polling interval, which grows while reads are empty.
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// What routes are told.
 #[derive(Debug, Clone, Copy)]
-struct Call {
+struct Signal {
     /// Grows whenever every route has to read; an answer counts from a read that began after that.
-    number: u64,
+    generation: u64,
     /// Routes may poll.
     awake: bool,
     /// Why they have to read.
@@ -27,26 +27,26 @@ struct Call {
 
 /// What a route does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum RouteState {
     /// It owns nothing and reads nothing.
     Resting,
     /// It reads, or has found something, or can't take more.
-    AtWork,
+    Working,
     /// It waits; its last read began when this call was the latest, and found nothing.
     Idle(u64),
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Known {
-    state: State,
+struct RouteStatus {
+    state: RouteState,
     /// Times that it has found something.
     found: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Routes {
-    call: watch::Sender<Call>,
-    known: Mutex<Vec<Known>>,
+    signal: watch::Sender<Signal>,
+    statuses: Mutex<Vec<RouteStatus>>,
     /// Moves with every change of `known`.
     changes: watch::Sender<()>,
     /// A session listens.
@@ -55,26 +55,26 @@ pub(super) struct Routes {
 
 impl Routes {
     pub(super) fn new() -> Arc<Self> {
-        let call = watch::Sender::new(Call { number: 0, awake: true, cause: WakeCause::Doorbell });
+        let signal = watch::Sender::new(Signal { generation: 0, awake: true, cause: WakeCause::Doorbell });
         let (changes, listening) = (watch::Sender::new(()), AtomicBool::new(false));
-        Arc::new(Self { call, known: Mutex::default(), changes, listening })
+        Arc::new(Self { signal, statuses: Mutex::default(), changes, listening })
     }
 
-    fn known(&self) -> MutexGuard<'_, Vec<Known>> {
+    fn statuses(&self) -> MutexGuard<'_, Vec<RouteStatus>> {
         // A panic while the list was locked leaves a list all the same.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.statuses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, place: usize, change: impl FnOnce(&mut Known)) {
-        if let Some(known) = self.known().get_mut(place) {
-            change(known);
+    fn update(&self, index: usize, update: impl FnOnce(&mut RouteStatus)) {
+        if let Some(status) = self.statuses().get_mut(index) {
+            update(status);
         }
         self.changes.send_replace(());
     }
 
     /// Lets all routes read now, for this cause, and poll from then on.
     pub(super) fn wake(&self, cause: WakeCause) {
-        self.call.send_modify(|call| *call = Call { number: call.number + 1, awake: true, cause });
+        self.signal.send_modify(|signal| *signal = Signal { generation: signal.generation + 1, awake: true, cause });
     }
 
     pub(super) fn set_listening(&self, listening: bool) {
@@ -87,12 +87,12 @@ impl Routes {
 
     /// Lets no route poll by itself.
     pub(super) fn sleep(&self) {
-        self.call.send_modify(|call| call.awake = false);
+        self.signal.send_modify(|signal| signal.awake = false);
     }
 
     /// Wakes the routes for good when dropped.
-    pub(super) fn awake_at_the_end(self: &Arc<Self>) -> impl Drop + use<> {
-        AwakeAtTheEnd(Arc::clone(self))
+    pub(super) fn wake_on_drop(self: &Arc<Self>) -> impl Drop + use<> {
+        WakeOnDrop(Arc::clone(self))
     }
 
     /// Returns when all routes have read since the last call and for `linger` nothing was found. A process that owns
@@ -102,9 +102,9 @@ impl Routes {
         loop {
             changes.mark_unchanged();
             if self.is_idle() {
-                let found = self.found();
+                let found = self.found_count();
                 sleep(linger).await;
-                if self.is_idle() && self.found() == found {
+                if self.is_idle() && self.found_count() == found {
                     return;
                 }
             } else if changes.changed().await.is_err() {
@@ -114,29 +114,29 @@ impl Routes {
     }
 
     /// Lets each route read once, for this cause, and tells what they found together.
-    pub(super) async fn read_once_more(&self, cause: WakeCause) -> Seen {
+    pub(super) async fn read_once_more(&self, cause: WakeCause) -> Input {
         let mut changes = self.changes.subscribe();
-        let found = self.found();
-        self.call.send_modify(|call| (call.number, call.cause) = (call.number + 1, cause));
+        let found = self.found_count();
+        self.signal.send_modify(|signal| (signal.generation, signal.cause) = (signal.generation + 1, cause));
         loop {
             changes.mark_unchanged();
-            if self.found() != found {
-                return Seen::Work;
+            if self.found_count() != found {
+                return Input::EventsFound;
             }
             if self.is_idle() {
-                return Seen::Nothing;
+                return Input::Idle;
             }
             if changes.changed().await.is_err() {
-                return Seen::Work;
+                return Input::EventsFound;
             }
         }
     }
 
     /// Returns when a route finds something.
-    pub(super) async fn work(&self) {
+    pub(super) async fn until_events_found(&self) {
         let mut changes = self.changes.subscribe();
-        let found = self.found();
-        while self.found() == found {
+        let found = self.found_count();
+        while self.found_count() == found {
             if changes.changed().await.is_err() {
                 return;
             }
@@ -144,31 +144,31 @@ impl Routes {
     }
 
     /// How many of them own something, and so read.
-    pub(super) fn reading(&self) -> u32 {
-        let reading = self.known().iter().filter(|known| known.state != State::Resting).count();
-        u32::try_from(reading).unwrap_or(u32::MAX)
+    pub(super) fn active_count(&self) -> u32 {
+        let active = self.statuses().iter().filter(|status| status.state != RouteState::Resting).count();
+        u32::try_from(active).unwrap_or(u32::MAX)
     }
 
     fn is_idle(&self) -> bool {
-        let number = self.call.borrow().number;
-        let known = self.known();
-        let idle = |known: &Known| match known.state {
-            State::Resting => true,
-            State::AtWork => false,
-            State::Idle(read) => read >= number,
+        let generation = self.signal.borrow().generation;
+        let statuses = self.statuses();
+        let idle = |status: &RouteStatus| match status.state {
+            RouteState::Resting => true,
+            RouteState::Working => false,
+            RouteState::Idle(read_generation) => read_generation >= generation,
         };
-        known.iter().any(|known| known.state != State::Resting) && known.iter().all(idle)
+        statuses.iter().any(|status| status.state != RouteState::Resting) && statuses.iter().all(idle)
     }
 
     /// How often routes have found something.
-    pub(super) fn found(&self) -> u64 {
-        self.known().iter().map(|known| known.found).sum()
+    pub(super) fn found_count(&self) -> u64 {
+        self.statuses().iter().map(|status| status.found).sum()
     }
 }
 
-struct AwakeAtTheEnd(Arc<Routes>);
+struct WakeOnDrop(Arc<Routes>);
 
-impl Drop for AwakeAtTheEnd {
+impl Drop for WakeOnDrop {
     fn drop(&mut self) {
         self.0.set_listening(false);
         self.0.wake(WakeCause::Doorbell);
@@ -179,10 +179,10 @@ impl Drop for AwakeAtTheEnd {
 #[derive(Debug)]
 pub(super) struct RouteWakeup {
     routes: Arc<Routes>,
-    place: usize,
-    call: watch::Receiver<Call>,
+    index: usize,
+    signal: watch::Receiver<Signal>,
     /// The latest call when the last read began.
-    read: u64,
+    read_generation: u64,
     attempt: u32,
     /// When the poll that was begun ends: a dropped `wait` must not begin anew.
     due: Option<Instant>,
@@ -190,30 +190,30 @@ pub(super) struct RouteWakeup {
 
 impl RouteWakeup {
     pub(super) fn new(routes: &Arc<Routes>) -> Self {
-        let place = {
-            let mut known = routes.known();
-            known.push(Known { state: State::Resting, found: 0 });
-            known.len() - 1
+        let index = {
+            let mut statuses = routes.statuses();
+            statuses.push(RouteStatus { state: RouteState::Resting, found: 0 });
+            statuses.len() - 1
         };
-        let call = routes.call.subscribe();
-        Self { routes: Arc::clone(routes), place, call, read: 0, attempt: 1, due: None }
+        let signal = routes.signal.subscribe();
+        Self { routes: Arc::clone(routes), index, signal, read_generation: 0, attempt: 1, due: None }
     }
 }
 
 #[async_trait]
 impl Wakeup for RouteWakeup {
     async fn wait(&mut self) -> WakeCause {
-        let read = self.read;
-        self.routes.change(self.place, |known| known.state = State::Idle(read));
+        let read_generation = self.read_generation;
+        self.routes.update(self.index, |status| status.state = RouteState::Idle(read_generation));
         let cause = loop {
-            let Call { number, awake, cause } = *self.call.borrow_and_update();
-            if number > self.read {
+            let Signal { generation, awake, cause } = *self.signal.borrow_and_update();
+            if generation > self.read_generation {
                 self.attempt = 1;
                 break cause;
             }
             if !awake {
                 self.due = None;
-                if self.call.changed().await.is_err() {
+                if self.signal.changed().await.is_err() {
                     // Only when the doorbell's memory is gone, which this route holds itself.
                     return std::future::pending().await;
                 }
@@ -228,7 +228,7 @@ impl Wakeup for RouteWakeup {
                     break WakeCause::Poll;
                 }
                 // The sender lives as long as the routes that this wake-up holds.
-                _ = self.call.changed() => {}
+                _ = self.signal.changed() => {}
             }
         };
         self.due = None;
@@ -242,17 +242,17 @@ impl Wakeup for RouteWakeup {
     fn note(&mut self, activity: Activity) {
         let state = match activity {
             Activity::Reading => {
-                self.read = self.call.borrow().number;
-                State::AtWork
+                self.read_generation = self.signal.borrow().generation;
+                RouteState::Working
             }
             Activity::Found => {
                 self.attempt = 1;
-                State::AtWork
+                RouteState::Working
             }
-            Activity::Resting => State::Resting,
+            Activity::Resting => RouteState::Resting,
         };
         let found = u64::from(activity == Activity::Found);
-        self.routes.change(self.place, |known| *known = Known { state, found: known.found + found });
+        self.routes.update(self.index, |status| *status = RouteStatus { state, found: status.found + found });
     }
 }
 

@@ -5,132 +5,138 @@
 
 /// How a sleeping relay is covered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Cover {
+pub(super) enum Holder {
     /// It holds the key itself.
-    Own,
+    ThisRelay,
     /// Another relay holds it, and notifies when it gives it back.
-    Other,
+    OtherRelay,
 }
 
-impl Cover {
+impl Holder {
     /// Whether it matters that a relay has given the key back: not to the one that has got it since. It would give the
     /// key back in its turn, and so on, and each event would wake every relay again and again.
     #[must_use]
-    pub(super) const fn ends_with_return(self) -> bool {
-        matches!(self, Self::Other)
+    pub(super) const fn wakes_on_release(self) -> bool {
+        matches!(self, Self::OtherRelay)
     }
 }
 
 /// Who has rung.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ring {
+pub(super) enum Notification {
     /// A producer, with its commit.
     Commit,
     /// A relay that has given the key back.
-    Return,
+    Release,
 }
 
 /// What the answer to a try for the key can be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Key {
+pub(super) enum LockResult {
     /// It is ours.
-    Got,
+    Acquired,
     /// Another relay holds it exclusively.
-    Held,
+    HeldByRelay,
     /// Producers hold it: there is work, or there will be in a moment.
-    Busy,
+    HeldByProducers,
 }
 
 /// Where a relay stands, and so what it does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Bell {
+pub(super) enum State {
     /// Its routes read on their own until all of them find nothing.
     Awake,
     /// Forgets notifications that have come, then asks for the key.
-    Asking,
+    Locking,
     /// Lets each route read once more: what was committed before the key was held has not rung.
-    Verifying(Cover),
+    Verifying(Holder),
     /// Waits for a notification, or for the fallback.
-    Asleep(Cover),
+    Asleep(Holder),
     /// Gives the key back, and then notifies those whom it covered: never the other way round.
-    GivingBack,
+    Unlocking,
 }
 
 /// What happened meanwhile.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Seen {
+pub(super) enum Input {
     /// All routes have read and found nothing.
-    Nothing,
+    Idle,
     /// A route has found something.
-    Work,
+    EventsFound,
     /// A commit has rung.
-    Rung,
+    CommitNotified,
     /// The relay that covered this one has given the key back.
-    Returned,
+    ReleaseNotified,
     /// There may be something: one read tells, and whoever holds the key may keep it.
-    Look,
+    Recheck,
     /// For long nobody has told that another relay still holds the key.
-    Doubtful,
+    HolderUnconfirmed,
     /// The answer to a try for the key.
-    Answer(Key),
+    LockAttempted(LockResult),
     /// The key is given back.
-    GivenBack,
+    Unlocked,
 }
 
-impl From<Ring> for Seen {
-    fn from(ring: Ring) -> Self {
-        match ring {
-            Ring::Commit => Self::Rung,
-            Ring::Return => Self::Returned,
+impl From<Notification> for Input {
+    fn from(notification: Notification) -> Self {
+        match notification {
+            Notification::Commit => Self::CommitNotified,
+            Notification::Release => Self::ReleaseNotified,
         }
     }
 }
 
-impl Seen {
+impl Input {
     /// What a ring and what it leads to come to where commits are rare: each of them may ring, so nobody has to wake for the
     /// next, and among many relays an event costs all but one a single read.
     #[must_use]
-    pub(super) const fn when_rare(self) -> Self {
+    pub(super) const fn at_low_rate(self) -> Self {
         match self {
-            Self::Work | Self::Rung => Self::Look,
-            seen => seen,
+            Self::EventsFound | Self::CommitNotified => Self::Recheck,
+            input => input,
         }
     }
 }
 
-impl Bell {
+impl State {
     /// The state that follows. What makes no sense in a state leaves it as it is.
     #[must_use]
-    pub(super) const fn after(self, seen: Seen) -> Self {
-        match (self, seen) {
-            (Self::GivingBack, Seen::GivenBack)
-            | (Self::Asking, Seen::Answer(Key::Busy))
-            | (Self::Verifying(Cover::Other) | Self::Asleep(Cover::Other), Seen::Work | Seen::Rung | Seen::Returned) => {
-                Self::Awake
-            }
+    pub(super) const fn next(self, input: Input) -> Self {
+        match (self, input) {
+            (Self::Unlocking, Input::Unlocked)
+            | (Self::Locking, Input::LockAttempted(LockResult::HeldByProducers))
+            | (
+                Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay),
+                Input::EventsFound | Input::CommitNotified | Input::ReleaseNotified,
+            ) => Self::Awake,
             // Whoever covered us may have died: asking again tells.
-            (Self::Awake, Seen::Nothing)
-            | (Self::Verifying(Cover::Other) | Self::Asleep(Cover::Other), Seen::Doubtful) => Self::Asking,
-            (Self::Asking, Seen::Answer(Key::Got)) => Self::Verifying(Cover::Own),
-            (Self::Verifying(cover) | Self::Asleep(cover), Seen::Look) => Self::Verifying(cover),
-            (Self::Asking, Seen::Answer(Key::Held)) => Self::Verifying(Cover::Other),
-            (Self::Verifying(cover), Seen::Nothing) => Self::Asleep(cover),
+            (Self::Awake, Input::Idle)
+            | (Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay), Input::HolderUnconfirmed) => {
+                Self::Locking
+            }
+            (Self::Locking, Input::LockAttempted(LockResult::Acquired)) => Self::Verifying(Holder::ThisRelay),
+            (Self::Verifying(holder) | Self::Asleep(holder), Input::Recheck) => Self::Verifying(holder),
+            (Self::Locking, Input::LockAttempted(LockResult::HeldByRelay)) => Self::Verifying(Holder::OtherRelay),
+            (Self::Verifying(holder), Input::Idle) => Self::Asleep(holder),
             // At once, whatever is found: an idle holder beside a busy relay makes every commit notify.
-            (Self::Verifying(Cover::Own) | Self::Asleep(Cover::Own), Seen::Work | Seen::Rung) => Self::GivingBack,
+            (
+                Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay),
+                Input::EventsFound | Input::CommitNotified,
+            ) => Self::Unlocking,
             (state, _) => state,
         }
     }
 
     /// Whether the key is ours, so that each commit rings.
     #[must_use]
-    pub(super) const fn holds_key(self) -> bool {
-        matches!(self, Self::Verifying(Cover::Own) | Self::Asleep(Cover::Own))
+    pub(super) const fn holds_lock(self) -> bool {
+        matches!(self, Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay))
     }
 
     /// Whether routes may poll on their own.
     #[must_use]
     pub(super) const fn is_awake(self) -> bool {
-        matches!(self, Self::Awake | Self::GivingBack)
+        matches!(self, Self::Awake | Self::Unlocking)
     }
 }
 

@@ -29,17 +29,17 @@ impl Epoch {
     }
 
     /// Compares a row of `note.sql` with the previous one and returns the sequence value.
-    pub(super) fn verify(&mut self, schema: &SchemaName, note: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
-        if note.try_get("is_replica")? {
+    pub(super) fn verify(&mut self, schema: &SchemaName, sample: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
+        if sample.try_get("is_replica")? {
             return Err(session::replica().into());
         }
         let mut identity = Identity {
-            started: note.try_get("started")?,
-            processes: note.try_get("processes")?,
-            sequence_file: note.try_get("sequence_file")?,
-            value: note.try_get("value")?,
+            started: sample.try_get("started")?,
+            processes: sample.try_get("processes")?,
+            sequence_file: sample.try_get("sequence_file")?,
+            value: sample.try_get("value")?,
         };
-        if let Some(detail) = self.identity.as_ref().and_then(|before| before.broken_by(&identity)) {
+        if let Some(detail) = self.identity.as_ref().and_then(|before| before.discontinuity(&identity)) {
             return Err(StoreError::new(StoreErrorKind::Restarted, detail).into());
         }
         let value = identity.value;
@@ -73,12 +73,12 @@ struct Identity {
 
 impl Identity {
     /// Returns the reason if `later` belongs to another epoch.
-    fn broken_by(&self, later: &Self) -> Option<String> {
+    fn discontinuity(&self, later: &Self) -> Option<String> {
         if self.started != later.started {
             return Some("the database server was restarted or replaced".to_owned());
         }
-        let told = !self.processes.is_empty() && !later.processes.is_empty();
-        if told && !self.processes.iter().any(|pid| later.processes.contains(pid)) {
+        let both_listed = !self.processes.is_empty() && !later.processes.is_empty();
+        if both_listed && !self.processes.iter().any(|pid| later.processes.contains(pid)) {
             return Some("the database server restarted after a crash of one of its processes".to_owned());
         }
         if self.sequence_file != later.sequence_file || later.value < self.value {
@@ -97,7 +97,7 @@ mod tests {
     fn only_what_breaks_ids_is_reported() {
         let before = Identity { started: "1".into(), processes: vec![10, 11, 12], sequence_file: 7, value: 100 };
         let check = |later: Identity, expected: Option<&str>| {
-            let found = before.broken_by(&later);
+            let found = before.discontinuity(&later);
             assert_eq!(found.is_some(), expected.is_some(), "{later:?}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
         };
@@ -109,7 +109,7 @@ mod tests {
         check(Identity { sequence_file: 8, value: 500, ..before.clone() }, Some("reset"));
         check(Identity { started: "2".into(), ..before.clone() }, Some("restarted or replaced"));
         check(Identity { processes: vec![20, 21, 22], value: 500, ..before.clone() }, Some("after a crash"));
-        let untold = Identity { processes: vec![], ..before.clone() };
-        assert_eq!(untold.broken_by(&before), None);
+        let unlisted = Identity { processes: vec![], ..before.clone() };
+        assert_eq!(unlisted.discontinuity(&before), None);
     }
 }

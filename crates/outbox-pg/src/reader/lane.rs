@@ -16,14 +16,14 @@ use tokio::time::Instant;
 use crate::db::error::server_error;
 use crate::db::session::{self, CallError, Session, Sessions};
 use crate::db::sqlstate;
-use crate::reader::cursor::{Cursor, End, Start};
+use crate::reader::cursor::{Bounds, Cursor, ReadEnd};
 use crate::reader::epoch::Epoch;
 use crate::reader::limits::{BASE_TIMEOUT, ReadLimit, ScanRange};
 use crate::reader::matching::Matching;
 use crate::reader::page::Page;
-use crate::reader::plans::{Guess, Opened, Wanted};
+use crate::reader::plans::{Request, Response, SpeculativeRead};
 use crate::reader::statements::{ReadSql, Reads};
-use crate::reader::watermark::{Holder, Snapshot};
+use crate::reader::watermark::{LockHolder, Snapshot};
 
 /// The longest time for a page of a sweep, which carries ids and keys only.
 const SWEEP_DEADLINE: Duration = Duration::from_secs(5);
@@ -36,19 +36,19 @@ const KEYS_SPAN: i64 = 100_000;
 const NEVER_COMPRESSED_BYTES: usize = 2000;
 
 /// A read that finds fewer events than this is likely to be followed by another such one.
-const TRICKLE: usize = 50;
+const LOW_RATE_EVENTS: usize = 50;
 
 /// Rows of one page of a full sweep.
 const SWEEP_PAGE: i64 = 10_000;
 
 /// How a forward read has begun.
-enum Begun {
+enum Opening {
     /// There is nothing to read.
-    NothingNew,
+    Skipped,
     /// A transaction is open, in this snapshot.
     Snapshot(Snapshot),
     /// A read was made in this snapshot, and its transaction has ended.
-    Read(Snapshot, Page),
+    Speculated(Snapshot, Page),
 }
 
 pub(crate) struct PgLane {
@@ -57,10 +57,10 @@ pub(crate) struct PgLane {
     matching: Matching,
     /// Whose events are returned.
     buckets: Buckets,
-    memory: Cursor,
-    range: ScanRange,
+    cursor: Cursor,
+    forward_range: ScanRange,
     /// A read failed and the lane has not caught up since; dead rows may be slowing the scan.
-    is_slow: bool,
+    is_recovering: bool,
     sweep_range: ScanRange,
     keys_range: ScanRange,
     read_limit: ReadLimit,
@@ -68,18 +68,18 @@ pub(crate) struct PgLane {
     /// Rows of the last page were too large, or too likely to be compressed, for a limit for each.
     large_rows: bool,
     /// The last read caught up, so the next one probably returns few events.
-    trickles: bool,
+    is_low_rate: bool,
     /// The last read after an empty one found new ids, so the idle check is skipped.
-    finds_again: bool,
+    bypass_idle_check: bool,
     epoch: Epoch,
 }
 
 impl fmt::Debug for PgLane {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PgLane")
-            .field("cursor", &self.memory.cursor())
-            .field("low", &self.memory.notes().low())
-            .field("aside", &self.memory.notes().aside())
+            .field("cursor", &self.cursor.position())
+            .field("low", &self.cursor.watermark().low())
+            .field("aside", &self.cursor.watermark().long_writers())
             .finish_non_exhaustive()
     }
 }
@@ -91,15 +91,15 @@ impl PgLane {
             sql,
             matching,
             buckets,
-            memory: Cursor::default(),
-            range: ScanRange::default(),
-            is_slow: false,
+            cursor: Cursor::default(),
+            forward_range: ScanRange::default(),
+            is_recovering: false,
             sweep_range: ScanRange::default(),
             keys_range: ScanRange::default(),
             read_limit: ReadLimit::default(),
             large_rows: false,
-            trickles: false,
-            finds_again: false,
+            is_low_rate: false,
+            bypass_idle_check: false,
             max_payload: i64::MAX,
             epoch: Epoch::default(),
         }
@@ -121,155 +121,169 @@ impl PgLane {
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
         let (sessions, sql) = (Arc::clone(&self.sessions), Arc::clone(&self.sql));
-        let (max_bytes, timeout, begun) = (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
+        let (max_bytes, timeout, started) =
+            (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
         let max_row_bytes = max_bytes / max_events.max(1);
         // Where little comes, what is unwanted costs less to read than to pass over.
-        let passes_over = !unwanted.keys.is_empty() && !self.trickles;
-        let filtered = self.is_filtered() || passes_over;
+        let skips_unwanted = !unwanted.keys.is_empty() && !self.is_low_rate;
+        let filtered = self.is_filtered() || skips_unwanted;
         let read = async {
             let mut session = sessions.open().await?;
-            let guess = if filtered { None } else { self.guess(max_events, max_bytes) };
+            let speculative = if filtered { None } else { self.speculative_read(max_events, max_bytes) };
             // Opening transfers little data, so its timeout never grows.
             let opened = sessions
-                .within("reading events", BASE_TIMEOUT, self.note_and_begin(&mut session, guess.as_ref()))
+                .within("reading events", BASE_TIMEOUT, self.sample_and_begin(&mut session, speculative.as_ref()))
                 .await?;
             self.read_limit.responded();
             let snapshot = match opened {
-                Begun::NothingNew => {
+                Opening::Skipped => {
                     session.keep();
                     return Ok(None);
                 }
-                Begun::Snapshot(snapshot) => snapshot,
-                Begun::Read(snapshot, page) => {
-                    if page.end == End::Nothing
-                        && guess.is_some_and(|guess| guess.start == self.memory.forward(&snapshot, None))
+                Opening::Snapshot(snapshot) => snapshot,
+                Opening::Speculated(snapshot, page) => {
+                    if page.end == ReadEnd::NoMoreRows
+                        && speculative.is_some_and(|speculative| {
+                            speculative.bounds == self.cursor.forward_bounds(&snapshot, None)
+                        })
                     {
                         session.keep();
                         return Ok(Some((snapshot, page, Vec::new())));
                     }
                     // There is more than was likely, or larger: a burst is one page, however quiet it was before. Or a long
                     // writer has ended, and the read has to begin where that did.
-                    self.large_rows |= page.is_cut;
+                    self.large_rows |= page.is_truncated;
                     self.begin(session.connection()).await?
                 }
             };
-            let start = self.memory.forward(&snapshot, (filtered || self.is_slow).then_some(self.range.ids()));
+            let bounds = self
+                .cursor
+                .forward_bounds(&snapshot, (filtered || self.is_recovering).then_some(self.forward_range.ids()));
             let (reads, filter) = if filtered { (&sql.matching, Some(unwanted)) } else { (&sql.all, None) };
             let mut page = Page::default();
             if !self.large_rows {
-                let rows = self.rows(&reads.forward, &start, max_events, max_row_bytes, filter);
-                page = Page::of(&rows.fetch_all(session.connection()).await?, max_events)?;
-                self.large_rows = page.is_cut;
+                let rows = self.forward_query(&reads.forward, &bounds, max_events, max_row_bytes, filter);
+                page = Page::from_rows(&rows.fetch_all(session.connection()).await?, max_events)?;
+                self.large_rows = page.is_truncated;
             }
             if self.large_rows {
-                let rows = self.rows(&reads.forward_sized, &start, max_events, max_bytes, filter);
+                let rows = self.forward_query(&reads.forward_sized, &bounds, max_events, max_bytes, filter);
                 let rows = rows.fetch_all(session.connection()).await?;
                 page = Page::at_least_one(rows, max_events, session.connection(), &sql.large, self.max_payload).await?;
                 let is_large = |event: &Claimed| event.envelope.bytes() > max_row_bytes.min(NEVER_COMPRESSED_BYTES);
-                self.large_rows = page.is_cut || page.events.is_empty() || page.events.iter().any(is_large);
+                self.large_rows = page.is_truncated || page.events.is_empty() || page.events.iter().any(is_large);
             }
-            if page.end == End::Nothing {
-                page.end = self.memory.end_of(&start);
+            if page.end == ReadEnd::NoMoreRows {
+                page.end = self.cursor.classify_end(&bounds);
             }
             let passed_over = if unwanted.keys.is_empty() || !filtered {
                 Vec::new()
             } else {
-                let last = page.events.last().filter(|_| page.end == End::Limit);
-                let through = last.map_or(start.through, |last| last.envelope.id);
-                self.passed_over(session.connection(), unwanted, start.after, through).await?
+                let last = page.events.last().filter(|_| page.end == ReadEnd::PageLimit);
+                let through = last.map_or(bounds.through, |last| last.envelope.id);
+                self.passed_over(session.connection(), unwanted, bounds.after, through).await?
             };
             session.commit().await?;
             Ok(Some((snapshot, page, passed_over)))
         };
         let read = sessions.within("reading events", timeout, read).await;
-        self.trickles = false;
+        self.is_low_rate = false;
         match &read {
-            Ok(Some((_, Page { end: End::Reach(_), .. }, _))) => self.range.crossed(begun.elapsed()),
-            Ok(Some((_, Page { end: End::Limit, .. }, _))) => {}
-            _ => self.range.reset(),
+            Ok(Some((_, Page { end: ReadEnd::RangeLimit(_), .. }, _))) => self.forward_range.adapt(started.elapsed()),
+            Ok(Some((_, Page { end: ReadEnd::PageLimit, .. }, _))) => {}
+            _ => self.forward_range.reset(),
         }
-        let caught_up = matches!(&read, Ok(Some((_, Page { end: End::Nothing | End::NothingOfOurs, .. }, _))));
-        self.is_slow = read.is_err() || (self.is_slow && !caught_up);
-        let Some((snapshot, Page { events, end, .. }, passed_over)) = self.record_outcome(read, begun)? else {
-            self.trickles = true;
-            return Ok(ReadBatch { complete: true, covered_through: self.memory.cursor(), ..ReadBatch::default() });
+        let caught_up = matches!(&read, Ok(Some((_, Page { end: ReadEnd::NoMoreRows | ReadEnd::EndOfTable, .. }, _))));
+        self.is_recovering = read.is_err() || (self.is_recovering && !caught_up);
+        let Some((snapshot, Page { events, end, .. }, passed_over)) = self.record_outcome(read, started)? else {
+            self.is_low_rate = true;
+            return Ok(ReadBatch { complete: true, covered_through: self.cursor.position(), ..ReadBatch::default() });
         };
         self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
-        let late = self.memory.forward_made(&snapshot, &ids(&events), end);
-        let complete = matches!(end, End::Nothing | End::NothingOfOurs);
-        self.trickles = complete && events.len() < TRICKLE;
-        Ok(ReadBatch { events, complete, late, covered_through: self.memory.cursor(), passed_over })
+        let late = self.cursor.advance(&snapshot, &ids(&events), end);
+        let complete = matches!(end, ReadEnd::NoMoreRows | ReadEnd::EndOfTable);
+        self.is_low_rate = complete && events.len() < LOW_RATE_EVENTS;
+        Ok(ReadBatch { events, complete, late, covered_through: self.cursor.position(), passed_over })
     }
 
     /// Samples the sequence and its writers, then opens the snapshot or runs the speculative read. An idle lane first takes
     /// the sample alone, at a third of the cost.
-    async fn note_and_begin(&mut self, session: &mut Session<'_>, guess: Option<&Guess>) -> Result<Begun, CallError> {
-        let follows_nothing = self.memory.may_be_spared();
+    async fn sample_and_begin(
+        &mut self,
+        session: &mut Session<'_>,
+        speculative: Option<&SpeculativeRead>,
+    ) -> Result<Opening, CallError> {
+        let was_idle = self.cursor.is_idle();
         // Another route may have connected this session since, after a crash of which this lane does not know.
-        let knows_server = self.epoch.verified_at().is_some_and(|identified| session.is_older_than(identified));
-        let asked = Instant::now();
-        if follows_nothing && !self.finds_again {
-            let Opened { rows, .. } = self.sql.plans.open(session, knows_server, Wanted::Note).await?;
-            let value = self.epoch.verify(&self.sql.schema, &expected(rows.into_iter().next())?, asked)?;
-            if self.memory.is_nothing_new(value) {
-                self.memory.spared();
-                return Ok(Begun::NothingNew);
+        let server_verified = self.epoch.verified_at().is_some_and(|verified_at| session.is_older_than(verified_at));
+        let sent_at = Instant::now();
+        if was_idle && !self.bypass_idle_check {
+            let Response { rows, .. } = self.sql.plans.sample(session, server_verified, Request::Sample).await?;
+            let sequence = self.epoch.verify(&self.sql.schema, &required_row(rows.into_iter().next())?, sent_at)?;
+            if self.cursor.can_skip_read(sequence) {
+                self.cursor.record_skipped_read();
+                return Ok(Opening::Skipped);
             }
         }
-        let wanted = guess.map_or(Wanted::Begin, Wanted::Read);
-        let Opened { rows, has_read } = self.sql.plans.open(session, knows_server, wanted).await?;
+        let request = speculative.map_or(Request::Begin, Request::Read);
+        let Response { rows, has_read } = self.sql.plans.sample(session, server_verified, request).await?;
         let mut rows = rows.into_iter();
-        let (note, snapshot) = (expected(rows.next())?, expected(rows.next())?);
-        let value = self.epoch.verify(&self.sql.schema, &note, asked)?;
-        if follows_nothing {
-            self.finds_again = !self.memory.is_nothing_new(value);
+        let (sample, snapshot) = (required_row(rows.next())?, required_row(rows.next())?);
+        let sequence = self.epoch.verify(&self.sql.schema, &sample, sent_at)?;
+        if was_idle {
+            self.bypass_idle_check = !self.cursor.can_skip_read(sequence);
         }
-        let holders: Vec<String> = note.try_get("holders")?;
-        let xids: Vec<String> = note.try_get("xids")?;
-        self.memory.note(value, with_xids(holders, &xids), Instant::now());
-        Ok(match guess {
-            Some(guess) if has_read => Begun::Read(parsed(&snapshot)?, Page::of(rows.as_slice(), guess.max_events)?),
-            _ => Begun::Snapshot(self.begun(session.connection(), &snapshot).await?),
+        let holders: Vec<String> = sample.try_get("holders")?;
+        let xids: Vec<String> = sample.try_get("xids")?;
+        self.cursor.add_sample(sequence, with_xids(holders, &xids), Instant::now());
+        Ok(match speculative {
+            Some(speculative) if has_read => Opening::Speculated(
+                parse_snapshot(&snapshot)?,
+                Page::from_rows(rows.as_slice(), speculative.max_events)?,
+            ),
+            _ => Opening::Snapshot(self.finish_begin(session.connection(), &snapshot).await?),
         })
     }
 
     async fn begin(&self, connection: &mut PgConnection) -> Result<Snapshot, CallError> {
         let snapshot = connection.fetch_one(sqlx::raw_sql(AssertSqlSafe(&*self.sql.begin))).await?;
-        self.begun(connection, &snapshot).await
+        self.finish_begin(connection, &snapshot).await
     }
 
     /// A transaction has begun, in this snapshot.
-    async fn begun(&self, connection: &mut PgConnection, snapshot: &PgRow) -> Result<Snapshot, CallError> {
+    async fn finish_begin(&self, connection: &mut PgConnection, snapshot: &PgRow) -> Result<Snapshot, CallError> {
         if self.read_limit.is_slow() {
             let milliseconds = self.read_limit.timeout().as_millis().to_string();
             let set_timeout = sqlx::query(AssertSqlSafe(&*self.sql.set_timeout)).persistent(false).bind(milliseconds);
             connection.execute(set_timeout).await?;
         }
-        parsed(snapshot)
+        parse_snapshot(snapshot)
     }
 
     /// The next read, if it is likely to find little.
-    fn guess(&self, max_events: usize, max_bytes: usize) -> Option<Guess> {
-        let may_guess = self.trickles && !self.read_limit.is_slow();
-        may_guess.then(|| self.sql.plans.guess(self.memory.likely(), max_events, max_bytes)).flatten()
+    fn speculative_read(&self, max_events: usize, max_bytes: usize) -> Option<SpeculativeRead> {
+        let may_speculate = self.is_low_rate && !self.read_limit.is_slow();
+        may_speculate
+            .then(|| self.sql.plans.speculative_read(self.cursor.predicted_bounds(), max_events, max_bytes))
+            .flatten()
     }
 
     /// A forward read: all rows, or those that the filter leaves.
-    fn rows<'q>(
+    fn forward_query<'q>(
         &self,
         sql: &'q str,
-        start: &'q Start,
+        bounds: &'q Bounds,
         max_events: usize,
         max_bytes: usize,
         filter: Option<&'q Unwanted>,
     ) -> Query<'q, Postgres, PgArguments> {
         let rows = sqlx::query(AssertSqlSafe(sql))
             .persistent(false)
-            .bind(start.after)
-            .bind(&start.leave_out)
+            .bind(bounds.after)
+            .bind(&bounds.excluded)
             .bind(limit(max_events))
             .bind(limit(max_bytes))
-            .bind(start.through);
+            .bind(bounds.through);
         let Some(unwanted) = filter else { return rows };
         self.matching.bind(rows, self.buckets).bind(unwanted.above).bind(signed(&unwanted.keys))
     }
@@ -289,7 +303,7 @@ impl PgLane {
     }
 
     /// Binds the filter, which the statements of a lane with one have last.
-    fn matching<'q>(&self, rows: Query<'q, Postgres, PgArguments>) -> Query<'q, Postgres, PgArguments> {
+    fn bind_filter<'q>(&self, rows: Query<'q, Postgres, PgArguments>) -> Query<'q, Postgres, PgArguments> {
         if self.is_filtered() { self.matching.bind(rows, self.buckets) } else { rows }
     }
 
@@ -302,29 +316,30 @@ impl PgLane {
         max_bytes: usize,
     ) -> Result<ReadBatch, StoreError> {
         let sessions = Arc::clone(&self.sessions);
-        let (max_bytes, timeout, begun) = (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
+        let (max_bytes, timeout, started) =
+            (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
         // The span counts no rows that can't be vacuumed, so ids are a limit too.
         let end = through.min(after.saturating_add(self.keys_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
             sessions.within("rereading events", BASE_TIMEOUT, self.begin(session.connection())).await?;
             self.read_limit.responded();
-            let start = self.memory.keys(after);
+            let bounds = self.cursor.keys_bounds(after);
             let sql = &self.reads().keys;
             let rows = sqlx::query(AssertSqlSafe(&**sql))
                 .persistent(false)
-                .bind(start.after)
-                .bind(start.leave_out)
+                .bind(bounds.after)
+                .bind(bounds.excluded)
                 .bind(limit(max_events))
                 .bind(limit(max_bytes))
                 .bind(end)
                 .bind(signed(keys))
                 .bind(KEYS_SPAN);
-            let rows = session.connection().fetch_all(self.matching(rows)).await?;
+            let rows = session.connection().fetch_all(self.bind_filter(rows)).await?;
             let page =
                 Page::at_least_one(rows, max_events, session.connection(), &self.sql.large, self.max_payload).await?;
             let covered = match page.events.last() {
-                Some(last) if page.end == End::Limit => last.envelope.id,
+                Some(last) if page.end == ReadEnd::PageLimit => last.envelope.id,
                 _ => {
                     let span = sqlx::query_scalar(AssertSqlSafe(&*self.sql.span))
                         .persistent(false)
@@ -340,21 +355,21 @@ impl PgLane {
         };
         let read = sessions.within("rereading events", timeout, read).await;
         match &read {
-            Ok((_, covered)) => self.keys_range.looked(*covered, end, through, begun.elapsed()),
+            Ok((_, covered)) => self.keys_range.record_scan(*covered, end, through, started.elapsed()),
             Err(_) => self.keys_range.reset(),
         }
-        let (events, covered_through) = self.record_outcome(read, begun)?;
-        self.memory.learn(&ids(&events));
+        let (events, covered_through) = self.record_outcome(read, started)?;
+        self.cursor.mark_returned(&ids(&events));
         Ok(ReadBatch { events, complete: covered_through >= through, covered_through, ..ReadBatch::default() })
     }
 
     /// Adapts the read limit to the outcome.
-    fn record_outcome<T>(&mut self, read: Result<T, StoreError>, begun: Instant) -> Result<T, StoreError> {
+    fn record_outcome<T>(&mut self, read: Result<T, StoreError>, started: Instant) -> Result<T, StoreError> {
         match &read {
             Ok(_) => self.read_limit.succeeded(),
             Err(error) => {
                 let timed_out = server_error(error).is_some_and(|cause| sqlstate::TRANSACTION_TIMEOUT.matches(cause));
-                self.read_limit.failed(begun.elapsed(), timed_out);
+                self.read_limit.failed(started.elapsed(), timed_out);
             }
         }
         read
@@ -364,7 +379,7 @@ impl PgLane {
 #[async_trait]
 impl Lane for PgLane {
     async fn read(&mut self, request: ReadRequest) -> Result<ReadBatch, StoreError> {
-        self.memory.take_in(&request.forget, &request.dropped);
+        self.cursor.update_known(&request.forget, &request.dropped);
         match request.scope {
             ReadScope::Forward => self.forward(request.max_events, request.max_bytes, &request.unwanted).await,
             ReadScope::Keys { keys, after, through } => {
@@ -376,7 +391,7 @@ impl Lane for PgLane {
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
         let sessions = Arc::clone(&self.sessions);
         // What is left of rows that can't be vacuumed is no limit to a page either, so ids are.
-        let (end, begun) = (self.memory.swept_through(), Instant::now());
+        let (end, started) = (self.cursor.sweep_limit(), Instant::now());
         let through = end.min(after.saturating_add(self.sweep_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
@@ -386,7 +401,7 @@ impl Lane for PgLane {
                 .bind(after)
                 .bind(through)
                 .bind(SWEEP_PAGE);
-            let rows = session.connection().fetch_all(self.matching(rows)).await?;
+            let rows = session.connection().fetch_all(self.bind_filter(rows)).await?;
             session.commit().await?;
             let filtered = self.is_filtered();
             let row = |row: &PgRow| Ok((row.try_get(0)?, row.try_get(1)?, !filtered || row.try_get(2)?));
@@ -396,9 +411,9 @@ impl Lane for PgLane {
         let page = page.inspect_err(|_| self.sweep_range.reset())?;
         let is_full = i64::try_from(page.len()).is_ok_and(|rows| rows >= SWEEP_PAGE);
         let covered = page.last().filter(|_| is_full).map_or(through, |(id, ..)| *id);
-        self.sweep_range.looked(covered, through, end, begun.elapsed());
+        self.sweep_range.record_scan(covered, through, end, started.elapsed());
         let next = (is_full || through < end).then_some(covered);
-        let unknown = page.into_iter().filter(|(id, _, own)| *own && self.memory.is_unknown(*id));
+        let unknown = page.into_iter().filter(|(id, _, own)| *own && self.cursor.is_unknown(*id));
         Ok(SweepPage { unknown: unknown.map(|(id, key, _)| (id, key.cast_unsigned())).collect(), next })
     }
 
@@ -409,8 +424,8 @@ impl Lane for PgLane {
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {
         self.buckets = buckets;
         if !gained.is_empty() {
-            self.memory.rewind();
-            self.range.reset();
+            self.cursor.rewind();
+            self.forward_range.reset();
         }
     }
 }
@@ -428,11 +443,11 @@ fn ids(events: &[Claimed]) -> Vec<i64> {
     events.iter().map(|claimed| claimed.envelope.id).collect()
 }
 
-fn expected(row: Option<PgRow>) -> Result<PgRow, StoreError> {
+fn required_row(row: Option<PgRow>) -> Result<PgRow, StoreError> {
     row.ok_or_else(|| StoreError::new(StoreErrorKind::Failed, "the read returned no watermark or snapshot row"))
 }
 
-fn parsed(snapshot: &PgRow) -> Result<Snapshot, CallError> {
+fn parse_snapshot(snapshot: &PgRow) -> Result<Snapshot, CallError> {
     if snapshot.try_get(1)? {
         return Err(session::replica().into());
     }
@@ -443,14 +458,14 @@ fn parsed(snapshot: &PgRow) -> Result<Snapshot, CallError> {
 
 /// Joins the holders with their transaction ids. A transaction with savepoints holds several; the top one was assigned
 /// first, so it is the oldest.
-fn with_xids(holders: Vec<String>, xids: &[String]) -> Vec<Holder> {
+fn with_xids(holders: Vec<String>, xids: &[String]) -> Vec<LockHolder> {
     let older = |a: u32, b: u32| if a.wrapping_sub(b) > u32::MAX / 2 { a } else { b };
     holders
         .into_iter()
         .map(|vxid| {
             let own = xids.iter().filter_map(|entry| entry.split_once(' ')).filter(|(holder, _)| *holder == vxid);
             let xid = own.filter_map(|(_, xid)| xid.parse().ok()).reduce(older);
-            Holder { vxid, xid }
+            LockHolder { vxid, xid }
         })
         .collect()
 }
@@ -463,7 +478,7 @@ mod tests {
     fn the_oldest_transaction_id_is_the_top_one() {
         let xids = ["3/7 4294967295".to_owned(), "3/7 2".to_owned(), "9/1 5".to_owned()];
         let holders = with_xids(vec!["3/7".into(), "4/4".into()], &xids);
-        assert_eq!(holders[0], Holder { vxid: "3/7".into(), xid: Some(u32::MAX) });
-        assert_eq!(holders[1], Holder { vxid: "4/4".into(), xid: None });
+        assert_eq!(holders[0], LockHolder { vxid: "3/7".into(), xid: Some(u32::MAX) });
+        assert_eq!(holders[1], LockHolder { vxid: "4/4".into(), xid: None });
     }
 }

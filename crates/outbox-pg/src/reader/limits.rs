@@ -20,7 +20,7 @@ const READS_PER_STEP: u32 = 16;
 #[derive(Debug, Default)]
 pub(crate) struct ReadLimit {
     steps: u32,
-    in_time: u32,
+    successes: u32,
     /// The server has responded during the current read. Without that, a timeout means a dead socket and not a slow link.
     responded: bool,
 }
@@ -44,20 +44,20 @@ impl ReadLimit {
     }
 
     /// Records a failed read. Only timeouts shrink the next one; `was_ended` means a server-side timeout.
-    pub(crate) fn failed(&mut self, after: Duration, was_ended: bool) {
+    pub(crate) fn failed(&mut self, after: Duration, server_timed_out: bool) {
         let responded = std::mem::take(&mut self.responded);
-        if was_ended || (responded && after >= self.timeout() - self.timeout() / 10) {
+        if server_timed_out || (responded && after >= self.timeout() - self.timeout() / 10) {
             self.steps = (self.steps + 1).min(MAX_STEPS);
-            self.in_time = 0;
+            self.successes = 0;
         }
     }
 
     pub(crate) fn succeeded(&mut self) {
         self.responded = false;
         if self.steps > 0 {
-            self.in_time += 1;
-            if self.in_time >= READS_PER_STEP {
-                (self.steps, self.in_time) = (self.steps - 1, 0);
+            self.successes += 1;
+            if self.successes >= READS_PER_STEP {
+                (self.steps, self.successes) = (self.steps - 1, 0);
             }
         }
     }
@@ -68,7 +68,7 @@ impl ReadLimit {
 const MIN_RANGE: i64 = 100_000;
 
 /// A read that took less than this looks at twice as many ids the next time: most were gaps or long gone.
-const QUICK: Duration = Duration::from_millis(250);
+const FAST: Duration = Duration::from_millis(250);
 
 /// A read that took longer than this looks at half of them the next time.
 const SLOW: Duration = Duration::from_secs(1);
@@ -90,18 +90,18 @@ impl ScanRange {
     }
 
     /// A read has looked at all of them in this time, and there are more.
-    pub(crate) fn crossed(&mut self, took: Duration) {
-        if took < QUICK {
+    pub(crate) fn adapt(&mut self, elapsed: Duration) {
+        if elapsed < FAST {
             self.0 = self.0.saturating_mul(2);
-        } else if took > SLOW {
+        } else if elapsed > SLOW {
             self.0 = (self.0 / 2).max(MIN_RANGE);
         }
     }
 
     /// A read that was to look at ids up to `end`, of those up to `through`, has looked at all up to `covered`.
-    pub(crate) fn looked(&mut self, covered: i64, end: i64, through: i64, took: Duration) {
+    pub(crate) fn record_scan(&mut self, covered: i64, end: i64, through: i64, elapsed: Duration) {
         match covered >= end {
-            true if end < through => self.crossed(took),
+            true if end < through => self.adapt(elapsed),
             true => self.reset(),
             // It has found so much that it stopped.
             false => {}
@@ -157,24 +157,24 @@ mod tests {
 
     #[test]
     fn gaps_are_crossed_in_few_reads_and_rows_in_small_ones() {
-        let (mut reach, mut crossed, mut reads) = (ScanRange::default(), 0, 0);
-        while crossed < i64::MAX {
-            crossed = crossed.saturating_add(reach.ids());
-            reach.crossed(Duration::from_millis(1));
+        let (mut range, mut scanned, mut reads) = (ScanRange::default(), 0, 0);
+        while scanned < i64::MAX {
+            scanned = scanned.saturating_add(range.ids());
+            range.adapt(Duration::from_millis(1));
             reads += 1;
         }
         assert!(reads < 50, "{reads}");
         for _ in 0..100 {
-            reach.crossed(Duration::from_secs(60));
+            range.adapt(Duration::from_secs(60));
         }
-        assert_eq!(reach.ids(), MIN_RANGE);
-        reach.crossed(QUICK);
-        assert_eq!(reach.ids(), MIN_RANGE);
+        assert_eq!(range.ids(), MIN_RANGE);
+        range.adapt(FAST);
+        assert_eq!(range.ids(), MIN_RANGE);
         for _ in 0..100 {
-            reach.crossed(Duration::ZERO);
+            range.adapt(Duration::ZERO);
         }
-        assert_eq!(reach.ids(), i64::MAX);
-        reach.reset();
-        assert_eq!(reach.ids(), MIN_RANGE);
+        assert_eq!(range.ids(), i64::MAX);
+        range.reset();
+        assert_eq!(range.ids(), MIN_RANGE);
     }
 }

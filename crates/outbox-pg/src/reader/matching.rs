@@ -10,15 +10,15 @@ use sqlx::query::Query;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Matching {
     /// Every row is the route's own: where no other condition is either, no statement need look.
-    takes_all: bool,
+    matches_all: bool,
     aggregate_types: Vec<String>,
     event_types: Vec<String>,
     /// Aggregate types that an earlier route takes, whatever the event type.
-    taken_aggregate_types: Vec<String>,
+    excluded_aggregate_types: Vec<String>,
     /// Event types that an earlier route takes, whatever the aggregate type.
-    taken_event_types: Vec<String>,
+    excluded_event_types: Vec<String>,
     /// What an earlier route takes by both: pairs of patterns.
-    taken_pairs: (Vec<String>, Vec<String>),
+    excluded_pairs: (Vec<String>, Vec<String>),
 }
 
 impl Matching {
@@ -39,23 +39,23 @@ impl Matching {
 
     fn new(filter: &Filter, earlier: &[&Filter]) -> Self {
         let mut matching = Self {
-            takes_all: earlier.is_empty() && filter.matches_all(),
+            matches_all: earlier.is_empty() && filter.matches_all(),
             aggregate_types: like_all(&filter.aggregate_type),
             event_types: like_all(&filter.event_type),
-            taken_aggregate_types: Vec::new(),
-            taken_event_types: Vec::new(),
-            taken_pairs: (Vec::new(), Vec::new()),
+            excluded_aggregate_types: Vec::new(),
+            excluded_event_types: Vec::new(),
+            excluded_pairs: (Vec::new(), Vec::new()),
         };
         // What has nothing in common with the filter need not be compared with each row.
         for earlier in earlier.iter().filter(|earlier| earlier.overlaps(filter)) {
             match (earlier.aggregate_type.as_slice(), earlier.event_type.as_slice()) {
-                (aggregate_types, []) => matching.taken_aggregate_types.extend(like_all(aggregate_types)),
-                ([], event_types) => matching.taken_event_types.extend(like_all(event_types)),
+                (aggregate_types, []) => matching.excluded_aggregate_types.extend(like_all(aggregate_types)),
+                ([], event_types) => matching.excluded_event_types.extend(like_all(event_types)),
                 (aggregate_types, event_types) => {
                     for aggregate_type in aggregate_types {
                         for event_type in event_types {
-                            matching.taken_pairs.0.push(like(aggregate_type));
-                            matching.taken_pairs.1.push(like(event_type));
+                            matching.excluded_pairs.0.push(like(aggregate_type));
+                            matching.excluded_pairs.1.push(like(event_type));
                         }
                     }
                 }
@@ -66,7 +66,7 @@ impl Matching {
 
     /// Whether rows must be looked at to tell whether a reader of these buckets is to return them.
     pub(crate) fn is_needed(&self, buckets: Buckets) -> bool {
-        !self.takes_all || buckets != Buckets::ALL
+        !self.matches_all || buckets != Buckets::ALL
     }
 
     /// Binds what the statements `…_matching.sql` have last: six arrays, and the buckets as a number of 64 bits.
@@ -78,10 +78,10 @@ impl Matching {
         query
             .bind(self.aggregate_types.clone())
             .bind(self.event_types.clone())
-            .bind(self.taken_aggregate_types.clone())
-            .bind(self.taken_event_types.clone())
-            .bind(self.taken_pairs.0.clone())
-            .bind(self.taken_pairs.1.clone())
+            .bind(self.excluded_aggregate_types.clone())
+            .bind(self.excluded_event_types.clone())
+            .bind(self.excluded_pairs.0.clone())
+            .bind(self.excluded_pairs.1.clone())
             .bind(buckets.bits().cast_signed())
     }
 }
@@ -140,12 +140,15 @@ mod tests {
         let third = matching("c", &routes);
         assert!(third.is_needed(Buckets::ALL));
         assert_eq!((third.aggregate_types, third.event_types), (texts(&["cart"]), texts(&["%"])));
-        assert_eq!((third.taken_aggregate_types, third.taken_event_types), (texts(&[]), texts(&[])));
+        assert_eq!((third.excluded_aggregate_types, third.excluded_event_types), (texts(&[]), texts(&[])));
         let pairs = (texts(&["cart", "cart", "bag", "bag"]), texts(&["x.%", "y", "x.%", "y"]));
-        assert_eq!(third.taken_pairs, pairs);
+        assert_eq!(third.excluded_pairs, pairs);
         let last = matching("e", &routes);
         assert_eq!((last.aggregate_types, last.event_types), (texts(&["%"]), texts(&["%"])));
-        assert_eq!((last.taken_aggregate_types, last.taken_event_types), (texts(&["order", "cart"]), texts(&["x.z"])));
-        assert_eq!(last.taken_pairs, pairs);
+        assert_eq!(
+            (last.excluded_aggregate_types, last.excluded_event_types),
+            (texts(&["order", "cart"]), texts(&["x.z"]))
+        );
+        assert_eq!(last.excluded_pairs, pairs);
     }
 }

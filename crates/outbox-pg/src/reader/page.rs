@@ -5,7 +5,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, PgConnection, Row as _};
 
 use crate::db::row::{self, Place};
-use crate::reader::cursor::End;
+use crate::reader::cursor::ReadEnd;
 
 /// Headers up to this size are always fetched, because not every destination counts them towards its limit.
 const MIN_HEADERS_LIMIT: i64 = 1024 * 1024;
@@ -14,31 +14,31 @@ const MIN_HEADERS_LIMIT: i64 = 1024 * 1024;
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) events: Vec<Claimed>,
-    pub(crate) end: End,
+    pub(crate) end: ReadEnd,
     /// Rows came without their bodies.
-    pub(crate) is_cut: bool,
+    pub(crate) is_truncated: bool,
 }
 
 impl Default for Page {
     fn default() -> Self {
-        Self { events: Vec::new(), end: End::Nothing, is_cut: false }
+        Self { events: Vec::new(), end: ReadEnd::NoMoreRows, is_truncated: false }
     }
 }
 
 impl Page {
     /// The rows up to the first without its body. Whether bytes ended the page is told by the statement that counted
     /// them.
-    pub(crate) fn of(rows: &[PgRow], max_events: usize) -> Result<Self, sqlx::Error> {
+    pub(crate) fn from_rows(rows: &[PgRow], max_events: usize) -> Result<Self, sqlx::Error> {
         let mut page = Self { events: Vec::with_capacity(rows.len()), ..Self::default() };
         if rows.len() >= max_events {
-            page.end = End::Limit;
+            page.end = ReadEnd::PageLimit;
         }
         for row in rows {
             match row::place(row)? {
                 Place::Within => {}
-                Place::Last => page.end = End::Limit,
+                Place::Last => page.end = ReadEnd::PageLimit,
                 Place::Beyond => {
-                    (page.end, page.is_cut) = (End::Limit, true);
+                    (page.end, page.is_truncated) = (ReadEnd::PageLimit, true);
                     break;
                 }
             }
@@ -55,7 +55,7 @@ impl Page {
         read_large: &str,
         max_payload: i64,
     ) -> Result<Self, sqlx::Error> {
-        let mut page = Self::of(&rows, max_events)?;
+        let mut page = Self::from_rows(&rows, max_events)?;
         let Some(first) = rows.first().filter(|_| page.events.is_empty()) else { return Ok(page) };
         let max_headers = max_payload.max(MIN_HEADERS_LIMIT);
         let query = sqlx::query(AssertSqlSafe(read_large)).persistent(false).bind(first.try_get::<i64, _>("id")?);

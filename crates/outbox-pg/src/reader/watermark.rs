@@ -13,11 +13,11 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// A holder older than this is kept aside. Shorter ones are waited for: `low` then trails by their length at most.
-const LONG: Duration = Duration::from_secs(2);
+const LONG_WRITER_AGE: Duration = Duration::from_secs(2);
 
 /// Notes kept. One is made with each read and goes when its holders are gone, within [`LONG`] as a rule. Dropping the
 /// oldest is safe: `low` then waits for a later one.
-const MAX_NOTES: usize = 4_096;
+const MAX_SAMPLES: usize = 4_096;
 
 /// A virtual transaction: never reused while the server runs, and kept by a prepared transaction.
 pub(crate) type Vxid = String;
@@ -25,7 +25,7 @@ pub(crate) type Vxid = String;
 /// Who holds the lock, with the transaction id if it has one yet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
-pub(crate) struct Holder {
+pub(crate) struct LockHolder {
     pub(crate) vxid: Vxid,
     pub(crate) xid: Option<u32>,
 }
@@ -67,18 +67,18 @@ impl Snapshot {
 
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
-struct Seen {
-    since: Instant,
+struct Writer {
+    first_seen: Instant,
     /// `low` when it was first listed: its ids are above.
-    low: i64,
+    floor: i64,
     xid: Option<u32>,
-    aside: bool,
+    is_long: bool,
 }
 
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
-struct Note {
-    value: i64,
+struct Sample {
+    sequence: i64,
     holders: BTreeSet<Vxid>,
 }
 
@@ -88,74 +88,76 @@ struct Note {
 pub(crate) struct Watermark {
     low: i64,
     /// The last one belongs to the read that is being made.
-    notes: VecDeque<Note>,
-    seen: BTreeMap<Vxid, Seen>,
+    samples: VecDeque<Sample>,
+    writers: BTreeMap<Vxid, Writer>,
 }
 
 impl Watermark {
     /// Takes down a note: made before the read's snapshot, the value before the list.
-    pub(crate) fn note(&mut self, value: i64, holders: Vec<Holder>, now: Instant) {
+    pub(crate) fn add_sample(&mut self, sequence: i64, holders: Vec<LockHolder>, now: Instant) {
         for holder in &holders {
-            let seen = self.seen.entry(holder.vxid.clone()).or_insert(Seen {
-                since: now,
-                low: self.low,
+            let writer = self.writers.entry(holder.vxid.clone()).or_insert(Writer {
+                first_seen: now,
+                floor: self.low,
                 xid: None,
-                aside: false,
+                is_long: false,
             });
-            seen.xid = seen.xid.or(holder.xid);
+            writer.xid = writer.xid.or(holder.xid);
             // One without a transaction id can't be recognised as finished in a snapshot: it holds `low` back.
-            seen.aside = seen.aside || (seen.xid.is_some() && now.saturating_duration_since(seen.since) >= LONG);
+            writer.is_long = writer.is_long
+                || (writer.xid.is_some() && now.saturating_duration_since(writer.first_seen) >= LONG_WRITER_AGE);
         }
-        if self.notes.len() >= MAX_NOTES {
-            self.notes.pop_front();
+        if self.samples.len() >= MAX_SAMPLES {
+            self.samples.pop_front();
         }
-        self.notes.push_back(Note { value, holders: holders.into_iter().map(|holder| holder.vxid).collect() });
+        self.samples.push_back(Sample { sequence, holders: holders.into_iter().map(|holder| holder.vxid).collect() });
     }
 
     /// Where a read in this snapshot must begin to see every event that it may not have seen: above this id.
-    pub(crate) fn look_back_to(&self, snapshot: &Snapshot) -> i64 {
-        let ended = self.seen.values().filter(|seen| seen.aside && seen.ended_in(snapshot));
-        ended.map(|seen| seen.low).fold(self.low, i64::min)
+    pub(crate) fn look_back_start(&self, snapshot: &Snapshot) -> i64 {
+        let ended = self.writers.values().filter(|writer| writer.is_long && writer.ended_in(snapshot));
+        ended.map(|writer| writer.floor).fold(self.low, i64::min)
     }
 
     /// Below and at this id every visible event has been returned and no other can appear, kept-aside writers
     /// included: what a sweep may check.
-    pub(crate) fn settled_below(&self) -> i64 {
-        self.seen.values().map(|seen| seen.low).fold(self.low, i64::min)
+    pub(crate) fn final_through(&self) -> i64 {
+        self.writers.values().map(|writer| writer.floor).fold(self.low, i64::min)
     }
 
     /// The read that the last note was made for has been made, in this snapshot.
-    pub(crate) fn read_made(&mut self, snapshot: &Snapshot) {
-        let Some(current) = self.notes.pop_back() else { return };
-        self.seen.retain(|vxid, seen| current.holders.contains(vxid) && !(seen.aside && seen.ended_in(snapshot)));
-        let seen = &self.seen;
+    pub(crate) fn advance(&mut self, snapshot: &Snapshot) {
+        let Some(current) = self.samples.pop_back() else { return };
+        self.writers
+            .retain(|vxid, writer| current.holders.contains(vxid) && !(writer.is_long && writer.ended_in(snapshot)));
+        let writers = &self.writers;
         let holds_back = |vxid: &Vxid| {
-            let aside = seen.get(vxid).is_some_and(|seen| seen.aside);
-            !aside && current.holders.contains(vxid)
+            let is_long = writers.get(vxid).is_some_and(|writer| writer.is_long);
+            !is_long && current.holders.contains(vxid)
         };
         let mut low = self.low;
-        let mut is_held = |note: &Note| {
-            let held = note.holders.iter().any(holds_back);
+        let mut is_held = |sample: &Sample| {
+            let held = sample.holders.iter().any(holds_back);
             if !held {
-                low = low.max(note.value);
+                low = low.max(sample.sequence);
             }
             held
         };
-        self.notes.retain(&mut is_held);
+        self.samples.retain(&mut is_held);
         // Held by nobody, it moves `low` at once, but stays as the last one.
         is_held(&current);
         self.low = low;
-        self.notes.push_back(current);
+        self.samples.push_back(current);
     }
 
     /// How many writers are kept aside.
-    pub(crate) fn aside(&self) -> usize {
-        self.seen.values().filter(|seen| seen.aside).count()
+    pub(crate) fn long_writers(&self) -> usize {
+        self.writers.values().filter(|writer| writer.is_long).count()
     }
 
     /// The sequence's value in the last note; before the first one everything is still to come.
-    pub(crate) fn last_value(&self) -> i64 {
-        self.notes.back().map_or(i64::MAX, |note| note.value)
+    pub(crate) fn sampled_sequence(&self) -> i64 {
+        self.samples.back().map_or(i64::MAX, |sample| sample.sequence)
     }
 
     pub(crate) fn low(&self) -> i64 {
@@ -163,7 +165,7 @@ impl Watermark {
     }
 }
 
-impl Seen {
+impl Writer {
     fn ended_in(&self, snapshot: &Snapshot) -> bool {
         self.xid.is_some_and(|xid| snapshot.has_ended(xid))
     }

@@ -6,7 +6,7 @@
 
 use std::collections::HashSet;
 
-use super::{Bell, Cover, Key, Seen};
+use super::{Holder, Input, LockResult, State};
 
 /// What a producer does next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -15,22 +15,22 @@ enum Producer {
     Insert,
     /// Commits: its event becomes visible; `ring` when it saw the key held.
     Commit {
-        ring: bool,
+        notifies: bool,
     },
     /// Gives its share of the key back, if it had one, and notifies, if it must: both are after visibility.
     End {
-        ring: bool,
+        notifies: bool,
     },
     Done,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Relay {
-    bell: Bell,
+    state: State,
     /// A commit's notification waits in its session.
-    rung: bool,
+    commit_pending: bool,
     /// One that tells of a key given back does.
-    returned: bool,
+    release_pending: bool,
     /// The read that is under way began with these visible.
     snapshot: Option<u8>,
     /// Of giving back: the unlock is done and the notification is not yet.
@@ -45,8 +45,8 @@ struct World {
     relays: Vec<Relay>,
     /// A bit for each visible event, and for each that was read. Relays own buckets, so each event has one reader.
     visible: u8,
-    taken: u8,
-    key: Option<usize>,
+    read: u8,
+    lock_owner: Option<usize>,
     /// So often the fallback may still go off in a relay that sleeps. What it finds is luck: the next event must ring.
     fallbacks: u8,
 }
@@ -58,58 +58,65 @@ enum Defect {
     /// Sleeps on the key without another read.
     NoVerifying,
     /// Sleeps under another's key without another read.
-    NoVerifyingWhenCovered,
+    NoVerifyingUnderOtherHolder,
     /// Notifies those it covers before it gives the key back.
-    NotifiesFirst,
+    NotifiesBeforeUnlock,
     /// Gives the key back without a word.
-    SaysNothing,
+    NoReleaseNotification,
     /// Producers give the key back before their event is visible.
-    SharesTooShort,
+    SharedLockReleasedEarly,
     /// Forgets notifications after it has got the key.
-    DrainsLate,
+    DiscardsAfterLocking,
 }
 
 /// What a relay makes of it, which may take commits for rare at any time.
-fn seen(seen: Seen, is_rare: bool) -> Seen {
-    if is_rare { seen.when_rare() } else { seen }
+fn for_rate(input: Input, is_low_rate: bool) -> Input {
+    if is_low_rate { input.at_low_rate() } else { input }
 }
 
 impl World {
     fn new(producers: usize, relays: usize, fallbacks: u8) -> Self {
-        let relay =
-            Relay { bell: Bell::Awake, rung: false, returned: false, snapshot: None, unlocked: false, paused: false };
+        let relay = Relay {
+            state: State::Awake,
+            commit_pending: false,
+            release_pending: false,
+            snapshot: None,
+            unlocked: false,
+            paused: false,
+        };
         Self {
             producers: vec![Producer::Insert; producers],
             relays: vec![relay; relays],
             visible: 0,
-            taken: 0,
-            key: None,
+            read: 0,
+            lock_owner: None,
             fallbacks,
         }
     }
 
     /// Producers that hold the key in shared mode.
-    fn sharers(&self, defect: Defect) -> bool {
-        let shares =
-            |producer: &Producer| matches!(producer, Producer::Commit { ring: false } | Producer::End { ring: false });
-        defect != Defect::SharesTooShort && self.producers.iter().any(shares)
+    fn has_shared_holders(&self, defect: Defect) -> bool {
+        let shares = |producer: &Producer| {
+            matches!(producer, Producer::Commit { notifies: false } | Producer::End { notifies: false })
+        };
+        defect != Defect::SharedLockReleasedEarly && self.producers.iter().any(shares)
     }
 
-    fn ring(&mut self) {
+    fn notify_commit(&mut self) {
         for relay in &mut self.relays {
-            relay.rung = true;
+            relay.commit_pending = true;
         }
     }
 
     /// A relay has given the key back, and says so.
-    fn returned(&mut self) {
+    fn notify_release(&mut self) {
         for relay in &mut self.relays {
-            relay.returned = true;
+            relay.release_pending = true;
         }
     }
 
     /// Something that a paused relay waits for may have changed.
-    fn stir(&mut self) {
+    fn unpause_relays(&mut self) {
         for relay in &mut self.relays {
             relay.paused = false;
         }
@@ -118,29 +125,29 @@ impl World {
     /// Every world that one step of one party leads to.
     fn steps(&self, defect: Defect) -> Vec<Self> {
         let mut next = Vec::new();
-        for place in 0..self.producers.len() {
+        for index in 0..self.producers.len() {
             let mut world = self.clone();
-            if world.producer(place) {
-                world.stir();
+            if world.producer(index) {
+                world.unpause_relays();
                 next.push(world);
             }
         }
-        for place in 0..self.relays.len() {
-            next.extend(self.relay(place, defect));
+        for index in 0..self.relays.len() {
+            next.extend(self.relay(index, defect));
         }
         next
     }
 
-    fn producer(&mut self, place: usize) -> bool {
-        self.producers[place] = match self.producers[place] {
-            Producer::Insert => Producer::Commit { ring: self.key.is_some() },
-            Producer::Commit { ring } => {
-                self.visible |= 1 << place;
-                Producer::End { ring }
+    fn producer(&mut self, index: usize) -> bool {
+        self.producers[index] = match self.producers[index] {
+            Producer::Insert => Producer::Commit { notifies: self.lock_owner.is_some() },
+            Producer::Commit { notifies } => {
+                self.visible |= 1 << index;
+                Producer::End { notifies }
             }
-            Producer::End { ring } => {
-                if ring {
-                    self.ring();
+            Producer::End { notifies } => {
+                if notifies {
+                    self.notify_commit();
                 }
                 Producer::Done
             }
@@ -149,152 +156,157 @@ impl World {
         true
     }
 
-    fn relay(&self, place: usize, defect: Defect) -> Vec<Self> {
+    fn relay(&self, index: usize, defect: Defect) -> Vec<Self> {
         let mut next = Vec::new();
         let mut step = |change: &dyn Fn(&mut Self)| {
             let mut world = self.clone();
             change(&mut world);
             next.push(world);
         };
-        let relay = self.relays[place];
-        let own = (0..self.producers.len()).filter(|event| event % self.relays.len() == place);
+        let relay = self.relays[index];
+        let own = (0..self.producers.len()).filter(|event| event % self.relays.len() == index);
         let own = own.fold(0_u8, |bits, event| bits | 1 << event);
         // A read: its snapshot first, then what it finds among the events of its own buckets.
         if let Some(snapshot) = relay.snapshot {
-            for is_rare in [false, true] {
+            for is_low_rate in [false, true] {
                 step(&|world| {
-                    let found = snapshot & !world.taken & own;
-                    world.taken |= found;
-                    let relay = &mut world.relays[place];
+                    let found = snapshot & !world.read & own;
+                    world.read |= found;
+                    let relay = &mut world.relays[index];
                     relay.snapshot = None;
-                    relay.bell = relay.bell.after(seen(if found == 0 { Seen::Nothing } else { Seen::Work }, is_rare));
-                    world.stir();
+                    relay.state = relay
+                        .state
+                        .next(for_rate(if found == 0 { Input::Idle } else { Input::EventsFound }, is_low_rate));
+                    world.unpause_relays();
                 });
             }
             return next;
         }
-        if let Bell::Verifying(cover) | Bell::Asleep(cover) = relay.bell
+        if let State::Verifying(holder) | State::Asleep(holder) = relay.state
             && self.fallbacks > 0
         {
             // Whoever is covered may have doubts about it instead.
-            let doubts = (cover == Cover::Other).then_some(Seen::Doubtful);
-            for seen in [Some(Seen::Look), doubts].into_iter().flatten() {
+            let unconfirmed = (holder == Holder::OtherRelay).then_some(Input::HolderUnconfirmed);
+            for input in [Some(Input::Recheck), unconfirmed].into_iter().flatten() {
                 step(&|world| {
                     world.fallbacks -= 1;
-                    let relay = &mut world.relays[place];
-                    relay.bell = relay.bell.after(seen);
+                    let relay = &mut world.relays[index];
+                    relay.state = relay.state.next(input);
                 });
             }
         }
-        match relay.bell {
-            Bell::Awake if relay.paused => {}
-            Bell::Awake | Bell::Verifying(_) => {
-                if relay.rung && relay.bell != Bell::Awake {
-                    for is_rare in [false, true] {
-                        step(&|world| world.hear(place, seen(Seen::Rung, is_rare)));
+        match relay.state {
+            State::Awake if relay.paused => {}
+            State::Awake | State::Verifying(_) => {
+                if relay.commit_pending && relay.state != State::Awake {
+                    for is_low_rate in [false, true] {
+                        step(&|world| world.receive_commit(index, for_rate(Input::CommitNotified, is_low_rate)));
                     }
                 }
-                if relay.returned && relay.bell != Bell::Awake {
-                    step(&|world| world.hear_return(place));
+                if relay.release_pending && relay.state != State::Awake {
+                    step(&|world| world.receive_release(index));
                 }
-                step(&|world| world.relays[place].snapshot = Some(world.visible));
+                step(&|world| world.relays[index].snapshot = Some(world.visible));
             }
-            Bell::Asking => step(&|world| {
-                let answer = match world.key {
-                    Some(_) => Key::Held,
-                    None if world.sharers(defect) => Key::Busy,
-                    None => Key::Got,
+            State::Locking => step(&|world| {
+                let result = match world.lock_owner {
+                    Some(_) => LockResult::HeldByRelay,
+                    None if world.has_shared_holders(defect) => LockResult::HeldByProducers,
+                    None => LockResult::Acquired,
                 };
-                if answer == Key::Got {
-                    world.key = Some(place);
+                if result == LockResult::Acquired {
+                    world.lock_owner = Some(index);
                 }
-                let relay = &mut world.relays[place];
-                (relay.rung, relay.returned) = (false, false);
-                relay.bell = relay.bell.after(Seen::Answer(answer));
-                let skips = match relay.bell {
-                    Bell::Verifying(Cover::Own) => defect == Defect::NoVerifying,
-                    Bell::Verifying(Cover::Other) => defect == Defect::NoVerifyingWhenCovered,
+                let relay = &mut world.relays[index];
+                (relay.commit_pending, relay.release_pending) = (false, false);
+                relay.state = relay.state.next(Input::LockAttempted(result));
+                let skips = match relay.state {
+                    State::Verifying(Holder::ThisRelay) => defect == Defect::NoVerifying,
+                    State::Verifying(Holder::OtherRelay) => defect == Defect::NoVerifyingUnderOtherHolder,
                     _ => false,
                 };
                 if skips {
-                    relay.bell = relay.bell.after(Seen::Nothing);
+                    relay.state = relay.state.next(Input::Idle);
                 }
-                if answer == Key::Busy {
+                if result == LockResult::HeldByProducers {
                     relay.paused = true;
                 }
             }),
-            Bell::Asleep(_) => {
-                if relay.rung && defect == Defect::DrainsLate && relay.bell == Bell::Asleep(Cover::Own) {
-                    step(&|world| world.relays[place].rung = false);
-                } else if relay.rung {
-                    for is_rare in [false, true] {
-                        step(&|world| world.hear(place, seen(Seen::Rung, is_rare)));
+            State::Asleep(_) => {
+                if relay.commit_pending
+                    && defect == Defect::DiscardsAfterLocking
+                    && relay.state == State::Asleep(Holder::ThisRelay)
+                {
+                    step(&|world| world.relays[index].commit_pending = false);
+                } else if relay.commit_pending {
+                    for is_low_rate in [false, true] {
+                        step(&|world| world.receive_commit(index, for_rate(Input::CommitNotified, is_low_rate)));
                     }
                 }
-                if relay.returned {
-                    step(&|world| world.hear_return(place));
+                if relay.release_pending {
+                    step(&|world| world.receive_release(index));
                 }
             }
-            Bell::GivingBack => {
-                let notifies_now = relay.unlocked != (defect == Defect::NotifiesFirst);
+            State::Unlocking => {
+                let notifies_now = relay.unlocked != (defect == Defect::NotifiesBeforeUnlock);
                 let both_done = relay.unlocked;
                 step(&|world| {
-                    if notifies_now && defect != Defect::SaysNothing {
-                        world.returned();
+                    if notifies_now && defect != Defect::NoReleaseNotification {
+                        world.notify_release();
                     }
                     if !notifies_now {
-                        world.key = None;
+                        world.lock_owner = None;
                     }
-                    let relay = &mut world.relays[place];
+                    let relay = &mut world.relays[index];
                     relay.unlocked = !both_done;
                     if both_done {
-                        relay.bell = relay.bell.after(Seen::GivenBack);
+                        relay.state = relay.state.next(Input::Unlocked);
                     }
-                    world.stir();
+                    world.unpause_relays();
                 });
             }
         }
         next
     }
 
-    fn hear(&mut self, place: usize, seen: Seen) {
-        let relay = &mut self.relays[place];
-        relay.rung = false;
-        relay.bell = relay.bell.after(seen);
+    fn receive_commit(&mut self, index: usize, input: Input) {
+        let relay = &mut self.relays[index];
+        relay.commit_pending = false;
+        relay.state = relay.state.next(input);
     }
 
-    fn hear_return(&mut self, place: usize) {
-        let relay = &mut self.relays[place];
-        relay.returned = false;
-        if let Bell::Verifying(cover) | Bell::Asleep(cover) = relay.bell
-            && cover.ends_with_return()
+    fn receive_release(&mut self, index: usize) {
+        let relay = &mut self.relays[index];
+        relay.release_pending = false;
+        if let State::Verifying(holder) | State::Asleep(holder) = relay.state
+            && holder.wakes_on_release()
         {
-            relay.bell = relay.bell.after(Seen::Returned);
+            relay.state = relay.state.next(Input::ReleaseNotified);
         }
     }
 
     /// Everything that can happen has happened, and an event lies there unread.
-    fn sleeps_over_an_event(&self) -> bool {
-        self.visible & !self.taken != 0
+    fn has_unread_event(&self) -> bool {
+        self.visible & !self.read != 0
     }
 }
 
 /// The number of worlds that were seen, or the one in which everybody sleeps over an event.
 fn search(producers: usize, relays: usize, fallbacks: u8, defect: Defect) -> Result<usize, Box<World>> {
     let start = World::new(producers, relays, fallbacks);
-    let (mut known, mut open) = (HashSet::from([start.clone()]), vec![start]);
+    let (mut visited, mut open) = (HashSet::from([start.clone()]), vec![start]);
     while let Some(world) = open.pop() {
         let steps: Vec<World> = world.steps(defect).into_iter().filter(|next| *next != world).collect();
-        if steps.is_empty() && world.sleeps_over_an_event() {
+        if steps.is_empty() && world.has_unread_event() {
             return Err(Box::new(world));
         }
         for next in steps {
-            if known.insert(next.clone()) {
+            if visited.insert(next.clone()) {
                 open.push(next);
             }
         }
     }
-    Ok(known.len())
+    Ok(visited.len())
 }
 
 #[test]
@@ -314,11 +326,11 @@ fn nobody_sleeps_over_an_event_in_any_interleaving() {
 fn the_search_finds_what_is_broken() {
     let broken = [
         (Defect::NoVerifying, 1),
-        (Defect::SaysNothing, 2),
-        (Defect::NotifiesFirst, 2),
-        (Defect::NoVerifyingWhenCovered, 2),
-        (Defect::SharesTooShort, 1),
-        (Defect::DrainsLate, 1),
+        (Defect::NoReleaseNotification, 2),
+        (Defect::NotifiesBeforeUnlock, 2),
+        (Defect::NoVerifyingUnderOtherHolder, 2),
+        (Defect::SharedLockReleasedEarly, 1),
+        (Defect::DiscardsAfterLocking, 1),
     ];
     for (defect, relays) in broken {
         assert!(search(2, relays, 0, defect).is_err(), "{defect:?} with {relays} relays was not seen");

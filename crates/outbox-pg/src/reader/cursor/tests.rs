@@ -7,15 +7,15 @@ use std::time::Duration;
 use super::*;
 use server::{Random, Server, Transaction};
 
-mod owners;
-mod search;
+mod exhaustive;
+mod rebalance;
 mod server;
 
 /// How the relay of a schedule works.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Variant {
     /// As [`PgLane`](crate::reader::lane::PgLane) does.
-    Design,
+    Correct,
     /// Reads above the cursor only.
     NoLookBack,
     /// Looks at the lock's holders before the sequence.
@@ -23,45 +23,45 @@ enum Variant {
     /// Takes those for holders that the server's snapshot calls in progress, not those that hold the lock.
     HoldersFromSnapshot,
     /// Keeps long writers aside and never comes back for them.
-    AsideForgotten,
+    IgnoresLongWriters,
     /// Takes its snapshot before it makes the note.
     SnapshotFirst,
     /// Keeps the cursor where it was when a page was full.
-    CursorKept,
+    KeepsCursorOnFullPage,
     /// Forgets events when they are settled, not with the next request.
-    ForgetsAtOnce,
+    ForgetsOnSettle,
     /// Takes the end of a filtered read's reach for the end of the table.
-    ReachIsTheEnd,
+    RangeLimitAsEndOfTable,
     /// Leaves the cursor where it was when a look-back was made in parts.
-    CursorNotPutBack,
+    KeepsCursorOnPartialLookBack,
     /// Spares a read when no id was handed out since one that found nothing, though writers are open.
-    SparesUnderWriters,
+    SkipsWithOpenWriters,
     /// Gains buckets and goes on reading from where it is.
     GainsWithoutRewind,
     /// Gives a bucket back while its events are at the broker.
-    GivesBackUndrained,
+    ReleasesUndrained,
     /// Takes in rows that were read in an earlier ownership of their bucket.
-    StaleRowsTakenIn,
+    AcceptsStaleRows,
     /// Keeps to the memory of what it had of a bucket that it gave back.
-    RemembersWhatItGaveBack,
+    KeepsReleasedIds,
     /// Goes on with reads of spilled keys that it began before it gained buckets.
-    KeepsWhatItSpilled,
+    KeepsSpillsOnGain,
 }
 
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
-struct Wrong {
+struct Violations {
     lost: usize,
-    twice: usize,
-    disordered: usize,
-    swept: usize,
+    duplicated: usize,
+    reordered: usize,
+    found_by_sweep: usize,
 }
 
 /// What the relay is in the middle of.
 #[derive(Debug)]
 enum Phase {
     Idle,
-    Value(i64),
-    Noted,
+    SequenceRead(i64),
+    Sampled,
     Snapshot(Snapshot, BTreeMap<i64, u64>),
     Keys { table: BTreeMap<i64, u64>, after: i64 },
 }
@@ -71,32 +71,32 @@ struct Schedule {
     variant: Variant,
     server: Server,
     producers: Vec<Option<Transaction>>,
-    unborn: u64,
+    transactions_left: u64,
     aggregates: u64,
-    memory: Cursor,
+    cursor: Cursor,
     phase: Phase,
     limit: usize,
     /// Of a filtered read; `None` without a filter.
-    reach: Option<i64>,
+    range: Option<i64>,
     /// Every so many-th aggregate is ours, the others are another route's.
     routes: u64,
     /// No other relay shares the route: going back to zero would hide what goes wrong without it.
-    alone: bool,
+    single_relay: bool,
     /// Of our aggregates those that another relay owns for the time being; each is a bucket of its own.
-    away: BTreeSet<u64>,
+    released: BTreeSet<u64>,
     /// Being given back, until none of their events is at the broker.
-    leaving: BTreeSet<u64>,
+    draining: BTreeSet<u64>,
     /// How often each was given back: the token.
     tokens: BTreeMap<u64, u64>,
     /// What the lane keeps to, and the tokens when it last turned.
-    turned: BTreeSet<u64>,
+    lane_buckets: BTreeSet<u64>,
     gained: bool,
     /// Tokens when the read under way began.
     read_tokens: BTreeMap<u64, u64>,
     /// Read by the other relay and not settled yet.
-    theirs: Vec<i64>,
+    other_unsettled: Vec<i64>,
     now: Instant,
-    early_holders: Option<Vec<Holder>>,
+    early_holders: Option<Vec<LockHolder>>,
     early_snapshot: Option<(Snapshot, BTreeMap<i64, u64>)>,
     forget: Vec<i64>,
     dropped: Vec<i64>,
@@ -107,7 +107,7 @@ struct Schedule {
     returned: usize,
     unsettled: Vec<i64>,
     spills: bool,
-    wrong: Wrong,
+    violations: Violations,
 }
 
 impl Schedule {
@@ -116,27 +116,27 @@ impl Schedule {
         let producers = (0..random.pick(&[2, 3, 4])).map(|_| None).collect();
         // Some cross the end of an epoch of transaction ids.
         let first_xid = random.pick(&[800, (1 << 32) - 6, (3 << 32) - 3]);
-        let reach = random.pick(&[None, Some(1), Some(2), Some(5), Some(50)]);
-        let routes = if reach.is_some() { random.pick(&[1, 2, 2, 3]) } else { 1 };
+        let range = random.pick(&[None, Some(1), Some(2), Some(5), Some(50)]);
+        let routes = if range.is_some() { random.pick(&[1, 2, 2, 3]) } else { 1 };
         Self {
             variant,
             server: Server::new(first_xid),
             producers,
-            unborn: 6 + random.below(9),
+            transactions_left: 6 + random.below(9),
             aggregates: random.pick(&[1, 2, 3]),
-            memory: Cursor::default(),
+            cursor: Cursor::default(),
             phase: Phase::Idle,
             limit: random.pick(&[1, 2, 5, 100]),
-            reach,
+            range,
             routes,
-            alone: random.one_in(2),
-            away: BTreeSet::new(),
-            leaving: BTreeSet::new(),
+            single_relay: random.one_in(2),
+            released: BTreeSet::new(),
+            draining: BTreeSet::new(),
             tokens: BTreeMap::new(),
-            turned: BTreeSet::new(),
+            lane_buckets: BTreeSet::new(),
             gained: false,
             read_tokens: BTreeMap::new(),
-            theirs: Vec::new(),
+            other_unsettled: Vec::new(),
             now: start,
             early_holders: None,
             early_snapshot: None,
@@ -149,11 +149,11 @@ impl Schedule {
             unsettled: Vec::new(),
             spills: random.one_in(2),
             random,
-            wrong: Wrong::default(),
+            violations: Violations::default(),
         }
     }
 
-    fn run(mut self) -> Wrong {
+    fn run(mut self) -> Violations {
         for _ in 0..60 + self.random.below(140) {
             match self.random.below(20) {
                 0..=10 => self.produce(),
@@ -165,60 +165,60 @@ impl Schedule {
             let milliseconds = self.random.pick(&[1, 20, 20, 700]);
             self.now += Duration::from_millis(milliseconds);
         }
-        self.unborn = 0;
+        self.transactions_left = 0;
         while self.producers.iter().any(Option::is_some) {
             self.produce();
         }
         // What is not read once nothing new has come for so long never will be.
         self.spills = false;
-        let leaving = self.leaving.clone();
-        let stays = |id: &i64| self.server.table.get(id).is_none_or(|aggregate| !leaving.contains(aggregate));
+        let draining = self.draining.clone();
+        let stays = |id: &i64| self.server.table.get(id).is_none_or(|aggregate| !draining.contains(aggregate));
         let (unsettled, settled) = std::mem::take(&mut self.unsettled).into_iter().partition(stays);
         self.unsettled = unsettled;
         self.settled(settled);
-        self.give_back();
+        self.release_drained();
         if self.random.one_in(2) {
-            self.theirs_settle(true);
-            for aggregate in std::mem::take(&mut self.away) {
+            self.other_relay_settles(true);
+            for aggregate in std::mem::take(&mut self.released) {
                 self.gain(aggregate);
             }
         }
         let mut quiet = 0;
         // A read is four steps, and one with the least reach passes one id.
-        let enough = if self.reach.is_some() { 40 + 8 * self.server.sequence } else { 40 };
+        let enough = if self.range.is_some() { 40 + 8 * self.server.sequence } else { 40 };
         while quiet < enough || !self.spilled.is_empty() {
-            let before = (self.returned, self.delivered.len(), self.theirs.len());
+            let before = (self.returned, self.delivered.len(), self.other_unsettled.len());
             self.relay();
             self.other_relay();
-            let now = (self.returned, self.delivered.len(), self.theirs.len());
-            quiet = if now == before && self.theirs.is_empty() { quiet + 1 } else { 0 };
+            let now = (self.returned, self.delivered.len(), self.other_unsettled.len());
+            quiet = if now == before && self.other_unsettled.is_empty() { quiet + 1 } else { 0 };
         }
         self.sweep();
-        self.judge()
+        self.check_deliveries()
     }
 
-    fn judge(mut self) -> Wrong {
+    fn check_deliveries(mut self) -> Violations {
         let ids: HashSet<i64> = self.delivered.iter().map(|(id, _)| *id).collect();
-        self.wrong.twice = self.delivered.len() - ids.len();
-        let ours = self.server.committed.iter().filter(|(_, aggregate)| self.is_routes(**aggregate));
-        self.wrong.lost = ours.filter(|(id, _)| !ids.contains(id)).count();
+        self.violations.duplicated = self.delivered.len() - ids.len();
+        let ours = self.server.committed.iter().filter(|(_, aggregate)| self.matches_route(**aggregate));
+        self.violations.lost = ours.filter(|(id, _)| !ids.contains(id)).count();
         let (mut seen, mut last) = (HashSet::new(), BTreeMap::new());
         for (id, aggregate) in self.delivered.iter().filter(|(id, _)| seen.insert(*id)) {
             let last = last.entry(*aggregate).or_insert(0);
-            self.wrong.disordered += usize::from(*last > *id);
+            self.violations.reordered += usize::from(*last > *id);
             *last = (*last).max(*id);
         }
         assert!(ids.iter().all(|id| self.server.committed.contains_key(id)), "invented");
-        self.wrong
+        self.violations
     }
 
     fn produce(&mut self) {
         let slot = usize::try_from(self.random.below(self.producers.len() as u64)).unwrap();
         match self.producers[slot].take() {
             Some(transaction) => self.producers[slot] = self.server.step(transaction),
-            None if self.unborn > 0 => {
-                self.unborn -= 1;
-                self.producers[slot] = Some(self.server.begin_any(&mut self.random, self.aggregates));
+            None if self.transactions_left > 0 => {
+                self.transactions_left -= 1;
+                self.producers[slot] = Some(self.server.begin_random(&mut self.random, self.aggregates));
             }
             None => {}
         }
@@ -231,14 +231,19 @@ impl Schedule {
         self.unsettled = unsettled;
         self.settled(settled);
         // The other route is as quick or as slow.
-        let theirs: Vec<i64> =
-            self.server.table.iter().filter(|(_, aggregate)| !self.is_routes(**aggregate)).map(|(id, _)| *id).collect();
-        for id in theirs {
+        let other_route: Vec<i64> = self
+            .server
+            .table
+            .iter()
+            .filter(|(_, aggregate)| !self.matches_route(**aggregate))
+            .map(|(id, _)| *id)
+            .collect();
+        for id in other_route {
             if self.random.below(5) < 2 {
                 self.server.table.remove(&id);
             }
         }
-        self.give_back();
+        self.release_drained();
         self.other_relay();
     }
 
@@ -246,7 +251,7 @@ impl Schedule {
         for id in ids {
             self.server.table.remove(&id);
             match self.variant {
-                Variant::ForgetsAtOnce => self.memory.take_in(&[id], &[]),
+                Variant::ForgetsOnSettle => self.cursor.update_known(&[id], &[]),
                 _ => self.forget.push(id),
             }
         }
@@ -255,10 +260,10 @@ impl Schedule {
     /// One step of the relay: producers and settles go on between any two of them.
     fn relay(&mut self) {
         if matches!(self.phase, Phase::Idle) {
-            self.turn();
+            self.update_lane_buckets();
             let (forget, dropped) = (std::mem::take(&mut self.forget), std::mem::take(&mut self.dropped));
-            self.memory.take_in(&forget, &dropped);
-            self.early_holders = (self.variant == Variant::HoldersFirst).then(|| self.server.listed());
+            self.cursor.update_known(&forget, &dropped);
+            self.early_holders = (self.variant == Variant::HoldersFirst).then(|| self.server.lock_holders());
             self.early_snapshot = (self.variant == Variant::SnapshotFirst).then(|| self.server.view());
         } else if self.random.one_in(25) {
             self.phase = Phase::Idle; // the read is dropped
@@ -268,20 +273,20 @@ impl Schedule {
             Phase::Idle => match self.reread_from.filter(|_| self.random.one_in(2)) {
                 Some(after) => Phase::Keys { table: self.server.table.clone(), after },
                 // A look at the sequence tells that there is nothing to read.
-                None if self.is_spared() => Phase::Idle,
-                None => Phase::Value(self.server.sequence),
+                None if self.skips_read() => Phase::Idle,
+                None => Phase::SequenceRead(self.server.sequence),
             },
-            Phase::Value(mut value) => {
+            Phase::SequenceRead(mut sequence) => {
                 if self.variant == Variant::HoldersFirst {
-                    value = self.server.sequence;
+                    sequence = self.server.sequence;
                 }
                 let from_snapshot = self.variant == Variant::HoldersFromSnapshot;
-                let listed = if from_snapshot { self.server.in_progress() } else { self.server.listed() };
-                let holders = self.early_holders.take().unwrap_or(listed);
-                self.memory.note(value, holders, self.now);
-                Phase::Noted
+                let lock_holders = if from_snapshot { self.server.in_progress() } else { self.server.lock_holders() };
+                let holders = self.early_holders.take().unwrap_or(lock_holders);
+                self.cursor.add_sample(sequence, holders, self.now);
+                Phase::Sampled
             }
-            Phase::Noted => {
+            Phase::Sampled => {
                 let (snapshot, table) = self.early_snapshot.take().unwrap_or_else(|| self.server.view());
                 Phase::Snapshot(snapshot, table)
             }
@@ -296,48 +301,56 @@ impl Schedule {
         };
     }
 
-    fn is_spared(&self) -> bool {
-        let rash = self.variant == Variant::SparesUnderWriters && self.memory.spare > 0;
-        let value = self.server.sequence;
-        self.memory.is_nothing_new(value) || rash && self.memory.notes.last_value() == value
+    fn skips_read(&self) -> bool {
+        let ignores_writers = self.variant == Variant::SkipsWithOpenWriters && self.cursor.skips_left > 0;
+        let sequence = self.server.sequence;
+        self.cursor.can_skip_read(sequence) || ignores_writers && self.cursor.watermark.sampled_sequence() == sequence
     }
 
-    fn page(&mut self, table: &BTreeMap<i64, u64>, start: &Start, take: impl Fn(i64, u64) -> bool) -> (Vec<i64>, End) {
-        let rows = table.range(start.after.saturating_add(1)..=start.through.max(start.after.saturating_add(1)));
-        let rows = rows.filter(|(id, _)| **id <= start.through);
-        let rows = rows.filter(|(id, aggregate)| !start.leave_out.contains(id) && take(**id, **aggregate));
+    fn page(
+        &mut self,
+        table: &BTreeMap<i64, u64>,
+        bounds: &Bounds,
+        take: impl Fn(i64, u64) -> bool,
+    ) -> (Vec<i64>, ReadEnd) {
+        let rows = table.range(bounds.after.saturating_add(1)..=bounds.through.max(bounds.after.saturating_add(1)));
+        let rows = rows.filter(|(id, _)| **id <= bounds.through);
+        let rows = rows.filter(|(id, aggregate)| !bounds.excluded.contains(id) && take(**id, **aggregate));
         let ids: Vec<i64> = rows.map(|(id, _)| *id).take(self.limit).collect();
-        let end = if ids.len() >= self.limit { End::Limit } else { End::Nothing };
+        let end = if ids.len() >= self.limit { ReadEnd::PageLimit } else { ReadEnd::NoMoreRows };
         self.returned += ids.len();
         (ids, end)
     }
 
     fn forward(&mut self, snapshot: &Snapshot, table: &BTreeMap<i64, u64>) {
         // Who does not own all looks at rows that are not its own, like a route with a filter.
-        let owns_all = (0..self.aggregates).filter(|aggregate| self.is_routes(*aggregate)).count() == self.turned.len();
-        let reach = self.reach.or((!owns_all).then_some(5));
-        let mut start = self.memory.forward(snapshot, reach);
-        start.after = match self.variant {
-            Variant::NoLookBack => self.memory.cursor(),
-            Variant::AsideForgotten => start.after.max(self.memory.notes().low().min(self.memory.cursor())),
-            _ => start.after,
+        let owns_all =
+            (0..self.aggregates).filter(|aggregate| self.matches_route(*aggregate)).count() == self.lane_buckets.len();
+        let range = self.range.or((!owns_all).then_some(5));
+        let mut bounds = self.cursor.forward_bounds(snapshot, range);
+        bounds.after = match self.variant {
+            Variant::NoLookBack => self.cursor.position(),
+            Variant::IgnoresLongWriters => bounds.after.max(self.cursor.watermark().low().min(self.cursor.position())),
+            _ => bounds.after,
         };
-        let turned = self.turned.clone();
-        let (ids, mut end) = self.page(table, &start, |_, aggregate| turned.contains(&aggregate));
-        if reach.is_some() && end == End::Nothing {
-            end = self.memory.end_of(&start);
+        let lane_buckets = self.lane_buckets.clone();
+        let (ids, mut end) = self.page(table, &bounds, |_, aggregate| lane_buckets.contains(&aggregate));
+        if range.is_some() && end == ReadEnd::NoMoreRows {
+            end = self.cursor.classify_end(&bounds);
         }
-        let told = match (self.variant, end) {
-            (Variant::CursorKept, End::Limit) => End::Nothing,
-            (Variant::ReachIsTheEnd, End::Reach(_)) => End::NothingOfOurs,
-            (Variant::CursorNotPutBack, End::Reach(through)) => End::Reach(through.max(self.memory.cursor())),
+        let reported = match (self.variant, end) {
+            (Variant::KeepsCursorOnFullPage, ReadEnd::PageLimit) => ReadEnd::NoMoreRows,
+            (Variant::RangeLimitAsEndOfTable, ReadEnd::RangeLimit(_)) => ReadEnd::EndOfTable,
+            (Variant::KeepsCursorOnPartialLookBack, ReadEnd::RangeLimit(through)) => {
+                ReadEnd::RangeLimit(through.max(self.cursor.position()))
+            }
             (_, end) => end,
         };
-        self.memory.forward_made(snapshot, &ids, told);
+        self.cursor.advance(snapshot, &ids, reported);
         for id in ids {
             let aggregate = table[&id];
             if !self.is_current(aggregate) {
-                self.turn_away(id);
+                self.discard_row(id);
                 continue;
             }
             let no_room = self.spills && self.random.one_in(6);
@@ -356,21 +369,21 @@ impl Schedule {
 
     fn keys(&mut self, table: &BTreeMap<i64, u64>, after: i64) {
         let through = self.spilled.values().map(|(_, last)| *last).max().unwrap_or(0);
-        let (start, turned) = (self.memory.keys(after), self.turned.clone());
+        let (bounds, lane_buckets) = (self.cursor.keys_bounds(after), self.lane_buckets.clone());
         let spilled: BTreeSet<u64> = self.spilled.keys().copied().collect();
-        let (ids, end) = self.page(table, &start, |id, aggregate| {
-            id <= through && spilled.contains(&aggregate) && turned.contains(&aggregate)
+        let (ids, end) = self.page(table, &bounds, |id, aggregate| {
+            id <= through && spilled.contains(&aggregate) && lane_buckets.contains(&aggregate)
         });
-        self.memory.learn(&ids);
+        self.cursor.mark_returned(&ids);
         for id in &ids {
             match self.is_current(table[id]) {
                 true => self.deliver(*id, table[id]),
-                false => self.turn_away(*id),
+                false => self.discard_row(*id),
             }
         }
         match end {
-            End::Limit => self.reread_from = ids.last().copied(),
-            End::Nothing | End::NothingOfOurs | End::Reach(_) => {
+            ReadEnd::PageLimit => self.reread_from = ids.last().copied(),
+            ReadEnd::NoMoreRows | ReadEnd::EndOfTable | ReadEnd::RangeLimit(_) => {
                 self.spilled.clear();
                 self.reread_from = None;
             }
@@ -384,15 +397,15 @@ impl Schedule {
 }
 
 /// How many of these schedules lose, repeat, disorder, and leave something to the sweep.
-fn count(variant: Variant, schedules: u64) -> (Wrong, Option<u64>) {
-    let (start, mut total, mut first) = (Instant::now(), Wrong::default(), None);
+fn count(variant: Variant, schedules: u64) -> (Violations, Option<u64>) {
+    let (start, mut total, mut first) = (Instant::now(), Violations::default(), None);
     for seed in 0..schedules {
-        let wrong = Schedule::new(seed, variant, start).run();
-        total.lost += wrong.lost.min(1);
-        total.twice += wrong.twice.min(1);
-        total.disordered += wrong.disordered.min(1);
-        total.swept += wrong.swept.min(1);
-        if wrong != Wrong::default() {
+        let violations = Schedule::new(seed, variant, start).run();
+        total.lost += violations.lost.min(1);
+        total.duplicated += violations.duplicated.min(1);
+        total.reordered += violations.reordered.min(1);
+        total.found_by_sweep += violations.found_by_sweep.min(1);
+        if violations != Violations::default() {
             first = first.or(Some(seed));
         }
     }
@@ -403,26 +416,26 @@ fn count(variant: Variant, schedules: u64) -> (Wrong, Option<u64>) {
 #[test]
 fn no_schedule_loses_repeats_or_disorders() {
     let schedules = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 60_000 } else { 5_000 };
-    assert_eq!(count(Variant::Design, schedules), (Wrong::default(), None));
+    assert_eq!(count(Variant::Correct, schedules), (Violations::default(), None));
 }
 
 #[test]
 fn without_each_part_of_the_design_schedules_go_wrong() {
     let start = Instant::now();
     let runs = |variant: Variant| (0..2_000).map(move |seed| Schedule::new(seed, variant, start).run());
-    assert!(runs(Variant::NoLookBack).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::HoldersFirst).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::HoldersFromSnapshot).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::AsideForgotten).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::SnapshotFirst).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::CursorKept).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::ForgetsAtOnce).any(|wrong| wrong.twice > 0));
-    assert!(runs(Variant::ReachIsTheEnd).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::CursorNotPutBack).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::SparesUnderWriters).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::GainsWithoutRewind).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::GivesBackUndrained).any(|wrong| wrong.twice > 0));
-    assert!(runs(Variant::StaleRowsTakenIn).any(|wrong| wrong.twice > 0));
-    assert!(runs(Variant::RemembersWhatItGaveBack).any(|wrong| wrong.lost > 0));
-    assert!(runs(Variant::KeepsWhatItSpilled).any(|wrong| wrong.disordered > 0));
+    assert!(runs(Variant::NoLookBack).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::HoldersFirst).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::HoldersFromSnapshot).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::IgnoresLongWriters).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::SnapshotFirst).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::KeepsCursorOnFullPage).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::ForgetsOnSettle).any(|violations| violations.duplicated > 0));
+    assert!(runs(Variant::RangeLimitAsEndOfTable).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::KeepsCursorOnPartialLookBack).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::SkipsWithOpenWriters).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::GainsWithoutRewind).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::ReleasesUndrained).any(|violations| violations.duplicated > 0));
+    assert!(runs(Variant::AcceptsStaleRows).any(|violations| violations.duplicated > 0));
+    assert!(runs(Variant::KeepsReleasedIds).any(|violations| violations.lost > 0));
+    assert!(runs(Variant::KeepsSpillsOnGain).any(|violations| violations.reordered > 0));
 }

@@ -2,8 +2,8 @@
 
 use super::*;
 
-fn holder(vxid: &str, xid: Option<u32>) -> Holder {
-    Holder { vxid: vxid.to_owned(), xid }
+fn holder(vxid: &str, xid: Option<u32>) -> LockHolder {
+    LockHolder { vxid: vxid.to_owned(), xid }
 }
 
 #[test]
@@ -46,12 +46,12 @@ fn a_short_transaction_id_is_the_one_nearest_to_the_snapshot() {
 
 #[test]
 fn low_waits_for_the_holders_of_a_note_and_for_a_read_after_they_are_gone() {
-    let mut notes = Watermark::default();
+    let mut watermark = Watermark::default();
     let (now, snapshot) = (Instant::now(), Snapshot::parse("100:100:").unwrap());
-    let mut read = |value, holders| {
-        notes.note(value, holders, now);
-        notes.read_made(&snapshot);
-        notes.low()
+    let mut read = |sequence, holders| {
+        watermark.add_sample(sequence, holders, now);
+        watermark.advance(&snapshot);
+        watermark.low()
     };
     assert_eq!(read(10, vec![holder("3/1", Some(200))]), 0);
     assert_eq!(read(12, vec![holder("3/1", Some(200)), holder("4/1", None)]), 0);
@@ -66,39 +66,39 @@ fn a_long_writer_is_kept_aside_once_it_has_a_transaction_id() {
     let start = Instant::now();
     let writer = |xid| vec![holder("3/1", xid)];
     let open = Snapshot::parse("50:60:50").unwrap();
-    let mut notes = Watermark::default();
-    let read = |notes: &mut Watermark, value, holders, after, snapshot: &Snapshot| {
-        notes.note(value, holders, start + after);
-        let back = notes.look_back_to(snapshot);
-        notes.read_made(snapshot);
-        (back, notes.low())
+    let mut watermark = Watermark::default();
+    let read = |watermark: &mut Watermark, sequence, holders, after, snapshot: &Snapshot| {
+        watermark.add_sample(sequence, holders, start + after);
+        let start_id = watermark.look_back_start(snapshot);
+        watermark.advance(snapshot);
+        (start_id, watermark.low())
     };
-    assert_eq!(read(&mut notes, 5, vec![], Duration::ZERO, &open), (0, 5));
-    assert_eq!(read(&mut notes, 7, vec![], Duration::ZERO, &open), (5, 7));
-    assert_eq!(read(&mut notes, 8, writer(None), Duration::ZERO, &open), (7, 7));
-    let long = LONG * 2;
-    assert_eq!(read(&mut notes, 9, writer(None), long, &open), (7, 7), "without an id it can't be recognised");
-    assert_eq!(read(&mut notes, 10, writer(Some(50)), long, &open), (7, 10));
-    assert_eq!(read(&mut notes, 20, writer(Some(50)), long, &open), (10, 20));
-    assert_eq!(notes.settled_below(), 7, "its ids may lie above what `low` was when it was first seen");
+    assert_eq!(read(&mut watermark, 5, vec![], Duration::ZERO, &open), (0, 5));
+    assert_eq!(read(&mut watermark, 7, vec![], Duration::ZERO, &open), (5, 7));
+    assert_eq!(read(&mut watermark, 8, writer(None), Duration::ZERO, &open), (7, 7));
+    let long = LONG_WRITER_AGE * 2;
+    assert_eq!(read(&mut watermark, 9, writer(None), long, &open), (7, 7), "without an id it can't be recognised");
+    assert_eq!(read(&mut watermark, 10, writer(Some(50)), long, &open), (7, 10));
+    assert_eq!(read(&mut watermark, 20, writer(Some(50)), long, &open), (10, 20));
+    assert_eq!(watermark.final_through(), 7, "its ids may lie above what `low` was when it was first seen");
     let ended = Snapshot::parse("60:60:").unwrap();
-    assert_eq!(read(&mut notes, 21, writer(Some(50)), long, &ended).0, 7, "still listed, but its rows are visible");
-    let low = notes.low();
-    assert_eq!(read(&mut notes, 22, vec![], long, &ended), (low, 22), "looked back once");
-    assert_eq!(notes.settled_below(), notes.low());
+    assert_eq!(read(&mut watermark, 21, writer(Some(50)), long, &ended).0, 7, "still listed, but its rows are visible");
+    let low = watermark.low();
+    assert_eq!(read(&mut watermark, 22, vec![], long, &ended), (low, 22), "looked back once");
+    assert_eq!(watermark.final_through(), watermark.low());
 }
 
 #[test]
 fn the_number_of_notes_is_bounded() {
-    let mut notes = Watermark::default();
+    let mut watermark = Watermark::default();
     let snapshot = Snapshot::parse("1:1:").unwrap();
     let now = Instant::now();
-    for value in 0..5_000 {
-        notes.note(value, vec![holder("3/1", None)], now);
-        notes.read_made(&snapshot);
+    for sequence in 0..5_000 {
+        watermark.add_sample(sequence, vec![holder("3/1", None)], now);
+        watermark.advance(&snapshot);
     }
-    assert_eq!((notes.notes.len(), notes.low()), (MAX_NOTES, 0));
-    notes.note(6_000, vec![], now);
-    notes.read_made(&snapshot);
-    assert_eq!(notes.low(), 6_000);
+    assert_eq!((watermark.samples.len(), watermark.low()), (MAX_SAMPLES, 0));
+    watermark.add_sample(6_000, vec![], now);
+    watermark.advance(&snapshot);
+    assert_eq!(watermark.low(), 6_000);
 }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::reader::watermark::{Holder, Snapshot};
+use crate::reader::watermark::{LockHolder, Snapshot};
 
 pub(super) struct Random(pub(super) u64);
 
@@ -46,7 +46,7 @@ pub(super) struct Transaction {
 
 impl Transaction {
     /// Its next step is one that no reader can see.
-    pub(super) fn is_unseen(&self) -> bool {
+    pub(super) fn next_step_is_invisible(&self) -> bool {
         matches!(self.steps.last(), Some(Step::LockAggregate(_)))
     }
 }
@@ -92,16 +92,16 @@ impl Server {
         (self.snapshot(), self.table.clone())
     }
 
-    pub(super) fn listed(&self) -> Vec<Holder> {
+    pub(super) fn lock_holders(&self) -> Vec<LockHolder> {
         let short = |xid: u64| u32::try_from(xid & u64::from(u32::MAX)).unwrap();
-        self.holders.iter().map(|(vxid, xid)| Holder { vxid: vxid.clone(), xid: xid.map(short) }).collect()
+        self.holders.iter().map(|(vxid, xid)| LockHolder { vxid: vxid.clone(), xid: xid.map(short) }).collect()
     }
 
     /// The transactions that a snapshot calls in progress. Those above the latest that has completed are not among them.
-    pub(super) fn in_progress(&self) -> Vec<Holder> {
+    pub(super) fn in_progress(&self) -> Vec<LockHolder> {
         let running = self.running.range(..=self.latest_completed);
         let short = |xid: u64| u32::try_from(xid & u64::from(u32::MAX)).unwrap();
-        running.map(|xid| Holder { vxid: format!("of {xid}"), xid: Some(short(*xid)) }).collect()
+        running.map(|xid| LockHolder { vxid: format!("of {xid}"), xid: Some(short(*xid)) }).collect()
     }
 
     /// Makes one step. `None` when the transaction is over.
@@ -158,7 +158,7 @@ impl Server {
         Transaction { vxid: format!("3/{}", self.next_vxid), xid: None, steps, rows: Vec::new() }
     }
 
-    pub(super) fn begin_any(&mut self, random: &mut Random, aggregates: u64) -> Transaction {
+    pub(super) fn begin_random(&mut self, random: &mut Random, aggregates: u64) -> Transaction {
         let mut steps = Vec::new();
         // Mostly the business row comes first and with it the transaction id.
         if random.below(3) > 0 {

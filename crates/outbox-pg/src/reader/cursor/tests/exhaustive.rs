@@ -9,23 +9,23 @@ use super::*;
 
 /// What a read looks at before it takes its rows, one after another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-enum Look {
+enum Observation {
     Sequence,
     Holders,
     Snapshot,
 }
 
-use Look::{Holders, Sequence, Snapshot as Rows};
+use Observation::{Holders, Sequence, Snapshot as Rows};
 
 /// As [`PgLane`](crate::reader::lane::PgLane) does.
-const DESIGN: [Look; 3] = [Sequence, Holders, Rows];
+const CORRECT_ORDER: [Observation; 3] = [Sequence, Holders, Rows];
 
 /// What a read has seen so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Read {
-    looks: usize,
-    value: i64,
-    holders: Vec<Holder>,
+    observed: usize,
+    sequence: i64,
+    holders: Vec<LockHolder>,
     view: Option<(Snapshot, BTreeMap<i64, u64>)>,
 }
 
@@ -33,12 +33,12 @@ struct Read {
 struct State {
     server: Server,
     producers: Vec<Option<Transaction>>,
-    memory: Cursor,
+    cursor: Cursor,
     read: Read,
     /// Reads that may still be made while producers write.
     reads: usize,
     /// So often a read may be dropped in the middle, or time pass until writers are kept aside.
-    mishaps: usize,
+    faults: usize,
     now: Instant,
     delivered: Vec<(i64, u64)>,
     unsettled: Vec<i64>,
@@ -46,7 +46,7 @@ struct State {
 }
 
 struct Search {
-    looks: [Look; 3],
+    order: [Observation; 3],
     /// Rows of a page.
     limit: usize,
     /// The hashes of all states seen: two of a million are equal by chance once in ten million runs.
@@ -55,51 +55,51 @@ struct Search {
 }
 
 impl State {
-    fn new(transactions: &[Vec<Step>], reads: usize, mishaps: usize, now: Instant) -> Self {
+    fn new(transactions: &[Vec<Step>], reads: usize, faults: usize, now: Instant) -> Self {
         let mut server = Server::new(800);
         let producers = transactions.iter().map(|steps| Some(server.begin(steps.clone()))).collect();
-        let (memory, read) = (Cursor::default(), Read::default());
+        let (cursor, read) = (Cursor::default(), Read::default());
         let (delivered, unsettled, forget) = (Vec::new(), Vec::new(), Vec::new());
-        Self { server, producers, memory, read, reads, mishaps, now, delivered, unsettled, forget }
+        Self { server, producers, cursor, read, reads, faults, now, delivered, unsettled, forget }
     }
 
     /// One step of a producer, and with it those before that no reader can see.
     fn produce(&mut self, producer: usize) {
         let Some(mut running) = self.producers[producer].take() else { return };
-        if running.is_unseen() {
+        if running.next_step_is_invisible() {
             running = self.server.step(running).expect("it inserts later");
         }
-        let waits = running.is_unseen();
+        let waits = running.next_step_is_invisible();
         self.producers[producer] = if waits { Some(running) } else { self.server.step(running) };
     }
 
     /// One step of a read. Whether that was its last.
-    fn read(&mut self, looks: [Look; 3], limit: usize) -> bool {
-        if self.read.looks == 0 {
-            self.memory.take_in(&std::mem::take(&mut self.forget), &[]);
+    fn read(&mut self, order: [Observation; 3], limit: usize) -> bool {
+        if self.read.observed == 0 {
+            self.cursor.update_known(&std::mem::take(&mut self.forget), &[]);
         }
-        if let Some(look) = looks.get(self.read.looks) {
+        if let Some(observation) = order.get(self.read.observed) {
             // A look at the sequence alone may tell that there is nothing to read.
-            if self.read.looks == 0 && *look == Sequence && self.memory.is_nothing_new(self.server.sequence) {
+            if self.read.observed == 0 && *observation == Sequence && self.cursor.can_skip_read(self.server.sequence) {
                 return true;
             }
-            self.read.looks += 1;
-            match look {
-                Sequence => self.read.value = self.server.sequence,
-                Holders => self.read.holders = self.server.listed(),
+            self.read.observed += 1;
+            match observation {
+                Sequence => self.read.sequence = self.server.sequence,
+                Holders => self.read.holders = self.server.lock_holders(),
                 Rows => self.read.view = Some(self.server.view()),
             }
             return false;
         }
-        let Read { value, holders, view, .. } = std::mem::take(&mut self.read);
+        let Read { sequence, holders, view, .. } = std::mem::take(&mut self.read);
         let (snapshot, table) = view.expect("it has looked");
-        self.memory.note(value, holders, self.now);
-        let start = self.memory.forward(&snapshot, None);
-        let rows = table.range(start.after + 1..).filter(|(id, _)| !start.leave_out.contains(id));
+        self.cursor.add_sample(sequence, holders, self.now);
+        let bounds = self.cursor.forward_bounds(&snapshot, None);
+        let rows = table.range(bounds.after + 1..).filter(|(id, _)| !bounds.excluded.contains(id));
         let rows: Vec<(i64, u64)> = rows.take(limit).map(|(id, aggregate)| (*id, *aggregate)).collect();
         let ids: Vec<i64> = rows.iter().map(|(id, _)| *id).collect();
-        let end = if ids.len() == limit { End::Limit } else { End::Nothing };
-        self.memory.forward_made(&snapshot, &ids, end);
+        let end = if ids.len() == limit { ReadEnd::PageLimit } else { ReadEnd::NoMoreRows };
+        self.cursor.advance(&snapshot, &ids, end);
         self.unsettled.extend(&ids);
         self.delivered.extend(rows);
         true
@@ -114,10 +114,10 @@ impl State {
     }
 
     /// Every producer has ended: what is not read now never will be.
-    fn ends_right(mut self, search: &Search) -> bool {
+    fn delivers_correctly(mut self, search: &Search) -> bool {
         let quiet = 3 + self.server.committed.len();
         for _ in 0..quiet {
-            while !self.read(search.looks, search.limit) {}
+            while !self.read(search.order, search.limit) {}
         }
         let ids: BTreeSet<i64> = self.delivered.iter().map(|(id, _)| *id).collect();
         let mut last = BTreeMap::new();
@@ -130,11 +130,11 @@ impl State {
 
 impl Search {
     /// The first end in which something is lost, repeated or disordered.
-    fn wrong(&mut self, start: State) -> Option<State> {
+    fn find_violation(&mut self, start: State) -> Option<State> {
         let mut open = vec![start];
         while let Some(state) = open.pop() {
             if state.producers.iter().all(Option::is_none) {
-                if !state.clone().ends_right(self) {
+                if !state.clone().delivers_correctly(self) {
                     return Some(state);
                 }
                 continue;
@@ -149,15 +149,15 @@ impl Search {
                 then(&|state| state.produce(producer));
             }
             if state.reads > 0 {
-                let (looks, limit) = (self.looks, self.limit);
-                then(&|state| state.reads -= usize::from(state.read(looks, limit)));
+                let (order, limit) = (self.order, self.limit);
+                then(&|state| state.reads -= usize::from(state.read(order, limit)));
             }
             if !state.unsettled.is_empty() {
                 then(&|state| state.settle());
             }
-            if state.mishaps > 0 {
-                then(&|state| (state.mishaps, state.now) = (state.mishaps - 1, state.now + Duration::from_secs(3)));
-                then(&|state| (state.mishaps, state.read) = (state.mishaps - 1, Read::default()));
+            if state.faults > 0 {
+                then(&|state| (state.faults, state.now) = (state.faults - 1, state.now + Duration::from_secs(3)));
+                then(&|state| (state.faults, state.read) = (state.faults - 1, Read::default()));
             }
             open.extend(next.into_iter().filter(|state| self.seen.insert(self.hasher.hash_one(state))));
         }
@@ -177,20 +177,20 @@ fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
 }
 
 /// How many states were seen, and the first wrong end.
-fn search(looks: [Look; 3], limit: usize, mishaps: usize, transactions: &[Vec<Step>]) -> (usize, Option<State>) {
-    let mut search = Search { looks, limit, seen: HashSet::new(), hasher: RandomState::new() };
-    let wrong = search.wrong(State::new(transactions, 2, mishaps, Instant::now()));
-    (search.seen.len(), wrong)
+fn search(order: [Observation; 3], limit: usize, faults: usize, transactions: &[Vec<Step>]) -> (usize, Option<State>) {
+    let mut search = Search { order, limit, seen: HashSet::new(), hasher: RandomState::new() };
+    let violation = search.find_violation(State::new(transactions, 2, faults, Instant::now()));
+    (search.seen.len(), violation)
 }
 
 #[test]
 fn no_interleaving_loses_repeats_or_disorders() {
     let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
-    let (mut states, begun) = (0, Instant::now());
+    let (mut states, started) = (0, Instant::now());
     let mut check = |limit, transactions: &[Vec<Step>]| {
-        let (seen, wrong) = search(DESIGN, limit, usize::from(is_full), transactions);
+        let (seen, violation) = search(CORRECT_ORDER, limit, usize::from(is_full), transactions);
         states += seen;
-        assert_eq!(wrong, None, "{transactions:?}, {limit} rows a page");
+        assert_eq!(violation, None, "{transactions:?}, {limit} rows a page");
     };
     for second in [0, 1] {
         check(1, &[writes(&[0], true, true), writes(&[second], false, true)]);
@@ -201,20 +201,20 @@ fn no_interleaving_loses_repeats_or_disorders() {
             check(1, &[writes(&[0, 1], true, true), writes(&[second], false, true)]);
         }
     }
-    println!("{states} states in {:?}", begun.elapsed());
+    println!("{states} states in {:?}", started.elapsed());
 }
 
 /// A note is the sequence and then the holders, and the snapshot comes after both: every other order loses events.
 #[test]
 fn every_other_order_of_looks_loses() {
     let transactions = [writes(&[0], true, true), writes(&[1], true, true)];
-    for looks in [
+    for order in [
         [Holders, Sequence, Rows],
         [Sequence, Rows, Holders],
         [Holders, Rows, Sequence],
         [Rows, Sequence, Holders],
         [Rows, Holders, Sequence],
     ] {
-        assert!(search(looks, 9, 0, &transactions).1.is_some(), "{looks:?}");
+        assert!(search(order, 9, 0, &transactions).1.is_some(), "{order:?}");
     }
 }
