@@ -1,4 +1,4 @@
-//! The listening session: one connection that receives notifications and holds the key.
+//! The dedicated database session that receives notifications and holds the doorbell lock.
 
 use std::time::Duration;
 
@@ -12,51 +12,49 @@ use crate::SchemaName;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
 
-/// What a relay says with its notification when it has given the key back; producers say nothing.
+/// The payload of a release notification. Commit notifications have an empty payload.
 const RELEASE_PAYLOAD: &str = "returned";
 
-/// The longest time to connect, login included.
+/// The timeout for connecting, including authentication.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The longest wait for an answer to a statement that never waits for a lock.
+/// The timeout for a statement that never waits for a lock.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a notification to itself may take: without one there is no session, only somebody's connection.
+/// The timeout for the test notification. If it does not arrive, the connection probably has no session of its own.
 const ECHO_DEADLINE: Duration = Duration::from_secs(2);
 
-/// An idle session is asked for a sign of life this often: the driver has no keepalive of its own.
+/// The time without a query after which the session needs a health check. The driver has no keepalive of its own.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Why there is no doorbell.
+/// The reason that the relay cannot listen for commit notifications.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ListenError {
-    /// The trigger that rings is missing or disabled.
+    /// The doorbell trigger is missing or disabled.
     #[error(
         "the trigger outbox_doorbell on {schema}.events is missing or disabled; run `outbox-relay migrate up --doorbell`"
     )]
     NoTrigger { schema: String },
-    /// Producers ring with another table's key.
+    /// `events` has a new OID, so producers use a different lock key and channel.
     #[error("the table {schema}.events has been replaced; restarting the listener")]
     Replaced { schema: String },
-    /// A pooler hands the session to others between transactions.
+    /// A pooler shares the session with other clients between transactions.
     #[error(
         "this connection shares its session with others, behind a pooler in transaction mode; set database.listen_url to a \
          direct connection"
     )]
     Pooled,
-    /// Notifications don't come through.
+    /// The test notification did not arrive.
     #[error(
         "a notification sent to this connection did not arrive within {ECHO_DEADLINE:?}, as behind a pooler in \
          transaction mode; set database.listen_url to a direct connection"
     )]
     NoEcho,
-    /// No answer in time.
+    /// The database did not respond in time.
     #[error("no response from the database within {0:?}")]
     Timeout(Duration),
-    /// The connection closed.
     #[error("the connection closed")]
     Closed,
-    /// The database error.
     #[error(transparent)]
     Sql(#[from] sqlx::Error),
     #[error(transparent)]
@@ -66,7 +64,7 @@ pub(super) enum ListenError {
 #[derive(Debug)]
 pub(super) struct Listener {
     listener: PgListener,
-    /// The number of the table `events`, whose trigger rings.
+    /// The OID of `events`, from which the lock key and the channel name are derived.
     table_oid: i64,
     schema: SchemaName,
     channel: String,
@@ -74,7 +72,7 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Connects, listens, and proves that a notification reaches this session before anything is held by it.
+    /// Connects, verifies that notifications reach this session, and starts listening. Takes no lock.
     pub(super) async fn open(
         listening: &Connector,
         notifying: &Connector,
@@ -90,10 +88,11 @@ impl Listener {
         Ok(Self { listener, table_oid, schema: schema.clone(), channel, last_response: Instant::now() })
     }
 
-    /// Forgets what has rung so far, and then tries to get the key. Never waits for it.
+    /// Discards the notifications received so far, then tries to take the doorbell lock without waiting. This order is
+    /// required by step 3 of the [doorbell argument](crate::doorbell).
     pub(super) async fn try_lock(&mut self) -> Result<LockResult, ListenError> {
         while self.listener.next_buffered().is_some() {}
-        // Prepared once: the session is proved to be its own.
+        // A named prepared statement is safe here, because `open` verified that the session is not pooled.
         let query = sqlx::query_as(include_str!("sql/doorbell_try_lock.sql")).bind(self.table_oid);
         let row: (bool, bool) = within(RESPONSE_TIMEOUT, query.fetch_one(&mut self.listener)).await?;
         self.last_response = Instant::now();
@@ -104,7 +103,7 @@ impl Listener {
         })
     }
 
-    /// Gives the key back, and notifies whom it covered.
+    /// Releases the doorbell lock and then notifies the other relays.
     pub(super) async fn unlock(&mut self) -> Result<(), ListenError> {
         let query = sqlx::query(include_str!("sql/doorbell_unlock.sql")).persistent(false);
         let query = query.bind(self.table_oid).bind(&self.channel).bind(RELEASE_PAYLOAD).execute(&mut self.listener);
@@ -113,7 +112,7 @@ impl Listener {
         Ok(())
     }
 
-    /// Whether commits that notify wait for each other at this moment.
+    /// Whether any notifying commit is currently waiting for another.
     pub(super) async fn has_notify_contention(&mut self) -> Result<bool, ListenError> {
         let contended = sqlx::query_scalar(include_str!("sql/doorbell_contention.sql")).fetch_one(&mut self.listener);
         let contended = within(RESPONSE_TIMEOUT, contended).await?;
@@ -121,8 +120,8 @@ impl Listener {
         Ok(contended)
     }
 
-    /// Takes what rings, for as long as nobody waits for it: what is not read stays in the server's queue, which is one for
-    /// all its databases. Returns when the session is lost.
+    /// Receives and discards notifications until the session fails. Unread notifications would stay in the server's
+    /// queue, which all its databases share.
     pub(super) async fn discard_notifications(&mut self) -> ListenError {
         loop {
             if let Err(error) = self.recv(Holder::OtherRelay).await {
@@ -131,12 +130,12 @@ impl Listener {
         }
     }
 
-    /// Whether the last sign of life is old.
+    /// Whether the session has gone without a query for [`PING_INTERVAL`].
     pub(super) fn is_check_due(&self) -> bool {
         self.last_response.elapsed() >= PING_INTERVAL
     }
 
-    /// A sign of life, if the last one is old: whether the trigger is there still, and the table.
+    /// If a health check is due, verifies that the trigger is still enabled and the table has not been replaced.
     pub(super) async fn health_check(&mut self) -> Result<(), ListenError> {
         if self.is_check_due() {
             if checked_table_oid(&mut self.listener, &self.schema).await? != self.table_oid {
@@ -147,10 +146,10 @@ impl Listener {
         Ok(())
     }
 
-    /// Returns who has rung, when somebody has for a relay that is covered so.
+    /// Waits for the next notification that should wake a relay sleeping under this holder's lock.
     ///
-    /// Cancel safe: what has arrived and is not returned is returned by the next call, or forgotten by
-    /// [`Listener::ask`].
+    /// Cancel safe: a notification that has arrived but was not returned is returned by the next call, or discarded by
+    /// [`Listener::try_lock`].
     pub(super) async fn recv(&mut self, holder: Holder) -> Result<Notification, ListenError> {
         loop {
             match self.listener.try_recv().await {
@@ -170,10 +169,10 @@ impl Listener {
     }
 }
 
-/// The number of the table whose trigger rings.
+/// Returns the OID of `events`, or an error if its doorbell trigger is missing or disabled.
 async fn checked_table_oid(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, ListenError> {
     let lookup = async {
-        // In a transaction: at first nothing has proved that this is one session.
+        // Use a transaction, because the first call runs before a pooler has been ruled out.
         let mut transaction = Acquire::begin(listener).await?;
         let ready = sqlx::query_as(include_str!("sql/doorbell_ready.sql")).persistent(false);
         let ready: Option<(i64, bool)> = ready.bind(schema.as_str()).fetch_optional(&mut *transaction).await?;
@@ -186,13 +185,13 @@ async fn checked_table_oid(listener: &mut PgListener, schema: &SchemaName) -> Re
     }
 }
 
-/// Proves that this session is nobody else's, and that a notification from another connection reaches it.
+/// Verifies that the session is not pooled and that it receives a notification sent from another connection.
 async fn verify_session(
     listener: &mut PgListener,
     second: PgConnection,
     notifying: &Connector,
 ) -> Result<(), ListenError> {
-    // First without listening: in a pooler's session that would last, and its next users get what they never asked for.
+    // Check for a pooler before `LISTEN`, which would persist in a pooled session and affect its later clients.
     if within(CONNECT_DEADLINE, dedicated::is_pooled(listener, second)).await? {
         return Err(ListenError::Pooled);
     }

@@ -1,8 +1,68 @@
-//! The doorbell: an idle relay sleeps until a producer's commit rings.
+//! The doorbell: an idle relay sleeps until a producer's commit notifies it.
 //!
-//! A trigger notifies only while a relay sleeps, so producers pay next to nothing while there is work. When it may sleep
-//! is decided by [`state`], without I/O; a test searches every interleaving of it. [`listener`] is the session that listens.
-//! The fallback poll is always on: only the death of the key's holder needs it.
+//! PostgreSQL serializes commits that call `NOTIFY`, so producers notify only while a relay sleeps. They detect this
+//! through the *doorbell lock*, an advisory lock whose key is 1869968482 and the OID of `events`. Producers take it in
+//! shared mode, and a relay takes it in exclusive mode before it sleeps. Neither ever waits for it.
+//!
+//! The producer's side is this trigger from `migrations/20261223000001_doorbell_condition.up.sql`, whose function calls
+//! `pg_notify('outbox_' || TG_RELID, '')`:
+//!
+//! ```sql
+//! CREATE OR REPLACE TRIGGER outbox_doorbell AFTER INSERT ON events FOR EACH STATEMENT
+//!   WHEN (NOT pg_try_advisory_xact_lock_shared(1869968482, 'events'::regclass::integer))
+//!   EXECUTE FUNCTION ring_doorbell();
+//! ```
+//!
+//! # The doorbell argument
+//!
+//! This section shows that no wakeup is lost: a relay never stays asleep while a committed event is unread.
+//!
+//! ## PostgreSQL facts
+//!
+//! - **F1.** The trigger's condition is evaluated at the end of each `INSERT`, inside the producer's transaction.
+//! - **F2.** Shared and exclusive advisory locks conflict. A transaction-level lock is released only after the commit
+//!   is visible to new snapshots.
+//! - **F3.** A notification is delivered to every listening session, but only after its transaction's commit is
+//!   visible.
+//! - **F4.** A session-level lock is held until it is unlocked or the session ends. Unlocking takes effect immediately,
+//!   without waiting for a commit.
+//!
+//! ## Steps
+//!
+//! 1. **Every producer holds the shared lock or notifies.** If the trigger gets the lock, the producer holds it until
+//!    its events are visible. If not, the producer notifies when it commits (F1, F2, F3).
+//! 2. **The relay listens before it tries the lock.** One dedicated session does both, so it receives every
+//!    notification sent from then on (F3).
+//! 3. **The relay sleeps only if a relay holds the exclusive lock.** When all of its routes are idle, it discards the
+//!    notifications received so far and then tries the lock. If producers hold it, the relay stays awake and polls.
+//!    Otherwise it either acquires the lock or sees in `pg_locks` that another relay holds it. Call that moment `T`.
+//! 4. **Every event is visible at `T` or is followed by a notification, for as long as the lock stays held.** No
+//!    producer holds the shared lock at `T` or can get it afterwards (F2). A producer that got it earlier has therefore
+//!    ended, and all others notify (step 1). A discarded notification belongs to a commit that was visible before `T`
+//!    (F3).
+//! 5. **Every route reads once more after `T`.** That read finds the events that were visible at `T`, by the
+//!    [watermark argument](crate::reader). The relay sleeps only when every route has reported an empty read that
+//!    *started* after the request; `routes` uses a generation number to disregard earlier reads.
+//! 6. **Every later commit notification causes another read.** That read starts after the event is visible (F3). At a
+//!    low commit rate, the relay repeats step 5 and the lock stays held. Otherwise the relay wakes, releases the lock
+//!    if it is the holder, and polls until it returns to step 3.
+//! 7. **The holder unlocks first and then notifies the other relays.** Producers stop notifying once the lock is free,
+//!    so relays that sleep under another relay's lock must wake. Each of them saw the lock held at its own `T`, so the
+//!    release notification is sent after it discarded notifications, and wakes it (F3, F4). In the opposite order, a
+//!    relay could wake, see the lock still held and sleep again, with no notification to follow.
+//!
+//! ## Failures
+//!
+//! These cases are outside the argument. They delay events but do not lose them.
+//!
+//! - If the holder's session ends, the lock is released without a notification. The other relays rely on the *fallback
+//!   poll*, a periodic read that always runs during sleep, and try the lock again after 10 s without a query.
+//! - If the trigger does not fire, the fallback poll finds the events. The holder's health check detects a missing or
+//!   disabled trigger and a replaced table.
+//! - If the relay's own session fails, its routes poll until it has reconnected.
+//!
+//! `state` holds the state machine for steps 3 to 7, and its tests search every interleaving with the fallback poll
+//! disabled. `listener` is the database session, and `notify_rate` decides whether the commit rate is low.
 
 mod listener;
 mod notify_rate;
@@ -26,18 +86,18 @@ use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::schema::SchemaName;
 
-/// Where commits come so often, a relay that has just been rung stays awake for this long: to sleep between them would
-/// make each of them notify.
+/// At a high commit rate, the time for which routes must stay idle before the relay tries to sleep. Sleeping between
+/// frequent commits would make each of them notify.
 const LINGER: Duration = Duration::from_millis(20);
 
 /// The delay between lock attempts while producers hold the lock. Each attempt costs a read, so it grows while reads are empty.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
-/// How often a sleeping relay may read without having been rung: below it would read all the time, and above clocks overflow.
+/// The valid fallback poll intervals. A shorter one would read continuously, and a longer one could overflow the clock.
 const FALLBACK_RANGE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
 
-/// Between two tries to open the listening session, on average: half of it at least, so that relays which lost theirs
-/// together do not come back together.
+/// The average delay before reopening the listening session. Jitter of 50% in either direction keeps relays that lost
+/// their sessions together from reconnecting together.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
 /// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen, routes
@@ -143,7 +203,7 @@ impl Doorbell {
                 Err(error) => error,
             };
             self.routes.wake(WakeCause::Doorbell);
-            // Each reason once until it listens again; an outage is told by the routes.
+            // Warn only when the error changes. The routes report database outages themselves.
             let text = error.to_string();
             if text == last_logged {
                 tracing::debug!(error = text, "the doorbell is still not listening");
@@ -155,14 +215,14 @@ impl Doorbell {
         }
     }
 
-    /// Goes from state to state until the session is lost.
+    /// Runs the state machine until the session fails.
     async fn serve(&self, listener: &mut Listener) -> ListenError {
         let mut state = State::Awake;
-        // A ring wakes all relays together: the fallback parts them again.
+        // A notification wakes all relays at once, so a random phase keeps their fallback polls apart.
         let (opened, beat) = (Instant::now(), Beat::new(self.fallback, fastrand::f64()));
         let mut rate = NotifyRate::default();
         let (mut attempt, mut found) = (1_u32, self.routes.found_count());
-        // A commit has rung, and what it told of is not all read yet.
+        // `commit_pending` is set from a commit notification until all routes are idle again.
         let (mut cause, mut commit_pending) = (WakeCause::Check, false);
         loop {
             let input = match state {
@@ -190,7 +250,7 @@ impl Doorbell {
                     tokio::select! {
                         input = verified => Ok(input),
                         notification = listener.recv(holder) => notification.map(Input::from),
-                        // One route may be held up by its destination for long; the others are not to wait for it.
+                        // A slow destination can delay one route's read for long, so the others need the fallback poll.
                         () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
                     }
                 }
@@ -219,12 +279,13 @@ impl Doorbell {
                         }
                     }
                 }
-                // Its holder had a reason, which the other relays need not find out one by one.
+                // Assume that the holder saw a high commit rate, so that each relay need not measure it again.
                 Input::ReleaseNotified => rate.record_contention(),
                 Input::Idle => commit_pending = false,
                 _ => {}
             }
-            // Work that no commit has told of may mean that nobody rings any more. And who owns nothing has no use for the key.
+            // Events without a notification may mean that producers have stopped notifying, so they wake the relay. A
+            // relay without buckets wakes too, because it has no reason to keep the lock.
             let stays_asleep = commit_pending && rate.is_low() && self.routes.active_count() > 0;
             let next = state.next(if stays_asleep { input.at_low_rate() } else { input });
             if next.is_awake() && !state.is_awake() {
@@ -236,7 +297,8 @@ impl Doorbell {
         }
     }
 
-    /// What the fallback finds to do. To ask for the key is a sign of life too.
+    /// Handles an expired fallback interval and runs the health check if it is due. When another relay holds the lock,
+    /// a new lock attempt serves as the health check.
     async fn fallback_poll(&self, listener: &mut Listener, holder: Holder) -> Result<Input, ListenError> {
         match holder {
             Holder::OtherRelay if listener.is_check_due() => Ok(Input::HolderUnconfirmed),
@@ -246,7 +308,7 @@ impl Doorbell {
         }
     }
 
-    /// Awaits an answer that may never come, where nothing has come for long: until then the routes poll.
+    /// Awaits `response`. If a health check is due, the connection may be dead, so the routes poll in the meantime.
     async fn poll_routes_during<T>(&self, is_check_due: bool, response: impl Future<Output = T>) -> T {
         if is_check_due {
             self.routes.wake(WakeCause::Check);
@@ -264,7 +326,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fallback_that_would_spin_is_refused() {
+    fn reject_fallback_interval_out_of_range() {
         let of = |fallback| Doorbell::new(&PgConfig::new("postgres://h/d"), fallback);
         for fallback in [Duration::ZERO, Duration::from_millis(9), Duration::MAX] {
             assert_eq!(of(fallback).unwrap_err().field, "fallback", "{fallback:?}");

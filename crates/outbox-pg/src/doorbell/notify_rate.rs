@@ -1,29 +1,29 @@
-//! How often commits ring. Pure.
+//! Estimates the rate of commit notifications. No I/O.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Commits that are this far apart on average may each ring, for each route that then reads: a notification costs a producer
-/// little beside that, and to poll between them costs the database more than to sleep.
+/// The commit rate is low if commits are at least this far apart on average, per active route. A notification then
+/// costs producers little, and polling between commits would cost the database more than sleeping.
 const LOW_RATE_INTERVAL: Duration = Duration::from_millis(4);
 
-/// A longer time counts as this long, so that after a quiet night a few rings tell that it is over.
+/// Longer intervals are capped at this value, so that a few notifications reveal a burst after a long idle period.
 const MAX_INTERVAL: Duration = Duration::from_millis(16);
 
-/// With every so many rings it is asked whether commits wait for each other: some 30 times a second at most.
+/// The number of notifications per contention check, which gives at most about 30 checks per second.
 const CONTENTION_CHECK_PERIOD: u32 = 8;
 
-/// The weight of what was known before beside that of one more time.
+/// The weight of the previous average relative to a new interval.
 const HISTORY_WEIGHT: u32 = 3;
 
-/// The average time without a ring while a relay would hear one, the last times counting most.
+/// An exponential moving average of the interval between commit notifications, measured while a relay holds the lock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NotifyRate {
     average: Duration,
-    /// Since when nothing has rung. `None` while no ring would be heard.
+    /// The start of the current interval, or `None` while the relay is awake.
     quiet_since: Option<Instant>,
-    /// Rings since the last rest.
+    /// The number of notifications since the relay was last awake.
     notifications: u32,
 }
 
@@ -34,17 +34,17 @@ impl Default for NotifyRate {
 }
 
 impl NotifyRate {
-    /// From now on a commit rings, if it did not before.
+    /// Starts an interval unless one is in progress. Called when commits begin to notify.
     pub(super) fn start_measuring(&mut self, now: Instant) {
         self.quiet_since.get_or_insert(now);
     }
 
-    /// Commits don't ring any more.
+    /// Discards the current interval. Called when the relay wakes and stops tracking notifications.
     pub(super) fn stop_measuring(&mut self) {
         (self.quiet_since, self.notifications) = (None, 0);
     }
 
-    /// A commit has rung, and so many routes read for it.
+    /// Records a commit notification that makes `routes` routes read.
     pub(super) fn record_notification(&mut self, now: Instant, routes: u32) {
         if let Some(since) = self.quiet_since.replace(now) {
             let quiet = ((now - since) / routes.max(1)).min(MAX_INTERVAL);
@@ -53,18 +53,20 @@ impl NotifyRate {
         self.notifications = self.notifications.wrapping_add(1);
     }
 
-    /// The key can't be had, for a producer is at work: as if one had rung just after the last.
+    /// Records that a producer held the doorbell lock, which counts as an interval of zero.
     pub(super) fn record_lock_conflict(&mut self) {
         self.average = self.average * HISTORY_WEIGHT / (HISTORY_WEIGHT + 1);
     }
 
-    /// Whether this ring is one to ask at whether commits wait for each other. Those that notify take effect one after another
-    /// on the whole server: where a commit takes long, as with a distant standby, they ring no faster however many there are.
+    /// Whether to check now if notifying commits are waiting for each other.
+    ///
+    /// The server serializes those commits. If each is slow, for example with a distant synchronous standby, the
+    /// notification rate stays low however many producers are waiting.
     pub(super) fn is_contention_check_due(self) -> bool {
         self.is_low() && self.notifications % CONTENTION_CHECK_PERIOD == 1
     }
 
-    /// Commits come often, whatever the rings say.
+    /// Marks the commit rate as high, regardless of the measured intervals.
     pub(super) const fn record_contention(&mut self) {
         self.average = Duration::ZERO;
     }
@@ -79,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_few_rings_tell_a_busy_time_and_a_few_its_end() {
+    fn estimate_follows_rate_changes_within_few_notifications() {
         let (mut rate, mut now) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(now);
         let mut until = |gap, low| {
@@ -96,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn what_many_routes_read_for_is_rare_when_it_is_rarer() {
+    fn low_rate_threshold_scales_with_route_count() {
         let after = |gap, routes| {
             let (mut rate, started) = (NotifyRate::default(), Instant::now());
             rate.start_measuring(started);
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn commits_that_wait_for_each_other_are_not_rare() {
+    fn notify_contention_marks_rate_as_high() {
         let (mut rate, started) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(started);
         let notify = |rate: &mut NotifyRate, number| {
@@ -125,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn who_never_gets_to_sleep_learns_that_it_is_busy() {
+    fn repeated_lock_conflicts_mark_rate_as_high() {
         let mut rate = NotifyRate::default();
         let tries = (1..).find(|_| {
             rate.record_lock_conflict();

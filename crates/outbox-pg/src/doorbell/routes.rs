@@ -1,4 +1,4 @@
-//! What the doorbell knows of its routes, and how it lets them read.
+//! Tracks whether the routes of a relay are idle, and signals them to read, poll or sleep.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,32 +14,32 @@ use super::state::Input;
 /// The polling interval, which grows while reads are empty.
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
-/// What routes are told.
+/// The state that the doorbell broadcasts to all routes.
 #[derive(Debug, Clone, Copy)]
 struct Signal {
-    /// Grows whenever every route has to read; an answer counts from a read that began after that.
+    /// Incremented to make every route read. Only a read that starts after the increment satisfies the request.
     generation: u64,
-    /// Routes may poll.
+    /// Whether the routes poll on their own.
     awake: bool,
-    /// Why they have to read.
+    /// The reason for the latest increment.
     cause: WakeCause,
 }
 
-/// What a route does.
+/// The activity of one route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RouteState {
-    /// It owns nothing and reads nothing.
+    /// The route owns no buckets and does not read.
     Resting,
-    /// It reads, or has found something, or can't take more.
+    /// The route is reading, has found events or has no room for more.
     Working,
-    /// It waits; its last read began when this call was the latest, and found nothing.
+    /// The route is waiting. Its last read started in this generation and found nothing.
     Idle(u64),
 }
 
 #[derive(Debug, Clone, Copy)]
 struct RouteStatus {
     state: RouteState,
-    /// Times that it has found something.
+    /// The number of reads that found events.
     found: u64,
 }
 
@@ -47,9 +47,9 @@ struct RouteStatus {
 pub(super) struct Routes {
     signal: watch::Sender<Signal>,
     statuses: Mutex<Vec<RouteStatus>>,
-    /// Moves with every change of `known`.
+    /// Signals every change to `statuses`.
     changes: watch::Sender<()>,
-    /// A session listens.
+    /// Whether the listening session is open.
     listening: AtomicBool,
 }
 
@@ -61,7 +61,7 @@ impl Routes {
     }
 
     fn statuses(&self) -> MutexGuard<'_, Vec<RouteStatus>> {
-        // A panic while the list was locked leaves a list all the same.
+        // The list remains valid even if a thread panicked while holding the mutex.
         self.statuses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -72,7 +72,7 @@ impl Routes {
         self.changes.send_replace(());
     }
 
-    /// Lets all routes read now, for this cause, and poll from then on.
+    /// Makes all routes read now and poll afterwards.
     pub(super) fn wake(&self, cause: WakeCause) {
         self.signal.send_modify(|signal| *signal = Signal { generation: signal.generation + 1, awake: true, cause });
     }
@@ -85,18 +85,18 @@ impl Routes {
         self.listening.load(Relaxed)
     }
 
-    /// Lets no route poll by itself.
+    /// Stops the routes from polling.
     pub(super) fn sleep(&self) {
         self.signal.send_modify(|signal| signal.awake = false);
     }
 
-    /// Wakes the routes for good when dropped.
+    /// Returns a guard that switches the routes to polling when it is dropped.
     pub(super) fn wake_on_drop(self: &Arc<Self>) -> impl Drop + use<> {
         WakeOnDrop(Arc::clone(self))
     }
 
-    /// Returns when all routes have read since the last call and for `linger` nothing was found. A process that owns
-    /// nothing never is idle: it has no reason to hold the key.
+    /// Waits until every route is idle in the current generation and no events are found for `linger`. A relay without
+    /// buckets never counts as idle, because it has no reason to hold the doorbell lock.
     pub(super) async fn until_idle(&self, linger: Duration) {
         let mut changes = self.changes.subscribe();
         loop {
@@ -113,7 +113,8 @@ impl Routes {
         }
     }
 
-    /// Lets each route read once, for this cause, and tells what they found together.
+    /// Makes every route start a new read, and waits until one finds events or all are idle. This is step 5 of the
+    /// [doorbell argument](crate::doorbell).
     pub(super) async fn read_once_more(&self, cause: WakeCause) -> Input {
         let mut changes = self.changes.subscribe();
         let found = self.found_count();
@@ -132,7 +133,7 @@ impl Routes {
         }
     }
 
-    /// Returns when a route finds something.
+    /// Waits until a route finds events.
     pub(super) async fn until_events_found(&self) {
         let mut changes = self.changes.subscribe();
         let found = self.found_count();
@@ -143,7 +144,7 @@ impl Routes {
         }
     }
 
-    /// How many of them own something, and so read.
+    /// Returns the number of routes that own buckets.
     pub(super) fn active_count(&self) -> u32 {
         let active = self.statuses().iter().filter(|status| status.state != RouteState::Resting).count();
         u32::try_from(active).unwrap_or(u32::MAX)
@@ -160,7 +161,7 @@ impl Routes {
         statuses.iter().any(|status| status.state != RouteState::Resting) && statuses.iter().all(idle)
     }
 
-    /// How often routes have found something.
+    /// Returns the number of reads that found events, summed over all routes.
     pub(super) fn found_count(&self) -> u64 {
         self.statuses().iter().map(|status| status.found).sum()
     }
@@ -175,16 +176,16 @@ impl Drop for WakeOnDrop {
     }
 }
 
-/// Returns a wakeup source for one route.
+/// The [`Wakeup`] of one route.
 #[derive(Debug)]
 pub(super) struct RouteWakeup {
     routes: Arc<Routes>,
     index: usize,
     signal: watch::Receiver<Signal>,
-    /// The latest call when the last read began.
+    /// The generation in which the route's last read started.
     read_generation: u64,
     attempt: u32,
-    /// When the poll that was begun ends: a dropped `wait` must not begin anew.
+    /// The deadline of the current poll delay. It is stored so that a cancelled `wait` does not restart the delay.
     due: Option<Instant>,
 }
 
@@ -214,20 +215,20 @@ impl Wakeup for RouteWakeup {
             if !awake {
                 self.due = None;
                 if self.signal.changed().await.is_err() {
-                    // Only when the doorbell's memory is gone, which this route holds itself.
+                    // Unreachable in practice: `self.routes` keeps the sender alive.
                     return std::future::pending().await;
                 }
                 continue;
             }
             let poll = POLL_BACKOFF.delay(self.attempt);
-            // A tenth of jitter keeps many relays from polling in step.
+            // Jitter of 5% in either direction keeps relays from polling in lockstep.
             let due = *self.due.get_or_insert_with(|| Instant::now() + poll.mul_f64(0.95 + 0.1 * fastrand::f64()));
             tokio::select! {
                 () = sleep_until(due) => {
                     self.attempt = self.attempt.saturating_add(1);
                     break WakeCause::Poll;
                 }
-                // The sender lives as long as the routes that this wake-up holds.
+                // This cannot fail, because `self.routes` keeps the sender alive.
                 _ = self.signal.changed() => {}
             }
         };

@@ -1,79 +1,78 @@
-//! When a relay may sleep, and what it owes to others when it wakes: the doorbell's policy, without I/O.
+//! The state machine that decides when a relay may sleep. No I/O.
 //!
-//! Producers ask for the *key* in shared mode when they insert, and hold it until after their commit is visible. Whoever
-//! can't have it notifies. So the key, held exclusively by a relay, means "ring": from then on each commit does.
+//! Step numbers refer to the [doorbell argument](crate::doorbell).
 
-/// How a sleeping relay is covered.
+/// The relay that holds the doorbell lock while this relay sleeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) enum Holder {
-    /// It holds the key itself.
+    /// This relay holds the lock itself.
     ThisRelay,
-    /// Another relay holds it, and notifies when it gives it back.
+    /// Another relay holds the lock and will notify when it releases it.
     OtherRelay,
 }
 
 impl Holder {
-    /// Whether it matters that a relay has given the key back: not to the one that has got it since. It would give the
-    /// key back in its turn, and so on, and each event would wake every relay again and again.
+    /// Whether a release notification wakes this relay. The current holder ignores it, because it refers to an earlier
+    /// holder. Otherwise each release would cause another one, and the relays would keep waking each other.
     #[must_use]
     pub(super) const fn wakes_on_release(self) -> bool {
         matches!(self, Self::OtherRelay)
     }
 }
 
-/// Who has rung.
+/// A notification on the doorbell's channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Notification {
-    /// A producer, with its commit.
+    /// A producer committed events.
     Commit,
-    /// A relay that has given the key back.
+    /// A relay released the doorbell lock.
     Release,
 }
 
-/// What the answer to a try for the key can be.
+/// The result of an attempt to take the doorbell lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum LockResult {
-    /// It is ours.
+    /// This relay now holds the lock.
     Acquired,
-    /// Another relay holds it exclusively.
+    /// Another relay holds the lock in exclusive mode.
     HeldByRelay,
-    /// Producers hold it: there is work, or there will be in a moment.
+    /// No relay holds the lock, so producers held it in shared mode and their events are about to become visible.
     HeldByProducers,
 }
 
-/// Where a relay stands, and so what it does next.
+/// The doorbell state of one relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) enum State {
-    /// Its routes read on their own until all of them find nothing.
+    /// The routes poll until all of them are idle.
     Awake,
-    /// Forgets notifications that have come, then asks for the key.
+    /// The relay discards received notifications and then tries the lock (step 3).
     Locking,
-    /// Lets each route read once more: what was committed before the key was held has not rung.
+    /// Each route reads once more, to find events that were committed without a notification (step 5).
     Verifying(Holder),
-    /// Waits for a notification, or for the fallback.
+    /// The relay waits for a notification or the fallback poll (step 6).
     Asleep(Holder),
-    /// Gives the key back, and then notifies those whom it covered: never the other way round.
+    /// The relay releases the lock and then notifies the other relays (step 7).
     Unlocking,
 }
 
-/// What happened meanwhile.
+/// An input to the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum Input {
-    /// All routes have read and found nothing.
+    /// Every route has completed an empty read.
     Idle,
-    /// A route has found something.
+    /// A route found events.
     EventsFound,
-    /// A commit has rung.
+    /// A producer's commit notification arrived.
     CommitNotified,
-    /// The relay that covered this one has given the key back.
+    /// The relay that held the lock has released it.
     ReleaseNotified,
-    /// There may be something: one read tells, and whoever holds the key may keep it.
+    /// The routes must read once more, but the relay need not wake or release the lock.
     Recheck,
-    /// For long nobody has told that another relay still holds the key.
+    /// This relay has not recently confirmed that another relay still holds the lock.
     HolderUnconfirmed,
-    /// The answer to a try for the key.
+    /// An attempt to take the lock finished.
     LockAttempted(LockResult),
-    /// The key is given back.
+    /// This relay has released the lock and notified the others.
     Unlocked,
 }
 
@@ -87,8 +86,8 @@ impl From<Notification> for Input {
 }
 
 impl Input {
-    /// What a ring and what it leads to come to where commits are rare: each of them may ring, so nobody has to wake for the
-    /// next, and among many relays an event costs all but one a single read.
+    /// Maps an input to its equivalent at a low commit rate, where every commit may notify. The relay then reads
+    /// without waking or releasing the lock, so an event costs each relay that does not own it a single read.
     #[must_use]
     pub(super) const fn at_low_rate(self) -> Self {
         match self {
@@ -99,7 +98,7 @@ impl Input {
 }
 
 impl State {
-    /// The state that follows. What makes no sense in a state leaves it as it is.
+    /// Returns the next state. An input that does not apply to the current state leaves it unchanged.
     #[must_use]
     pub(super) const fn next(self, input: Input) -> Self {
         match (self, input) {
@@ -109,7 +108,7 @@ impl State {
                 Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay),
                 Input::EventsFound | Input::CommitNotified | Input::ReleaseNotified,
             ) => Self::Awake,
-            // Whoever covered us may have died: asking again tells.
+            // An unconfirmed holder may have crashed, which a new lock attempt reveals.
             (Self::Awake, Input::Idle)
             | (Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay), Input::HolderUnconfirmed) => {
                 Self::Locking
@@ -118,7 +117,7 @@ impl State {
             (Self::Verifying(holder) | Self::Asleep(holder), Input::Recheck) => Self::Verifying(holder),
             (Self::Locking, Input::LockAttempted(LockResult::HeldByRelay)) => Self::Verifying(Holder::OtherRelay),
             (Self::Verifying(holder), Input::Idle) => Self::Asleep(holder),
-            // At once, whatever is found: an idle holder beside a busy relay makes every commit notify.
+            // Release immediately: while an idle relay holds the lock, every commit for a busy relay notifies.
             (
                 Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay),
                 Input::EventsFound | Input::CommitNotified,
@@ -127,13 +126,13 @@ impl State {
         }
     }
 
-    /// Whether the key is ours, so that each commit rings.
+    /// Whether this relay holds the doorbell lock.
     #[must_use]
     pub(super) const fn holds_lock(self) -> bool {
         matches!(self, Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay))
     }
 
-    /// Whether routes may poll on their own.
+    /// Whether the routes poll on their own.
     #[must_use]
     pub(super) const fn is_awake(self) -> bool {
         matches!(self, Self::Awake | Self::Unlocking)

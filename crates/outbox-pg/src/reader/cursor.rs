@@ -1,5 +1,7 @@
-//! What a lane remembers between its reads: the cursor, the notes, and the ids that it has returned. Pure, so that the
-//! model in the tests runs the very code that the lane runs.
+//! The state that a lane keeps between reads: the cursor, the low watermark and the IDs that it has returned.
+//!
+//! This implements steps 4 and 8 of the [watermark argument](crate::reader). It does no I/O, so the model tests run the
+//! same code as the lane.
 
 use std::collections::BTreeSet;
 
@@ -7,56 +9,58 @@ use tokio::time::Instant;
 
 use crate::reader::watermark::{LockHolder, Snapshot, Watermark};
 
-/// Ids that one read may leave out, 8 bytes each on their way to the server. Ordinarily there are some thousand: the
-/// relay's window and queues. Events that were dropped above `low` count too, so a writer that holds `low` back for
-/// long while the relay drops much would let them grow without end.
+/// The number of excluded IDs above which reads are limited to the look-back. Each ID adds 8 bytes to the query.
+///
+/// Normally a few thousand are excluded: the relay's window and queues. Dropped events above the watermark count too,
+/// so without a limit the list could grow indefinitely while a writer holds back the watermark.
 const MAX_EXCLUDED: usize = 100_000;
 
-/// Forward reads that may be spared one after another. An event that somebody wrote with an id of his own, above the
-/// sequence, moves no sequence: the next read finds it.
+/// The maximum number of consecutive skipped reads. An event with a manually assigned ID does not advance the sequence,
+/// so only an actual read finds it.
 const MAX_SKIPPED_READS: u32 = 4;
 
-/// The memory of one lane.
+/// The read state of one lane.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 pub(crate) struct Cursor {
-    /// Every event at or below it that was visible has been returned; later ones below it are found by the look-back.
+    /// The ID up to which the table has been scanned. The look-back finds events that commit at or below it later.
     position: i64,
     watermark: Watermark,
-    /// Ids that were returned and are somewhere in the relay, or left the table a moment ago.
+    /// Returned IDs that the relay still holds, or has deleted but not yet reported.
     known: BTreeSet<i64>,
-    /// Ids above `low` that the relay dropped: no forward read returns them again.
+    /// IDs that the relay dropped from memory and that forward reads still scan. Those reads must not return them
+    /// again.
     dropped: BTreeSet<i64>,
-    /// So many forward reads may be spared: none, unless the last one has found nothing up to the end.
+    /// The number of forward reads that may still be skipped. It is zero unless the last read was complete and empty.
     skips_left: u32,
 }
 
-/// Where a read begins, and what it must leave out.
+/// The ID range of a read, `after < id <= through`, and the IDs to exclude from it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Bounds {
     pub(crate) after: i64,
     pub(crate) excluded: Vec<i64>,
-    /// Read up to and with this id: to the end, but for a memory that is full, and for the reach of a filtered read.
+    /// The end of the scan range if one applies, the cursor if `look_back_only` is set, and otherwise `i64::MAX`.
     pub(crate) through: i64,
-    /// The memory is full: late events only.
+    /// The read ends at the cursor, because more than [`MAX_EXCLUDED`] IDs are excluded.
     pub(crate) look_back_only: bool,
 }
 
-/// What ended a read.
+/// The reason that a read ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReadEnd {
-    /// A limit of rows or bytes.
+    /// The page reached its row or byte limit.
     PageLimit,
-    /// Nothing more was there in its snapshot.
+    /// The snapshot has no more rows within the read's bounds, which may end before the table does.
     NoMoreRows,
-    /// The reach of a filtered read: up to and with this id it has looked at everything, and there may be more.
+    /// The read scanned its whole range, up to and including this ID. More rows may follow.
     RangeLimit(i64),
-    /// Nothing more was there for a filtered read that looked at everything, other routes' events included.
+    /// The read scanned to the end of the table, including the rows of other routes.
     EndOfTable,
 }
 
 impl Cursor {
-    /// Takes in what a request says about earlier ones, before anything can fail.
+    /// Applies the `forget` and `dropped` lists of a request. The lane calls this before any step that can fail.
     pub(crate) fn update_known(&mut self, forget: &[i64], dropped: &[i64]) {
         for id in forget {
             self.known.remove(id);
@@ -68,71 +72,74 @@ impl Cursor {
         }
     }
 
-    /// Buckets were gained: everything is read again from zero but what is known. `low` tells what can still be committed,
-    /// whosever buckets it is in, so it stays; and with the cursor below it each read begins at the cursor. What was
-    /// dropped is returned once more, since nothing tells which of it lies in a gained bucket.
+    /// Resets the cursor to zero after the lane has gained buckets, so that all unknown events are read again.
+    ///
+    /// The watermark does not depend on buckets and stays valid. Dropped events are returned again, because the lane
+    /// does not record which of them belong to a gained bucket.
     pub(crate) fn rewind(&mut self) {
         self.position = 0;
         self.dropped.clear();
         self.skips_left = 0;
     }
 
-    /// Whether a forward read would find nothing, with the sequence at this value: the last one has found nothing, every id
-    /// that was handed out before it is settled, and none has been handed out since.
+    /// Whether a forward read would find nothing, given the current sequence value. See step 9 of the [watermark
+    /// argument](crate::reader).
     pub(crate) fn can_skip_read(&self, sequence: i64) -> bool {
         self.skips_left > 0 && self.watermark.final_through() == sequence
     }
 
-    /// A forward read was spared.
     pub(crate) fn record_skipped_read(&mut self) {
         self.skips_left = self.skips_left.saturating_sub(1);
     }
 
-    /// Whether a look at the sequence is worth while before a forward read: it may spare that.
+    /// Whether the next forward read can be skipped if the sequence has not advanced since the latest sample.
     pub(crate) fn is_idle(&self) -> bool {
         self.can_skip_read(self.watermark.sampled_sequence())
     }
 
-    /// Takes down the note of the forward read that is about to be made.
+    /// Adds the sample for the next forward read.
     pub(crate) fn add_sample(&mut self, sequence: i64, holders: Vec<LockHolder>, now: Instant) {
         self.watermark.add_sample(sequence, holders, now);
     }
 
-    /// Where a forward read in this snapshot begins. The snapshot must be younger than the last note. A filtered read
-    /// has a reach, the ids that it may look at beyond the look-back; others go to the end.
+    /// Returns the bounds of a forward read in this snapshot, which must have been taken after the latest sample.
+    ///
+    /// `range` limits the number of IDs scanned beyond the look-back. Without it, the read scans to the end of the
+    /// table.
     pub(crate) fn forward_bounds(&self, snapshot: &Snapshot, range: Option<i64>) -> Bounds {
         self.bounds(self.watermark.look_back_start(snapshot), range)
     }
 
-    /// Where a read without a filter will begin, as long as no writer has ended that was kept aside.
+    /// Returns the bounds that the next unfiltered read will have, unless its snapshot shows that a long writer has
+    /// ended.
     pub(crate) fn predicted_bounds(&self) -> Bounds {
         self.bounds(self.watermark.low(), None)
     }
 
     fn bounds(&self, look_back: i64, range: Option<i64>) -> Bounds {
         let after = look_back.min(self.position);
-        // The look-back is made whole, since each read begins it anew as long as something holds `low` back. Only that
-        // for a long writer that has ended is made in parts: it is made once, and the cursor is put back for it.
+        // The range normally counts from the cursor. Every read repeats the look-back while the watermark is held back,
+        // so a range that included it could prevent progress. The look-back for an ended long writer runs only once, so
+        // it can be split into ranges, with the cursor moved back to the end of each.
         let from = if look_back < self.watermark.low() { after } else { self.position };
-        // Whose reach ends beyond the last id that was handed out goes to the end as well: ids above it are there when the
-        // sequence was set back over a table that is not empty, however far above. Other routes' rows there are looked at by
-        // each read; passing them for good would need to know where the table ends.
+        // A range that reaches the sequence value is extended to the end of the table, because rows can have
+        // arbitrarily higher IDs after the sequence was set back. Every read rescans other routes' rows there; moving
+        // the cursor past them would require the table's highest ID.
         let range_end = range
             .map(|range| from.saturating_add(range))
             .filter(|range_end| *range_end < self.watermark.sampled_sequence());
         let range_end = range_end.unwrap_or(i64::MAX);
         let from = after.saturating_add(1);
         let excluded: Vec<i64> = self.known.range(from..).chain(self.dropped.range(from..)).copied().collect();
-        // Something holds `low` back while much is read and dropped: only late events until it has moved. What lies above
-        // the cursor was returned before the lane went back to zero: it makes nothing grow, and must not stop the reads
-        // that have to pass it.
+        // With too many exclusions, read only late commits until the watermark advances. IDs above the cursor do not
+        // count: they were returned before a rewind, and must not stop the reads that have to pass them.
         let look_back_only = excluded.iter().filter(|id| **id <= self.position).count() > MAX_EXCLUDED;
         let through = if look_back_only { self.position } else { range_end };
         Bounds { after, excluded, through, look_back_only }
     }
 
-    /// What ended a read that began so and that no limit ended. Whether there may be more beyond its reach is
-    /// told by the last note: ids above it were handed out a moment ago.
+    /// Classifies a read that ran out of rows before its page was full. The latest sample's sequence value shows
+    /// whether more rows may exist beyond its range.
     pub(crate) fn classify_end(&self, bounds: &Bounds) -> ReadEnd {
         if bounds.look_back_only {
             ReadEnd::NoMoreRows
@@ -143,16 +150,18 @@ impl Cursor {
         }
     }
 
-    /// The forward read has been made and has returned these ids, in order. Returns how many lay below the cursor.
+    /// Advances the cursor and the watermark after a forward read has returned `ids`, in ascending order. Returns the
+    /// number of late commits among them.
     pub(crate) fn advance(&mut self, snapshot: &Snapshot, ids: &[i64], end: ReadEnd) -> usize {
         let late = ids.iter().take_while(|id| **id <= self.position).count();
         let last = ids.last().copied().unwrap_or(self.position);
-        // A read with a full memory ends at the cursor.
+        // Over the limit, the read may have ended at the cursor, so an empty result does not show that the lane is
+        // idle.
         let was_over_limit = self.known.len() + self.dropped.len() > MAX_EXCLUDED;
         let found_nothing =
             ids.is_empty() && !was_over_limit && matches!(end, ReadEnd::NoMoreRows | ReadEnd::EndOfTable);
         self.skips_left = if found_nothing { MAX_SKIPPED_READS } else { 0 };
-        // A page that did not hold everything puts the cursor back: what lies above it is read in order.
+        // A read that hit a limit may move the cursor backwards, so that the next read continues where it stopped.
         self.position = match end {
             ReadEnd::PageLimit => last,
             ReadEnd::RangeLimit(through) => through,
@@ -161,23 +170,23 @@ impl Cursor {
         self.watermark.advance(snapshot);
         self.mark_returned(ids);
         if end == ReadEnd::EndOfTable {
-            // Everything visible up to the note has been looked at, and `low` is at most that: with the cursor there,
-            // other routes' events are not looked at again, nor where they were.
+            // The whole table was scanned, so the cursor can jump to the watermark. Later reads then avoid other
+            // routes' events and the dead rows that those leave behind.
             self.position = self.position.max(self.watermark.low());
         }
-        // At and below where reads begin nothing can be come across again.
+        // Dropped IDs at or below the start of the next read no longer need to be excluded.
         let next_start = self.watermark.low().min(self.position);
         self.dropped = self.dropped.split_off(&next_start.saturating_add(1));
         late
     }
 
-    /// What a read of keys must leave out.
+    /// Returns the bounds of a read by key. It reloads dropped events, so it excludes only known IDs.
     pub(crate) fn keys_bounds(&self, after: i64) -> Bounds {
         let excluded = self.known.range(after.saturating_add(1)..).copied().collect();
         Bounds { after, excluded, through: i64::MAX, look_back_only: false }
     }
 
-    /// These ids were returned.
+    /// Records that these IDs were returned to the relay.
     pub(crate) fn mark_returned(&mut self, ids: &[i64]) {
         for id in ids {
             self.dropped.remove(id);
@@ -185,12 +194,14 @@ impl Cursor {
         }
     }
 
-    /// Up to here every visible event has been returned and no other can appear: what a sweep may check.
+    /// Returns the highest ID that a sweep may check. Every event up to it has been returned, and no new one can
+    /// appear.
     pub(crate) fn sweep_limit(&self) -> i64 {
         self.watermark.final_through().min(self.position)
     }
 
-    /// Whether a sweep that finds this id has found a defect, or something that the relay dropped long ago.
+    /// Whether the lane has no record of this ID. If a sweep finds such an ID, either reads missed it or the relay
+    /// dropped it and reads have since moved past it.
     pub(crate) fn is_unknown(&self, id: i64) -> bool {
         !self.known.contains(&id) && !self.dropped.contains(&id)
     }

@@ -23,12 +23,12 @@ impl Epoch {
         self.verified_at
     }
 
-    /// Records an id that was read, to detect a sequence that lags behind the table.
+    /// Records an ID that was read, to detect a sequence that lags behind the table.
     pub(super) fn record_id(&mut self, id: i64) {
         self.highest_id = self.highest_id.max(id);
     }
 
-    /// Compares a row of `note.sql` with the previous one and returns the sequence value.
+    /// Compares a row of `sample.sql` with the previous one and returns the sequence value.
     pub(super) fn verify(&mut self, schema: &SchemaName, sample: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
         if sample.try_get("is_replica")? {
             return Err(session::replica().into());
@@ -56,18 +56,19 @@ impl Epoch {
     }
 }
 
-/// Identifies one run of the server and its id sequence.
+/// Identifies one run of the server and its ID sequence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Identity {
-    /// When the server was started.
+    /// The postmaster's start time.
     started: String,
-    /// Its own processes. All are new after a crash of one session, which restarts the server in place: sessions are
-    /// gone then, virtual transactions are numbered anew, and ids whose transactions never committed may come again.
-    /// Empty when they are not shown, which says nothing.
+    /// The PIDs of the server's background processes, or empty if they were not listed.
+    ///
+    /// A backend crash replaces all of them without changing `started`. After such a crash, virtual transaction IDs
+    /// start again, and the event IDs of uncommitted transactions may be reused.
     processes: Vec<i32>,
-    /// The file of the sequence: TRUNCATE … RESTART IDENTITY and ALTER SEQUENCE … RESTART make a new one.
+    /// The sequence's file node, which `TRUNCATE … RESTART IDENTITY` and `ALTER SEQUENCE … RESTART` change.
     sequence_file: i64,
-    /// The sequence's value.
+    /// The last allocated ID.
     value: i64,
 }
 
@@ -94,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_breaks_ids_is_reported() {
+    fn only_restarts_and_sequence_resets_start_a_new_epoch() {
         let before = Identity { started: "1".into(), processes: vec![10, 11, 12], sequence_file: 7, value: 100 };
         let check = |later: Identity, expected: Option<&str>| {
             let found = before.discontinuity(&later);

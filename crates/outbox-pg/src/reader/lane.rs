@@ -1,4 +1,4 @@
-//! The reader of one route.
+//! The PostgreSQL implementation of [`Lane`]. See the [watermark argument](crate::reader) for why reads skip no event.
 
 use std::fmt;
 use std::sync::Arc;
@@ -25,29 +25,29 @@ use crate::reader::plans::{Request, Response, SpeculativeRead};
 use crate::reader::statements::{ReadSql, Reads};
 use crate::reader::watermark::{LockHolder, Snapshot};
 
-/// The longest time for a page of a sweep, which carries ids and keys only.
+/// The timeout for one page of a sweep, which returns only IDs and keys.
 const SWEEP_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Rows that one read of spilled keys looks at: some tens of milliseconds.
+/// The maximum number of rows that one read by key scans. This takes tens of milliseconds.
 const KEYS_SPAN: i64 = 100_000;
 
-/// PostgreSQL compresses values of rows over some 2 kB only (`TOAST_TUPLE_THRESHOLD`), and an event counts for more
-/// than its row.
+/// Events up to this size are never compressed. PostgreSQL compresses values only in rows over about 2 kB
+/// (`TOAST_TUPLE_THRESHOLD`), and an event's accounted size exceeds that of its row.
 const NEVER_COMPRESSED_BYTES: usize = 2000;
 
-/// A read that finds fewer events than this is likely to be followed by another such one.
+/// A complete read with fewer events than this indicates a low event rate.
 const LOW_RATE_EVENTS: usize = 50;
 
-/// Rows of one page of a full sweep.
+/// The maximum number of rows in one page of a full sweep.
 const SWEEP_PAGE: i64 = 10_000;
 
-/// How a forward read has begun.
+/// The outcome of sampling and opening a snapshot for a forward read.
 enum Opening {
-    /// There is nothing to read.
+    /// The sample shows that the read would find nothing.
     Skipped,
-    /// A transaction is open, in this snapshot.
+    /// A transaction is open with this snapshot.
     Snapshot(Snapshot),
-    /// A read was made in this snapshot, and its transaction has ended.
+    /// The speculative read returned this page from this snapshot, and its transaction has ended.
     Speculated(Snapshot, Page),
 }
 
@@ -55,7 +55,7 @@ pub(crate) struct PgLane {
     sessions: Arc<Sessions>,
     sql: Arc<ReadSql>,
     matching: Matching,
-    /// Whose events are returned.
+    /// The buckets whose events the lane returns.
     buckets: Buckets,
     cursor: Cursor,
     forward_range: ScanRange,
@@ -65,11 +65,11 @@ pub(crate) struct PgLane {
     keys_range: ScanRange,
     read_limit: ReadLimit,
     max_payload: i64,
-    /// Rows of the last page were too large, or too likely to be compressed, for a limit for each.
+    /// The last page had large or possibly compressed rows, so the next read limits total bytes instead of row size.
     large_rows: bool,
     /// The last read caught up, so the next one probably returns few events.
     is_low_rate: bool,
-    /// The last read after an empty one found new ids, so the idle check is skipped.
+    /// The last read after an empty one found new IDs, so the next read does not first check whether it can be skipped.
     bypass_idle_check: bool,
     epoch: Epoch,
 }
@@ -79,6 +79,7 @@ impl fmt::Debug for PgLane {
         f.debug_struct("PgLane")
             .field("cursor", &self.cursor.position())
             .field("low", &self.cursor.watermark().low())
+            // The `late_commits` integration tests match this label.
             .field("aside", &self.cursor.watermark().long_writers())
             .finish_non_exhaustive()
     }
@@ -105,7 +106,7 @@ impl PgLane {
         }
     }
 
-    /// Whether rows must be looked at to tell whether they are to be returned.
+    /// Whether the route's filter or the lane's buckets exclude any rows.
     fn is_filtered(&self) -> bool {
         self.matching.is_needed(self.buckets)
     }
@@ -124,7 +125,7 @@ impl PgLane {
         let (max_bytes, timeout, started) =
             (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
         let max_row_bytes = max_bytes / max_events.max(1);
-        // Where little comes, what is unwanted costs less to read than to pass over.
+        // At a low event rate, reading unwanted events costs less than filtering them out.
         let skips_unwanted = !unwanted.keys.is_empty() && !self.is_low_rate;
         let filtered = self.is_filtered() || skips_unwanted;
         let read = async {
@@ -150,8 +151,8 @@ impl PgLane {
                         session.keep();
                         return Ok(Some((snapshot, page, Vec::new())));
                     }
-                    // There is more than was likely, or larger: a burst is one page, however quiet it was before. Or a long
-                    // writer has ended, and the read has to begin where that did.
+                    // Repeat the read in a new snapshot. Either the result exceeded the speculative limits, and a burst
+                    // should arrive as one page, or a long writer has ended and the read must start at its floor.
                     self.large_rows |= page.is_truncated;
                     self.begin(session.connection()).await?
                 }
@@ -206,15 +207,16 @@ impl PgLane {
         Ok(ReadBatch { events, complete, late, covered_through: self.cursor.position(), passed_over })
     }
 
-    /// Samples the sequence and its writers, then opens the snapshot or runs the speculative read. An idle lane first takes
-    /// the sample alone, at a third of the cost.
+    /// Samples the sequence and the lock holders, then opens the snapshot or runs the speculative read. An idle lane
+    /// first takes the sample alone, at a third of the cost, to see whether it can skip the read.
     async fn sample_and_begin(
         &mut self,
         session: &mut Session<'_>,
         speculative: Option<&SpeculativeRead>,
     ) -> Result<Opening, CallError> {
         let was_idle = self.cursor.is_idle();
-        // Another route may have connected this session since, after a crash of which this lane does not know.
+        // A connection that is newer than the last verification may have been opened by another route, after a server
+        // crash that this lane has not detected yet.
         let server_verified = self.epoch.verified_at().is_some_and(|verified_at| session.is_older_than(verified_at));
         let sent_at = Instant::now();
         if was_idle && !self.bypass_idle_check {
@@ -250,7 +252,7 @@ impl PgLane {
         self.finish_begin(connection, &snapshot).await
     }
 
-    /// A transaction has begun, in this snapshot.
+    /// Extends the timeouts of a newly opened transaction if reads are slow, and parses its snapshot.
     async fn finish_begin(&self, connection: &mut PgConnection, snapshot: &PgRow) -> Result<Snapshot, CallError> {
         if self.read_limit.is_slow() {
             let milliseconds = self.read_limit.timeout().as_millis().to_string();
@@ -260,7 +262,7 @@ impl PgLane {
         parse_snapshot(snapshot)
     }
 
-    /// The next read, if it is likely to find little.
+    /// Builds a speculative read if the next read is likely to return few events.
     fn speculative_read(&self, max_events: usize, max_bytes: usize) -> Option<SpeculativeRead> {
         let may_speculate = self.is_low_rate && !self.read_limit.is_slow();
         may_speculate
@@ -268,7 +270,7 @@ impl PgLane {
             .flatten()
     }
 
-    /// A forward read: all rows, or those that the filter leaves.
+    /// Binds the parameters of a forward read. `filter` must be `Some` exactly for the `*_matching.sql` statements.
     fn forward_query<'q>(
         &self,
         sql: &'q str,
@@ -288,7 +290,7 @@ impl PgLane {
         self.matching.bind(rows, self.buckets).bind(unwanted.above).bind(signed(&unwanted.keys))
     }
 
-    /// How far a forward read has passed over what is unwanted, in its snapshot.
+    /// Returns the highest ID of each unwanted key that a forward read skipped. Must run in that read's snapshot.
     async fn passed_over(
         &self,
         connection: &mut PgConnection,
@@ -302,11 +304,12 @@ impl PgLane {
         Ok(last.into_iter().map(|(key, id)| (key.cast_unsigned(), id)).collect())
     }
 
-    /// Binds the filter, which the statements of a lane with one have last.
+    /// Binds the route filter and buckets as the last parameters, if the lane is filtered.
     fn bind_filter<'q>(&self, rows: Query<'q, Postgres, PgArguments>) -> Query<'q, Postgres, PgArguments> {
         if self.is_filtered() { self.matching.bind(rows, self.buckets) } else { rows }
     }
 
+    /// Reloads the dropped events of these ordering keys. Moves neither the cursor nor the watermark.
     async fn keys(
         &mut self,
         keys: &[u64],
@@ -318,7 +321,7 @@ impl PgLane {
         let sessions = Arc::clone(&self.sessions);
         let (max_bytes, timeout, started) =
             (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
-        // The span counts no rows that can't be vacuumed, so ids are a limit too.
+        // Dead rows do not count towards `KEYS_SPAN`, so the ID range is limited too.
         let end = through.min(after.saturating_add(self.keys_range.ids()));
         let read = async {
             let mut session = sessions.open().await?;
@@ -390,7 +393,7 @@ impl Lane for PgLane {
 
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
         let sessions = Arc::clone(&self.sessions);
-        // What is left of rows that can't be vacuumed is no limit to a page either, so ids are.
+        // Dead rows do not count towards `SWEEP_PAGE`, so the ID range is limited too.
         let (end, started) = (self.cursor.sweep_limit(), Instant::now());
         let through = end.min(after.saturating_add(self.sweep_range.ids()));
         let read = async {
@@ -434,7 +437,7 @@ fn limit(count: usize) -> i64 {
     i64::try_from(count).unwrap_or(i64::MAX)
 }
 
-/// Keys as the database has them.
+/// Converts ordering keys to PostgreSQL's signed `bigint`.
 fn signed(keys: &[u64]) -> Vec<i64> {
     keys.iter().map(|key| key.cast_signed()).collect()
 }
@@ -456,8 +459,8 @@ fn parse_snapshot(snapshot: &PgRow) -> Result<Snapshot, CallError> {
     Ok(Snapshot::parse(&text).ok_or_else(unreadable)?)
 }
 
-/// Joins the holders with their transaction ids. A transaction with savepoints holds several; the top one was assigned
-/// first, so it is the oldest.
+/// Pairs each lock holder with its top-level transaction ID. A transaction with savepoints has several IDs, of which
+/// the top-level one is assigned first and is therefore the oldest.
 fn with_xids(holders: Vec<String>, xids: &[String]) -> Vec<LockHolder> {
     let older = |a: u32, b: u32| if a.wrapping_sub(b) > u32::MAX / 2 { a } else { b };
     holders
@@ -475,7 +478,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_transaction_id_is_the_top_one() {
+    fn lock_holder_gets_its_oldest_transaction_id() {
         let xids = ["3/7 4294967295".to_owned(), "3/7 2".to_owned(), "9/1 5".to_owned()];
         let holders = with_xids(vec!["3/7".into(), "4/4".into()], &xids);
         assert_eq!(holders[0], LockHolder { vxid: "3/7".into(), xid: Some(u32::MAX) });

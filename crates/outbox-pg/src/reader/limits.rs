@@ -1,19 +1,19 @@
-//! Adaptive limits on the size, duration and id range of a read. No I/O.
+//! Adaptive limits on the size, duration and ID range of a read. No I/O.
 
 use std::time::Duration;
 
 use outbox_core::Backoff;
 
-/// The longest time for a read of ordinary size: 16 MiB over a slow link, or a page through many dead rows.
+/// The timeout of a normal read. It allows for 16 MiB over a slow link, or a scan through many dead rows.
 pub(crate) const BASE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Up to about 10 minutes, enough for the largest possible row at 2 MB/s.
+/// Timeouts grow to about 10 minutes, enough for the largest possible row at 2 MB/s.
 const TIMEOUTS: Backoff = Backoff::new(BASE_TIMEOUT, Duration::from_secs(640));
 
-/// Steps by which the bytes are cut, a quarter each: from 16 MiB to one row alone.
+/// The maximum number of reductions. Each divides the byte limit by four, so 12 take it from 16 MiB to a single row.
 const MAX_STEPS: u32 = 12;
 
-/// Reads in time after which a step is taken back.
+/// The number of successful reads after which one reduction is undone.
 const READS_PER_STEP: u32 = 16;
 
 /// After each timeout the next read is smaller and gets more time, so a slow link always makes progress.
@@ -34,7 +34,7 @@ impl ReadLimit {
         TIMEOUTS.delay(self.steps + 1)
     }
 
-    /// Whether a read needs more time than the transaction's usual limit.
+    /// Whether reads need longer timeouts than those in `read_begin.sql`.
     pub(crate) fn is_slow(&self) -> bool {
         self.steps > 0
     }
@@ -43,7 +43,7 @@ impl ReadLimit {
         self.responded = true;
     }
 
-    /// Records a failed read. Only timeouts shrink the next one; `was_ended` means a server-side timeout.
+    /// Records a failed read. Only timeouts shrink the next one.
     pub(crate) fn failed(&mut self, after: Duration, server_timed_out: bool) {
         let responded = std::mem::take(&mut self.responded);
         if server_timed_out || (responded && after >= self.timeout() - self.timeout() / 10) {
@@ -63,18 +63,17 @@ impl ReadLimit {
     }
 }
 
-/// Ids that the first read looks at: some tens of milliseconds when all are other routes' events, or rows that can't be
-/// vacuumed.
+/// The initial and minimum range. Scanning this many dead rows or other routes' events takes tens of milliseconds.
 const MIN_RANGE: i64 = 100_000;
 
-/// A read that took less than this looks at twice as many ids the next time: most were gaps or long gone.
+/// The range doubles after a read that is faster than this, because most of its IDs had no rows.
 const FAST: Duration = Duration::from_millis(250);
 
-/// A read that took longer than this looks at half of them the next time.
+/// The range halves after a read that is slower than this.
 const SLOW: Duration = Duration::from_secs(1);
 
-/// The id range of one read. `LIMIT` does not bound a scan over dead rows or other routes' events. The range grows while
-/// reads are fast, so large sequence gaps take few reads.
+/// The ID range of one read. `LIMIT` does not bound a scan over dead rows or other routes' events. The range grows
+/// while reads are fast, so large sequence gaps take few reads.
 #[derive(Debug)]
 pub(crate) struct ScanRange(i64);
 
@@ -89,7 +88,7 @@ impl ScanRange {
         self.0
     }
 
-    /// A read has looked at all of them in this time, and there are more.
+    /// Adapts the range after a read has scanned all of it and more IDs remain.
     pub(crate) fn adapt(&mut self, elapsed: Duration) {
         if elapsed < FAST {
             self.0 = self.0.saturating_mul(2);
@@ -98,12 +97,12 @@ impl ScanRange {
         }
     }
 
-    /// A read that was to look at ids up to `end`, of those up to `through`, has looked at all up to `covered`.
+    /// Records a read that scanned up to `covered`. Its range ended at `end`, and the whole scan ends at `through`.
     pub(crate) fn record_scan(&mut self, covered: i64, end: i64, through: i64, elapsed: Duration) {
         match covered >= end {
             true if end < through => self.adapt(elapsed),
             true => self.reset(),
-            // It has found so much that it stopped.
+            // The page filled up before the end of the range.
             false => {}
         }
     }
@@ -130,7 +129,7 @@ mod tests {
     }
 
     #[test]
-    fn slower_and_smaller_until_reads_are_in_time() {
+    fn timeouts_shrink_reads_and_successes_restore_them() {
         const MIB: usize = 1024 * 1024;
         let mut read_limit = ReadLimit::default();
         read_limit.failed(Duration::from_secs(1), false);
@@ -156,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn gaps_are_crossed_in_few_reads_and_rows_in_small_ones() {
+    fn scan_range_grows_after_fast_reads_and_shrinks_after_slow_ones() {
         let (mut range, mut scanned, mut reads) = (ScanRange::default(), 0, 0);
         while scanned < i64::MAX {
             scanned = scanned.saturating_add(range.ids());

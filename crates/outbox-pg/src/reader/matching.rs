@@ -1,23 +1,23 @@
-//! Which rows are a route's own: patterns as PostgreSQL's `LIKE` has them, bound and never put into a statement. Pure.
+//! Translates a route's filter into `LIKE` patterns, which are always bound as parameters. No I/O.
 
 use outbox_core::{Buckets, Filter, Pattern, Routes, Selection};
 use sqlx::Postgres;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 
-/// A row is the route's own when one of the first patterns matches its aggregate type and one of the second its event
-/// type, and nothing of what earlier routes take does.
+/// The patterns that select a route's rows. A row matches if its aggregate type is in `aggregate_types`, its event type
+/// is in `event_types`, and no earlier route matches it.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Matching {
-    /// Every row is the route's own: where no other condition is either, no statement need look.
+    /// The route matches every row, so a lane that has all buckets needs no filter.
     matches_all: bool,
     aggregate_types: Vec<String>,
     event_types: Vec<String>,
-    /// Aggregate types that an earlier route takes, whatever the event type.
+    /// Aggregate types that an earlier route matches for any event type.
     excluded_aggregate_types: Vec<String>,
-    /// Event types that an earlier route takes, whatever the aggregate type.
+    /// Event types that an earlier route matches for any aggregate type.
     excluded_event_types: Vec<String>,
-    /// What an earlier route takes by both: pairs of patterns.
+    /// Pairs of aggregate type and event type that an earlier route matches, as parallel arrays.
     excluded_pairs: (Vec<String>, Vec<String>),
 }
 
@@ -31,7 +31,7 @@ impl Matching {
         }
     }
 
-    /// What none of the routes takes.
+    /// Matches the events that no route selects.
     pub(crate) fn left_over(routes: &Routes) -> Self {
         let all: Vec<&Filter> = routes.iter().map(|(_, filter)| filter).collect();
         Self::new(&Filter::default(), &all)
@@ -46,7 +46,7 @@ impl Matching {
             excluded_event_types: Vec::new(),
             excluded_pairs: (Vec::new(), Vec::new()),
         };
-        // What has nothing in common with the filter need not be compared with each row.
+        // Earlier filters that cannot overlap this one need not be evaluated for each row.
         for earlier in earlier.iter().filter(|earlier| earlier.overlaps(filter)) {
             match (earlier.aggregate_type.as_slice(), earlier.event_type.as_slice()) {
                 (aggregate_types, []) => matching.excluded_aggregate_types.extend(like_all(aggregate_types)),
@@ -64,12 +64,12 @@ impl Matching {
         matching
     }
 
-    /// Whether rows must be looked at to tell whether a reader of these buckets is to return them.
+    /// Whether a lane with these buckets must filter rows.
     pub(crate) fn is_needed(&self, buckets: Buckets) -> bool {
         !self.matches_all || buckets != Buckets::ALL
     }
 
-    /// Binds what the statements `…_matching.sql` have last: six arrays, and the buckets as a number of 64 bits.
+    /// Binds the filter parameters of the `*_matching.sql` statements: six pattern arrays and a 64-bit bucket mask.
     pub(crate) fn bind<'q>(
         &self,
         query: Query<'q, Postgres, PgArguments>,
@@ -90,7 +90,7 @@ fn like_all(patterns: &[Pattern]) -> Vec<String> {
     if patterns.is_empty() { vec!["%".to_owned()] } else { patterns.iter().map(like).collect() }
 }
 
-/// `*` becomes `%`; what `LIKE` takes for special loses its meaning.
+/// Converts `*` to `%` and escapes the characters that are special in `LIKE`.
 fn like(pattern: &Pattern) -> String {
     let mut like = String::with_capacity(pattern.as_str().len() + 4);
     for character in pattern.as_str().chars() {
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_star_is_special() {
+    fn like_pattern_converts_star_and_escapes_other_wildcards() {
         let check = |pattern: &str, expected: &str| assert_eq!(like(&Pattern::new(pattern).unwrap()), expected);
         check("order.*", "order.%");
         check("100%_\\*", "100\\%\\_\\\\%");
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn a_route_that_takes_everything_is_filtered_by_its_buckets_alone() {
+    fn filter_covers_buckets_and_overlapping_earlier_routes() {
         let matching = |name: &str, routes: &Routes| Matching::of(&routes.selection(name).unwrap());
         let all = matching("a", &Routes::everything("a"));
         assert!(!all.is_needed(Buckets::ALL) && all.is_needed(Buckets::ALL.difference(Buckets::NONE.with(7))));
@@ -136,7 +136,7 @@ mod tests {
         ]);
         let routes = routes.unwrap();
         let texts = |texts: &[&str]| texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>();
-        // Of the earlier ones only the second has something in common with it.
+        // Of the earlier routes, only "b" overlaps route "c".
         let third = matching("c", &routes);
         assert!(third.is_needed(Buckets::ALL));
         assert_eq!((third.aggregate_types, third.event_types), (texts(&["cart"]), texts(&["%"])));

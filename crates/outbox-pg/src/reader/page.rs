@@ -1,4 +1,4 @@
-//! The events of one read, and what ended it.
+//! Decodes the rows of one read into a page of events.
 
 use outbox_core::Claimed;
 use sqlx::postgres::PgRow;
@@ -10,12 +10,12 @@ use crate::reader::cursor::ReadEnd;
 /// Headers up to this size are always fetched, because not every destination counts them towards its limit.
 const MIN_HEADERS_LIMIT: i64 = 1024 * 1024;
 
-/// What one statement returned.
+/// The events returned by one statement, and the reason that the read ended.
 #[derive(Debug)]
 pub(crate) struct Page {
     pub(crate) events: Vec<Claimed>,
     pub(crate) end: ReadEnd,
-    /// Rows came without their bodies.
+    /// The page ends before a row that exceeded the byte limit and was returned without its payload and headers.
     pub(crate) is_truncated: bool,
 }
 
@@ -26,8 +26,8 @@ impl Default for Page {
 }
 
 impl Page {
-    /// The rows up to the first without its body. Whether bytes ended the page is told by the statement that counted
-    /// them.
+    /// Decodes rows up to the first one without its payload and headers. The statement reports in the `page` column
+    /// whether the byte limit was reached.
     pub(crate) fn from_rows(rows: &[PgRow], max_events: usize) -> Result<Self, sqlx::Error> {
         let mut page = Self { events: Vec::with_capacity(rows.len()), ..Self::default() };
         if rows.len() >= max_events {
@@ -47,7 +47,7 @@ impl Page {
         Ok(page)
     }
 
-    /// Like [`Page::of`], but if the first row alone exceeds the page, reads it with `read_large.sql`.
+    /// Like [`Page::from_rows`], but if the first row alone exceeds the page, reads it with `read_large.sql`.
     pub(crate) async fn at_least_one(
         rows: Vec<PgRow>,
         max_events: usize,

@@ -1,8 +1,9 @@
-//! Plans that the server's sessions keep for the reads of a lane: to plan a read of a few events costs several times what it
-//! costs to make it.
+//! Prepared statements for the sample and the speculative read. Planning a read of a few events costs several times as
+//! much as executing it.
 //!
-//! They are prepared by SQL and named after what they say. The driver would number them, and a pooler may give a connection
-//! one session after the other: under a number somebody else's statement can lie there, under such a name the same or none.
+//! The statements are created with SQL `PREPARE` and named by a hash of their text. The driver would number them
+//! instead, and behind a transaction pooler a number can refer to another client's statement. A hashed name refers to
+//! the same statement or to none.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::sync::Arc;
@@ -15,14 +16,14 @@ use crate::db::session::Session;
 use crate::db::sqlstate;
 use crate::reader::cursor::Bounds;
 
-/// The most events of a read by a kept plan, and the most bytes: the server holds them all before it sends the first.
+/// The row and byte limits of a speculative read. The server buffers the whole result before it sends the first row.
 const MAX_EVENTS: usize = 100;
 const MAX_BYTES: usize = 1024 * 1024;
 
-/// The most ids that such a read may have to leave out: its plan compares them one by one.
+/// The maximum number of IDs that a speculative read may exclude, because its plan searches the list linearly.
 const MAX_EXCLUDED: usize = 100;
 
-/// The texts that make a read, with the names of what is prepared.
+/// The SQL text and prepared statement names from which the first message of a forward read is built.
 #[derive(Debug)]
 pub(crate) struct Plans {
     prepare: String,
@@ -32,36 +33,36 @@ pub(crate) struct Plans {
     forward: String,
 }
 
-/// What a message asks for beside a note, which is its first row.
+/// The statements that follow the sample in the same message. The sample is always the first row of the response.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Request<'a> {
     Sample,
-    /// The begin of a snapshot behind it, which is the second.
+    /// Also opens the read's transaction. Its snapshot is the second row.
     Begin,
-    /// That, the rows of a read, and the end of the snapshot.
+    /// Also opens the transaction, runs the speculative read and commits. The events follow the snapshot row.
     Read(&'a SpeculativeRead),
 }
 
-/// The answers to such a message.
+/// The rows returned for a [`Request`].
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) rows: Vec<PgRow>,
-    /// The rows of a read are among them, and the snapshot has ended.
+    /// The speculative read ran: its rows are included and its transaction has ended.
     pub(crate) has_read: bool,
 }
 
-/// A forward read that is made before anything tells that it is the right one.
+/// A forward read that is sent together with its sample, before its bounds can be confirmed.
 #[derive(Debug)]
 pub(crate) struct SpeculativeRead {
-    /// Where it begins.
+    /// The predicted bounds.
     pub(crate) bounds: Bounds,
-    /// The most events that it returns.
+    /// The row limit, which may be lower than the one requested.
     pub(crate) max_events: usize,
     execute: String,
 }
 
 impl Plans {
-    /// `forward` is the statement that reads forward and counts bytes.
+    /// `forward` is the text of `read_forward_sized.sql`, from which the speculative read is derived.
     pub(crate) fn new(schema: &SchemaName, begin: &Arc<str>, forward: &str) -> Self {
         let sample = schema.sql(include_str!("sql/sample.sql"));
         let processes = format!("({})", schema.sql(include_str!("sql/sample_processes.sql")).trim_end());
@@ -69,7 +70,7 @@ impl Plans {
         let sample = filled(&sample, &[("{processes}", "'{}'::int[]")]);
         let events = schema.literal("events");
         let changes = [
-            // What several statements return in one message comes as text. That of a time would depend on the role's settings.
+            // A multi-statement message returns text, and the text of a timestamp depends on session settings.
             ("e.created_at", "timestamptz_send(e.created_at)"),
         ];
         let forward = filled(forward, &changes);
@@ -86,7 +87,11 @@ impl Plans {
         }
     }
 
-    /// Makes a note, and what else is wanted. `knows_server`: the caller has a note that tells the server's processes.
+    /// Takes a sample and runs the requested statements, in one round trip. Behind a pooler, this uses unprepared
+    /// statements and treats [`Request::Read`] as [`Request::Begin`].
+    ///
+    /// `server_verified` means that the server's process list was checked after this connection was opened, so the
+    /// sample can omit it.
     pub(crate) async fn sample(
         &self,
         session: &mut Session<'_>,
@@ -106,10 +111,11 @@ impl Plans {
                     if prepared_on.is_none() || prepared_on == pid {
                         return Ok(Response { rows, has_read: matches!(request, Request::Read(_)) });
                     }
-                    // Another session, in which somebody else has prepared the same: it may be of after a crash.
+                    // A pooler switched to a backend on which another client prepared the same statements. That backend
+                    // may have started after a crash, so repeat the sample with the process list.
                     rollback = "ROLLBACK;\n";
                 }
-                // Another session than the one that has prepared them, or one in which they were prepared before.
+                // A pooler switched to a backend that lacks the statements or already has them.
                 Err(error) if sqlstate::PREPARED_MISMATCH.matches(&error) => rollback = "ROLLBACK;\n",
                 Err(error) => return Err(error),
             }
@@ -120,9 +126,11 @@ impl Plans {
         Ok(Response { rows: send(session, message).await?, has_read: false })
     }
 
-    /// Where the default is serializable and deferrable, a transaction that only reads would wait for every writer. With a
-    /// limit from its first statement on: to prepare a statement takes a lock on its tables, and a server that waits
-    /// for one does not notice that the relay has given the read up.
+    /// Builds the message, with the sample in a transaction of its own.
+    ///
+    /// The isolation level is explicit, because under a default of `SERIALIZABLE DEFERRABLE` a read-only transaction
+    /// would wait for every writer. The timeout is set first, because `PREPARE` locks the statement's tables, and a
+    /// backend that waits for a lock does not notice that the relay has abandoned the read.
     fn message(&self, prepare: &str, sample: &str, request: Request<'_>) -> String {
         let begin = &self.begin;
         let rest = match request {
@@ -135,7 +143,7 @@ impl Plans {
         )
     }
 
-    /// A read by a kept plan, with its bounds written out. `None` where it would be long.
+    /// Builds a speculative read, with its bounds as literals. Returns `None` if too many IDs are excluded.
     pub(crate) fn speculative_read(
         &self,
         bounds: Bounds,
@@ -157,7 +165,7 @@ async fn send(session: &mut Session<'_>, message: String) -> Result<Vec<PgRow>, 
     session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await
 }
 
-/// A name that says what the statement does: one text, one name.
+/// Derives a prepared statement's name from its text.
 fn statement_name(statement: &str) -> String {
     let mut hasher = DefaultHasher::new();
     statement.hash(&mut hasher);
@@ -170,7 +178,7 @@ mod tests {
     use crate::reader::statements::ReadSql;
 
     #[test]
-    fn the_kept_read_is_changed_where_it_has_to_be() {
+    fn prepared_read_returns_created_at_in_binary_form() {
         let sql = ReadSql::new(&SchemaName::default());
         let before = &sql.all.forward_sized;
         assert!(before.contains("e.created_at"));
@@ -178,9 +186,10 @@ mod tests {
         assert!(prepared.contains("timestamptz_send(e.created_at)"));
     }
 
-    /// No test can bring it about that the sequence's row is read while it is ahead: that takes a debugger on two sessions.
+    /// Only the SQL text is checked: reading the sequence's row while it is ahead would need a debugger on two
+    /// backends.
     #[test]
-    fn a_note_waits_for_who_takes_an_id() {
+    fn sample_reads_sequence_with_pg_sequence_last_value() {
         let sql = ReadSql::new(&SchemaName::default());
         assert!(sql.plans.plain_sample.contains("coalesce(pg_sequence_last_value(tableoid), last_value - 1)"));
     }

@@ -1,4 +1,4 @@
-//! The statements of a lane, with the schema's name in them.
+//! The SQL statements of a lane, with the schema name substituted.
 
 use std::sync::Arc;
 
@@ -14,16 +14,16 @@ pub(crate) struct ReadSql {
     pub(crate) span: Arc<str>,
     pub(crate) large: Arc<str>,
     pub(crate) passed_over: Arc<str>,
-    /// Where each row is to be returned.
+    /// The statements for a lane that returns every row.
     pub(crate) all: Reads,
-    /// Where a row must be looked at to tell.
+    /// The statements for a lane that filters rows.
     pub(crate) matching: Reads,
 }
 
 #[derive(Debug)]
 pub(crate) struct Reads {
     pub(crate) forward: Arc<str>,
-    /// Where rows are large or compressed.
+    /// Replaces `forward` when rows are large or compressed.
     pub(crate) forward_sized: Arc<str>,
     pub(crate) keys: Arc<str>,
     pub(crate) sweep: Arc<str>,

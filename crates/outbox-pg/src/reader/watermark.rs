@@ -1,28 +1,24 @@
-//! `low`: the id below which no unseen event can appear. Pure; proved by locks.
+//! Computes the low watermark from samples of the sequence and the lock holders. No I/O.
 //!
-//! A *note* is the sequence's value and, after it, the list of who holds RowExclusiveLock on `events`. Ids up to the
-//! value belong to the listed holders or are visible to every later snapshot. When a list, the note's own or a later one,
-//! has none of its holders and a read was made after that list, `low` moves to the note's value.
-//!
-//! A holder that stays for long is kept aside with the `low` at which it was first seen, so that it does not hold
-//! everything back. A read whose snapshot sees it finished looks back to that `low` once.
+//! This implements steps 3 and 7 of the [watermark argument](crate::reader).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// A holder older than this is kept aside. Shorter ones are waited for: `low` then trails by their length at most.
+/// The age at which a lock holder becomes a long writer. The watermark waits for younger holders, so it normally lags
+/// by at most this long.
 const LONG_WRITER_AGE: Duration = Duration::from_secs(2);
 
-/// Notes kept. One is made with each read and goes when its holders are gone, within [`LONG`] as a rule. Dropping the
-/// oldest is safe: `low` then waits for a later one.
+/// The maximum number of pending samples. Each read adds one, which is removed when its holders have ended, normally
+/// within [`LONG_WRITER_AGE`]. Dropping the oldest is safe: the watermark then waits for a later sample.
 const MAX_SAMPLES: usize = 4_096;
 
-/// A virtual transaction: never reused while the server runs, and kept by a prepared transaction.
+/// A virtual transaction ID. It is not reused while the server runs, and a prepared transaction keeps it.
 pub(crate) type Vxid = String;
 
-/// Who holds the lock, with the transaction id if it has one yet.
+/// A transaction that holds `RowExclusiveLock` on `events`, with its transaction ID if one has been assigned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 pub(crate) struct LockHolder {
@@ -30,7 +26,7 @@ pub(crate) struct LockHolder {
     pub(crate) xid: Option<u32>,
 }
 
-/// A snapshot as `pg_current_snapshot()` tells it.
+/// A snapshot as returned by `pg_current_snapshot()`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 pub(crate) struct Snapshot {
@@ -40,7 +36,7 @@ pub(crate) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Reads `xmin:xmax:xip,xip,…`.
+    /// Parses the text form `xmin:xmax:xip,xip,…`.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(':');
         let xmin = parts.next()?.parse().ok()?;
@@ -50,8 +46,10 @@ impl Snapshot {
         Some(Self { xmin, xmax, in_progress })
     }
 
-    /// Whether a transaction had ended when the snapshot was taken. `xid` is the short form of the lock table: its
-    /// epoch is that which puts it nearest to the snapshot, as transactions in progress always are.
+    /// Whether a transaction had committed or aborted when the snapshot was taken.
+    ///
+    /// The lock table reports 32-bit transaction IDs, whereas the snapshot has 64-bit ones. `xid` is extended with the
+    /// epoch that puts it nearest to `xmax`, because a running transaction is always within 2^31 IDs of it.
     fn has_ended(&self, xid: u32) -> bool {
         const EPOCH: u64 = 1 << 32;
         const HALF: u64 = 1 << 31;
@@ -65,16 +63,19 @@ impl Snapshot {
     }
 }
 
+/// A lock holder, tracked across samples.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 struct Writer {
     first_seen: Instant,
-    /// `low` when it was first listed: its ids are above.
+    /// The watermark when a sample first listed this writer. All of its event IDs are higher.
     floor: i64,
     xid: Option<u32>,
+    /// The watermark no longer waits for this writer.
     is_long: bool,
 }
 
+/// The sequence value, and the lock holders that were listed after it was read.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 struct Sample {
@@ -82,18 +83,18 @@ struct Sample {
     holders: BTreeSet<Vxid>,
 }
 
-/// The notes of one lane.
+/// The low watermark of one lane, and the samples and writers from which it advances.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 pub(crate) struct Watermark {
     low: i64,
-    /// The last one belongs to the read that is being made.
+    /// Samples that wait for their lock holders to end, oldest first. The last one belongs to the latest read.
     samples: VecDeque<Sample>,
     writers: BTreeMap<Vxid, Writer>,
 }
 
 impl Watermark {
-    /// Takes down a note: made before the read's snapshot, the value before the list.
+    /// Adds the sample for the next read. The caller must observe `sequence`, then `holders`, then the read's snapshot.
     pub(crate) fn add_sample(&mut self, sequence: i64, holders: Vec<LockHolder>, now: Instant) {
         for holder in &holders {
             let writer = self.writers.entry(holder.vxid.clone()).or_insert(Writer {
@@ -103,7 +104,7 @@ impl Watermark {
                 is_long: false,
             });
             writer.xid = writer.xid.or(holder.xid);
-            // One without a transaction id can't be recognised as finished in a snapshot: it holds `low` back.
+            // A snapshot cannot show the end of a writer without a transaction ID, so the watermark must wait for it.
             writer.is_long = writer.is_long
                 || (writer.xid.is_some() && now.saturating_duration_since(writer.first_seen) >= LONG_WRITER_AGE);
         }
@@ -113,19 +114,19 @@ impl Watermark {
         self.samples.push_back(Sample { sequence, holders: holders.into_iter().map(|holder| holder.vxid).collect() });
     }
 
-    /// Where a read in this snapshot must begin to see every event that it may not have seen: above this id.
+    /// Returns the ID above which a read in this snapshot must look for late commits: the watermark, or the lowest
+    /// floor of the long writers that have ended.
     pub(crate) fn look_back_start(&self, snapshot: &Snapshot) -> i64 {
         let ended = self.writers.values().filter(|writer| writer.is_long && writer.ended_in(snapshot));
         ended.map(|writer| writer.floor).fold(self.low, i64::min)
     }
 
-    /// Below and at this id every visible event has been returned and no other can appear, kept-aside writers
-    /// included: what a sweep may check.
+    /// Returns the ID at or below which no new event can appear, not even from a long writer.
     pub(crate) fn final_through(&self) -> i64 {
         self.writers.values().map(|writer| writer.floor).fold(self.low, i64::min)
     }
 
-    /// The read that the last note was made for has been made, in this snapshot.
+    /// Advances the watermark after the read for the latest sample has succeeded in this snapshot.
     pub(crate) fn advance(&mut self, snapshot: &Snapshot) {
         let Some(current) = self.samples.pop_back() else { return };
         self.writers
@@ -144,18 +145,18 @@ impl Watermark {
             held
         };
         self.samples.retain(&mut is_held);
-        // Held by nobody, it moves `low` at once, but stays as the last one.
+        // The current sample can advance the watermark too, but it is always kept for `sampled_sequence`.
         is_held(&current);
         self.low = low;
         self.samples.push_back(current);
     }
 
-    /// How many writers are kept aside.
+    /// Returns the number of long writers.
     pub(crate) fn long_writers(&self) -> usize {
         self.writers.values().filter(|writer| writer.is_long).count()
     }
 
-    /// The sequence's value in the last note; before the first one everything is still to come.
+    /// Returns the sequence value of the latest sample, or `i64::MAX` before the first sample.
     pub(crate) fn sampled_sequence(&self) -> i64 {
         self.samples.back().map_or(i64::MAX, |sample| sample.sequence)
     }

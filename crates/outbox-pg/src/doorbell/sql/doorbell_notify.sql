@@ -1,2 +1,3 @@
--- Called by: Doorbell, to prove that notifications reach its listening session. $1 a channel of that session alone.
+-- Called by: Listener::open, to test that notifications reach the listening session. $1 a channel unique to that
+-- session.
 SELECT pg_notify($1, '')

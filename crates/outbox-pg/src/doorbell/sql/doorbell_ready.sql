@@ -1,6 +1,7 @@
--- Called by: Doorbell, once for each listening session and when that has been idle. $1 schema. The number of the table
--- events, from which come the key and the channel that the trigger uses, and whether the trigger is there and fires for
--- ordinary sessions. One without a condition is of an earlier version and rings elsewhere. No row when events is not there.
+-- Called by: Listener::open, Listener::health_check and the migration runner. $1 schema.
+-- Returns the OID of `events`, from which the lock key and channel are derived, and whether the doorbell trigger exists
+-- and fires in ordinary sessions. A trigger without a WHEN condition is from an older schema version and uses another
+-- channel. Returns no row if `events` does not exist.
 -- Index: catalogs only. Locks: none.
 SELECT c.oid::bigint AS events,
        EXISTS (SELECT FROM pg_trigger AS t

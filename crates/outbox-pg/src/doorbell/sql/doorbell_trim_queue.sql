@@ -1,5 +1,5 @@
--- Called by: Doorbell, once for each listening session, before it listens. Old notifications that nobody needs are let go of:
--- the server does that only when asked like this, or when there are many. Who begins to listen looks at those that are left,
--- and fails once vacuum has removed what tells whether their transactions committed.
+-- Called by: Listener::open, before LISTEN. As a side effect, this function removes delivered notifications from the
+-- server's queue, which otherwise happens only after many have accumulated. A new listener scans the remaining entries,
+-- and fails if vacuum has removed the commit status of their transactions.
 -- Index: none. Locks: none.
 SELECT pg_notification_queue_usage()

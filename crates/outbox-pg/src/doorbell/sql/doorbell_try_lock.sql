@@ -1,8 +1,8 @@
--- Called by: Doorbell, when its routes have found nothing. $1 number of the table events. Never waits. Whether the key is ours
--- now, and if not, whether a relay holds it: producers do in shared mode. The holders are looked for after the try, since the
--- look depends on what came of it.
--- Index: none (the lock table in memory).
--- Locks: the advisory key of the session, exclusively, if it can be had.
+-- Called by: Listener::try_lock, when all routes are idle. $1 the OID of `events`. Never waits.
+-- Returns whether the doorbell lock was acquired and, if not, whether another relay holds it in exclusive mode. The
+-- subquery on pg_locks depends on the result of the attempt, so it runs afterwards.
+-- Index: none; reads the lock table.
+-- Locks: the doorbell lock, exclusive and session-level, if it is free.
 SELECT tried.got,
        EXISTS (SELECT FROM pg_locks
                 WHERE NOT tried.got

@@ -1,4 +1,5 @@
--- Called by: Doorbell, when it was rung or has found work. $1 number of the table events, $2 channel, $3 what it says. First
--- the unlock, which takes effect at once, then the notification of the relays that slept under this key, sent with the
--- commit: the other way round one of them could look, see the key still held, and sleep on.
+-- Called by: Listener::unlock, when the holder wakes. $1 the OID of `events`, $2 channel, $3 payload.
+-- The unlock takes effect immediately and the notification is sent at commit. Step 7 of the doorbell argument in
+-- doorbell/mod.rs requires this order.
+-- Index: none. Locks: releases the doorbell lock.
 SELECT pg_advisory_unlock(1869968482, $1::bigint::oid::integer), pg_notify($2, $3)

@@ -1,23 +1,23 @@
-//! Every interleaving of producers and relays around the doorbell, with the fallback off, or going off once at any moment:
-//! nobody sleeps over an event.
+//! Exhaustive model test of the [doorbell argument](crate::doorbell). No interleaving of producers and relays may leave
+//! an event unread, whether the fallback poll is disabled or fires once at any point.
 //!
-//! The relays here are [`Bell`] itself; what PostgreSQL does is modelled: the key's lock, commits that become visible,
-//! notifications that are delivered to those who listen. Broken variants show that the search sees what it looks for.
+//! The relays run the real [`State`] machine, while the lock, commit visibility and notification delivery are modelled.
+//! Deliberately broken variants show that the search detects each kind of defect.
 
 use std::collections::HashSet;
 
 use super::{Holder, Input, LockResult, State};
 
-/// What a producer does next.
+/// The next step of a producer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Producer {
-    /// Inserts, and with it tries the key in shared mode.
+    /// Inserts an event, which tries the doorbell lock in shared mode.
     Insert,
-    /// Commits: its event becomes visible; `ring` when it saw the key held.
+    /// Makes the event visible. `notifies` is set if a relay held the lock during the insert.
     Commit {
         notifies: bool,
     },
-    /// Gives its share of the key back, if it had one, and notifies, if it must: both are after visibility.
+    /// Releases the shared lock or sends the notification. Both happen after the event is visible.
     End {
         notifies: bool,
     },
@@ -27,15 +27,15 @@ enum Producer {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Relay {
     state: State,
-    /// A commit's notification waits in its session.
+    /// A commit notification is queued in the relay's session.
     commit_pending: bool,
-    /// One that tells of a key given back does.
+    /// A release notification is queued in the relay's session.
     release_pending: bool,
-    /// The read that is under way began with these visible.
+    /// The events that were visible when the current read started.
     snapshot: Option<u8>,
-    /// Of giving back: the unlock is done and the notification is not yet.
+    /// The first of the two steps of `State::Unlocking` is done.
     unlocked: bool,
-    /// It could not have the key and waits for something to change, as the pause of the real one does.
+    /// Producers held the lock, so the relay waits for a change. This models the backoff between lock attempts.
     paused: bool,
 }
 
@@ -43,11 +43,11 @@ struct Relay {
 struct World {
     producers: Vec<Producer>,
     relays: Vec<Relay>,
-    /// A bit for each visible event, and for each that was read. Relays own buckets, so each event has one reader.
+    /// Bit masks of the visible events and of those already read. Each event belongs to exactly one relay.
     visible: u8,
     read: u8,
     lock_owner: Option<usize>,
-    /// So often the fallback may still go off in a relay that sleeps. What it finds is luck: the next event must ring.
+    /// The number of fallback polls left. A poll may find an event by chance, but later events must still notify.
     fallbacks: u8,
 }
 
@@ -55,21 +55,21 @@ struct World {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Defect {
     None,
-    /// Sleeps on the key without another read.
+    /// The relay sleeps after acquiring the lock, without reading once more.
     NoVerifying,
-    /// Sleeps under another's key without another read.
+    /// The relay sleeps under another relay's lock, without reading once more.
     NoVerifyingUnderOtherHolder,
-    /// Notifies those it covers before it gives the key back.
+    /// The holder notifies the other relays before it releases the lock.
     NotifiesBeforeUnlock,
-    /// Gives the key back without a word.
+    /// The holder releases the lock without notifying.
     NoReleaseNotification,
-    /// Producers give the key back before their event is visible.
+    /// Producers release the shared lock before their event is visible.
     SharedLockReleasedEarly,
-    /// Forgets notifications after it has got the key.
+    /// The holder discards notifications after acquiring the lock.
     DiscardsAfterLocking,
 }
 
-/// What a relay makes of it, which may take commits for rare at any time.
+/// Maps an input for the given commit rate. The search tries both rates, because the estimate can change at any time.
 fn for_rate(input: Input, is_low_rate: bool) -> Input {
     if is_low_rate { input.at_low_rate() } else { input }
 }
@@ -94,7 +94,7 @@ impl World {
         }
     }
 
-    /// Producers that hold the key in shared mode.
+    /// Whether any producer holds the lock in shared mode.
     fn has_shared_holders(&self, defect: Defect) -> bool {
         let shares = |producer: &Producer| {
             matches!(producer, Producer::Commit { notifies: false } | Producer::End { notifies: false })
@@ -108,21 +108,21 @@ impl World {
         }
     }
 
-    /// A relay has given the key back, and says so.
+    /// Delivers a release notification to every relay.
     fn notify_release(&mut self) {
         for relay in &mut self.relays {
             relay.release_pending = true;
         }
     }
 
-    /// Something that a paused relay waits for may have changed.
+    /// Lets paused relays retry, because the state of the lock or the table may have changed.
     fn unpause_relays(&mut self) {
         for relay in &mut self.relays {
             relay.paused = false;
         }
     }
 
-    /// Every world that one step of one party leads to.
+    /// Returns every world that is reachable by one step of one producer or relay.
     fn steps(&self, defect: Defect) -> Vec<Self> {
         let mut next = Vec::new();
         for index in 0..self.producers.len() {
@@ -166,7 +166,7 @@ impl World {
         let relay = self.relays[index];
         let own = (0..self.producers.len()).filter(|event| event % self.relays.len() == index);
         let own = own.fold(0_u8, |bits, event| bits | 1 << event);
-        // A read: its snapshot first, then what it finds among the events of its own buckets.
+        // A read takes two steps. This is the second, which returns the relay's own events from the snapshot.
         if let Some(snapshot) = relay.snapshot {
             for is_low_rate in [false, true] {
                 step(&|world| {
@@ -185,7 +185,7 @@ impl World {
         if let State::Verifying(holder) | State::Asleep(holder) = relay.state
             && self.fallbacks > 0
         {
-            // Whoever is covered may have doubts about it instead.
+            // Under another relay's lock, the fallback poll may retry the lock instead of reading.
             let unconfirmed = (holder == Holder::OtherRelay).then_some(Input::HolderUnconfirmed);
             for input in [Some(Input::Recheck), unconfirmed].into_iter().flatten() {
                 step(&|world| {
@@ -285,13 +285,13 @@ impl World {
         }
     }
 
-    /// Everything that can happen has happened, and an event lies there unread.
+    /// Whether a visible event is unread. In a final state, this is a lost wakeup.
     fn has_unread_event(&self) -> bool {
         self.visible & !self.read != 0
     }
 }
 
-/// The number of worlds that were seen, or the one in which everybody sleeps over an event.
+/// Returns the number of visited worlds, or a final world with a lost wakeup.
 fn search(producers: usize, relays: usize, fallbacks: u8, defect: Defect) -> Result<usize, Box<World>> {
     let start = World::new(producers, relays, fallbacks);
     let (mut visited, mut open) = (HashSet::from([start.clone()]), vec![start]);
@@ -310,9 +310,9 @@ fn search(producers: usize, relays: usize, fallbacks: u8, defect: Defect) -> Res
 }
 
 #[test]
-fn nobody_sleeps_over_an_event_in_any_interleaving() {
+fn no_interleaving_loses_a_wakeup() {
     let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
-    // Two producers and two relays expose every `Defect`; see `the_search_finds_what_is_broken`.
+    // Two producers and two relays expose every `Defect`; see `search_detects_each_defect`.
     let larger: &[(usize, usize)] = if is_full { &[(3, 2), (2, 3)] } else { &[] };
     for &(producers, relays) in [(1, 1), (2, 1), (3, 1), (2, 2)].iter().chain(larger) {
         for fallbacks in 0..=1 {
@@ -323,7 +323,7 @@ fn nobody_sleeps_over_an_event_in_any_interleaving() {
 }
 
 #[test]
-fn the_search_finds_what_is_broken() {
+fn search_detects_each_defect() {
     let broken = [
         (Defect::NoVerifying, 1),
         (Defect::NoReleaseNotification, 2),
@@ -333,6 +333,6 @@ fn the_search_finds_what_is_broken() {
         (Defect::DiscardsAfterLocking, 1),
     ];
     for (defect, relays) in broken {
-        assert!(search(2, relays, 0, defect).is_err(), "{defect:?} with {relays} relays was not seen");
+        assert!(search(2, relays, 0, defect).is_err(), "{defect:?} with {relays} relays was not detected");
     }
 }

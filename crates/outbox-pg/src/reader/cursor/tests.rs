@@ -1,5 +1,5 @@
-//! Random schedules of producers and one relay, run through the lane's own memory: nothing lost, nothing twice, the
-//! order of each aggregate kept. The broken variants show that the model sees what each part of the design is for.
+//! Randomized model test of [`Cursor`] with concurrent producers. It checks that no event is lost or duplicated and
+//! that each aggregate stays in order. Deliberately broken variants show that the model detects each kind of defect.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -11,40 +11,40 @@ mod exhaustive;
 mod rebalance;
 mod server;
 
-/// How the relay of a schedule works.
+/// The behaviour of the modelled relay: correct, or with one defect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Variant {
-    /// As [`PgLane`](crate::reader::lane::PgLane) does.
+    /// Behaves like [`PgLane`](crate::reader::lane::PgLane).
     Correct,
     /// Reads above the cursor only.
     NoLookBack,
-    /// Looks at the lock's holders before the sequence.
+    /// Samples the lock holders before the sequence.
     HoldersFirst,
-    /// Takes those for holders that the server's snapshot calls in progress, not those that hold the lock.
+    /// Uses a snapshot's running transactions instead of the lock holders.
     HoldersFromSnapshot,
-    /// Keeps long writers aside and never comes back for them.
+    /// Does not look back when a long writer ends.
     IgnoresLongWriters,
-    /// Takes its snapshot before it makes the note.
+    /// Takes the snapshot before the sample.
     SnapshotFirst,
-    /// Keeps the cursor where it was when a page was full.
+    /// Does not move the cursor back after a full page.
     KeepsCursorOnFullPage,
-    /// Forgets events when they are settled, not with the next request.
+    /// Forgets IDs as soon as they are settled, instead of at the start of the next read.
     ForgetsOnSettle,
-    /// Takes the end of a filtered read's reach for the end of the table.
+    /// Treats the end of a filtered read's range as the end of the table.
     RangeLimitAsEndOfTable,
-    /// Leaves the cursor where it was when a look-back was made in parts.
+    /// Does not move the cursor back when the range ends within the look-back.
     KeepsCursorOnPartialLookBack,
-    /// Spares a read when no id was handed out since one that found nothing, though writers are open.
+    /// Skips a read whenever the sequence is unchanged since an empty read, even if writers are still open.
     SkipsWithOpenWriters,
-    /// Gains buckets and goes on reading from where it is.
+    /// Does not rewind the cursor after gaining buckets.
     GainsWithoutRewind,
-    /// Gives a bucket back while its events are at the broker.
+    /// Releases a bucket while its events are in flight.
     ReleasesUndrained,
-    /// Takes in rows that were read in an earlier ownership of their bucket.
+    /// Accepts rows that were read under an earlier fencing token.
     AcceptsStaleRows,
-    /// Keeps to the memory of what it had of a bucket that it gave back.
+    /// Does not forget the IDs of a released bucket.
     KeepsReleasedIds,
-    /// Goes on with reads of spilled keys that it began before it gained buckets.
+    /// Continues reloading spilled keys after gaining buckets.
     KeepsSpillsOnGain,
 }
 
@@ -56,7 +56,7 @@ struct Violations {
     found_by_sweep: usize,
 }
 
-/// What the relay is in the middle of.
+/// The progress of the current read.
 #[derive(Debug)]
 enum Phase {
     Idle,
@@ -76,31 +76,31 @@ struct Schedule {
     cursor: Cursor,
     phase: Phase,
     limit: usize,
-    /// Of a filtered read; `None` without a filter.
+    /// The scan range of a filtered read, or `None` without a filter.
     range: Option<i64>,
-    /// Every so many-th aggregate is ours, the others are another route's.
+    /// The number of routes. An aggregate belongs to the route under test if it is a multiple of this number.
     routes: u64,
-    /// No other relay shares the route: going back to zero would hide what goes wrong without it.
+    /// Disables rebalancing, whose rewinds could hide lost events.
     single_relay: bool,
-    /// Of our aggregates those that another relay owns for the time being; each is a bucket of its own.
+    /// The route's aggregates that the other relay currently owns. Each aggregate is its own bucket.
     released: BTreeSet<u64>,
-    /// Being given back, until none of their events is at the broker.
+    /// Aggregates that will be released once none of their events is in flight.
     draining: BTreeSet<u64>,
-    /// How often each was given back: the token.
+    /// The fencing token of each aggregate, incremented whenever this relay regains it.
     tokens: BTreeMap<u64, u64>,
-    /// What the lane keeps to, and the tokens when it last turned.
+    /// The buckets that the lane reads, which are updated only between reads.
     lane_buckets: BTreeSet<u64>,
     gained: bool,
-    /// Tokens when the read under way began.
+    /// The fencing tokens at the start of the current read.
     read_tokens: BTreeMap<u64, u64>,
-    /// Read by the other relay and not settled yet.
+    /// IDs that the other relay has delivered but not yet settled.
     other_unsettled: Vec<i64>,
     now: Instant,
     early_holders: Option<Vec<LockHolder>>,
     early_snapshot: Option<(Snapshot, BTreeMap<i64, u64>)>,
     forget: Vec<i64>,
     dropped: Vec<i64>,
-    /// Aggregates of which events were dropped, with the first and the last.
+    /// The first and last dropped ID of each spilled aggregate.
     spilled: BTreeMap<u64, (i64, i64)>,
     reread_from: Option<i64>,
     delivered: Vec<(i64, u64)>,
@@ -114,7 +114,7 @@ impl Schedule {
     fn new(seed: u64, variant: Variant, start: Instant) -> Self {
         let mut random = Random(seed);
         let producers = (0..random.pick(&[2, 3, 4])).map(|_| None).collect();
-        // Some cross the end of an epoch of transaction ids.
+        // Some schedules cross a transaction ID wraparound.
         let first_xid = random.pick(&[800, (1 << 32) - 6, (3 << 32) - 3]);
         let range = random.pick(&[None, Some(1), Some(2), Some(5), Some(50)]);
         let routes = if range.is_some() { random.pick(&[1, 2, 2, 3]) } else { 1 };
@@ -169,7 +169,7 @@ impl Schedule {
         while self.producers.iter().any(Option::is_some) {
             self.produce();
         }
-        // What is not read once nothing new has come for so long never will be.
+        // Drain the outbox. An event that is still unread after many idle steps counts as lost.
         self.spills = false;
         let draining = self.draining.clone();
         let stays = |id: &i64| self.server.table.get(id).is_none_or(|aggregate| !draining.contains(aggregate));
@@ -184,7 +184,7 @@ impl Schedule {
             }
         }
         let mut quiet = 0;
-        // A read is four steps, and one with the least reach passes one id.
+        // A read takes four steps, and with the smallest range it advances by one ID.
         let enough = if self.range.is_some() { 40 + 8 * self.server.sequence } else { 40 };
         while quiet < enough || !self.spilled.is_empty() {
             let before = (self.returned, self.delivered.len(), self.other_unsettled.len());
@@ -208,7 +208,7 @@ impl Schedule {
             self.violations.reordered += usize::from(*last > *id);
             *last = (*last).max(*id);
         }
-        assert!(ids.iter().all(|id| self.server.committed.contains_key(id)), "invented");
+        assert!(ids.iter().all(|id| self.server.committed.contains_key(id)), "an uncommitted event was delivered");
         self.violations
     }
 
@@ -224,13 +224,13 @@ impl Schedule {
         }
     }
 
-    /// The broker has confirmed some, and their DELETE commits.
+    /// Settles a random subset of the delivered events.
     fn settle(&mut self) {
         let unsettled = std::mem::take(&mut self.unsettled);
         let (settled, unsettled) = unsettled.into_iter().partition(|_| self.random.below(5) < 2);
         self.unsettled = unsettled;
         self.settled(settled);
-        // The other route is as quick or as slow.
+        // The other routes settle their events at the same rate.
         let other_route: Vec<i64> = self
             .server
             .table
@@ -257,7 +257,7 @@ impl Schedule {
         }
     }
 
-    /// One step of the relay: producers and settles go on between any two of them.
+    /// Runs one step of a read. Producers and deletions can run between any two steps.
     fn relay(&mut self) {
         if matches!(self.phase, Phase::Idle) {
             self.update_lane_buckets();
@@ -266,13 +266,13 @@ impl Schedule {
             self.early_holders = (self.variant == Variant::HoldersFirst).then(|| self.server.lock_holders());
             self.early_snapshot = (self.variant == Variant::SnapshotFirst).then(|| self.server.view());
         } else if self.random.one_in(25) {
-            self.phase = Phase::Idle; // the read is dropped
+            self.phase = Phase::Idle; // The read is cancelled.
             return;
         }
         self.phase = match std::mem::replace(&mut self.phase, Phase::Idle) {
             Phase::Idle => match self.reread_from.filter(|_| self.random.one_in(2)) {
                 Some(after) => Phase::Keys { table: self.server.table.clone(), after },
-                // A look at the sequence tells that there is nothing to read.
+                // The sequence value alone shows that the read would find nothing.
                 None if self.skips_read() => Phase::Idle,
                 None => Phase::SequenceRead(self.server.sequence),
             },
@@ -323,7 +323,7 @@ impl Schedule {
     }
 
     fn forward(&mut self, snapshot: &Snapshot, table: &BTreeMap<i64, u64>) {
-        // Who does not own all looks at rows that are not its own, like a route with a filter.
+        // A relay that owns only some buckets uses filtered reads.
         let owns_all =
             (0..self.aggregates).filter(|aggregate| self.matches_route(*aggregate)).count() == self.lane_buckets.len();
         let range = self.range.or((!owns_all).then_some(5));
@@ -396,7 +396,7 @@ impl Schedule {
     }
 }
 
-/// How many of these schedules lose, repeat, disorder, and leave something to the sweep.
+/// Returns the number of schedules with each kind of violation, and the first failing seed.
 fn count(variant: Variant, schedules: u64) -> (Violations, Option<u64>) {
     let (start, mut total, mut first) = (Instant::now(), Violations::default(), None);
     for seed in 0..schedules {
@@ -409,18 +409,18 @@ fn count(variant: Variant, schedules: u64) -> (Violations, Option<u64>) {
             first = first.or(Some(seed));
         }
     }
-    println!("{variant:?}: {schedules} schedules, with {total:?}, the first of them {first:?}");
+    println!("{variant:?}: {schedules} schedules, {total:?}, first failing seed {first:?}");
     (total, first)
 }
 
 #[test]
-fn no_schedule_loses_repeats_or_disorders() {
+fn random_schedules_deliver_each_event_once_and_in_order() {
     let schedules = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 60_000 } else { 5_000 };
     assert_eq!(count(Variant::Correct, schedules), (Violations::default(), None));
 }
 
 #[test]
-fn without_each_part_of_the_design_schedules_go_wrong() {
+fn random_schedules_detect_each_broken_variant() {
     let start = Instant::now();
     let runs = |variant: Variant| (0..2_000).map(move |seed| Schedule::new(seed, variant, start).run());
     assert!(runs(Variant::NoLookBack).any(|violations| violations.lost > 0));

@@ -1,9 +1,9 @@
-//! Single steps of a lane's memory: what is full, what holds `low` back, what another route's backlog costs.
+//! Example-based tests of the cursor: the exclusion limit, skipped reads and filtered scans.
 
 use super::*;
 
 #[test]
-fn a_full_memory_reads_late_events_only_until_low_has_moved() {
+fn exclusion_limit_restricts_reads_to_look_back_until_watermark_advances() {
     let mut cursor = Cursor::default();
     let snapshot = Snapshot::parse("10:10:").unwrap();
     let holder = || vec![LockHolder { vxid: "3/1".into(), xid: None }];
@@ -24,13 +24,13 @@ fn a_full_memory_reads_late_events_only_until_low_has_moved() {
     assert_eq!((free.after, free.through, free.excluded.len()), (cursor.position(), i64::MAX, 0));
 }
 
-/// A lock that is held without a transaction id, for as long as one likes.
+/// A lock holder without a transaction ID, which holds back the watermark indefinitely.
 fn holder_without_xid() -> Vec<LockHolder> {
     vec![LockHolder { vxid: "3/1".into(), xid: None }]
 }
 
 #[test]
-fn another_routes_backlog_is_passed_once() {
+fn backlog_of_other_route_is_scanned_once() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let mut reads = Vec::new();
     for _ in 0..5 {
@@ -45,28 +45,28 @@ fn another_routes_backlog_is_passed_once() {
 }
 
 #[test]
-fn a_read_is_spared_only_when_it_could_find_nothing() {
+fn read_is_skipped_only_when_no_new_event_can_exist() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let read = |cursor: &mut Cursor, sequence, holders, ids: &[i64], end| {
         cursor.add_sample(sequence, holders, Instant::now());
         cursor.advance(&snapshot, ids, end);
     };
-    assert!(!cursor.can_skip_read(0), "nothing was read yet");
+    assert!(!cursor.can_skip_read(0), "no read has run yet");
     read(&mut cursor, 3, Vec::new(), &[1, 2], ReadEnd::PageLimit);
-    assert!(!cursor.can_skip_read(3), "there may be more");
+    assert!(!cursor.can_skip_read(3), "the last page was full");
     read(&mut cursor, 3, Vec::new(), &[3], ReadEnd::NoMoreRows);
-    assert!(!cursor.is_idle(), "it is busy");
+    assert!(!cursor.is_idle(), "the last read found an event");
     read(&mut cursor, 3, Vec::new(), &[], ReadEnd::NoMoreRows);
     assert!(cursor.is_idle() && cursor.can_skip_read(3) && !cursor.can_skip_read(4));
     read(&mut cursor, 5, holder_without_xid(), &[5], ReadEnd::NoMoreRows);
     read(&mut cursor, 5, holder_without_xid(), &[], ReadEnd::NoMoreRows);
-    assert!(!cursor.is_idle() && !cursor.can_skip_read(5), "the fourth may be committed yet");
+    assert!(!cursor.is_idle() && !cursor.can_skip_read(5), "ID 4 can still commit");
     read(&mut cursor, 5, Vec::new(), &[], ReadEnd::NoMoreRows);
     for _ in 0..MAX_SKIPPED_READS {
         assert!(cursor.can_skip_read(5));
         cursor.record_skipped_read();
     }
-    assert!(!cursor.can_skip_read(5), "somebody may have chosen an id above the sequence");
+    assert!(!cursor.can_skip_read(5), "an event may have a manually assigned ID");
     read(&mut cursor, 5, Vec::new(), &[], ReadEnd::NoMoreRows);
     assert!(cursor.can_skip_read(5));
     cursor.rewind();
@@ -74,13 +74,13 @@ fn a_read_is_spared_only_when_it_could_find_nothing() {
 }
 
 #[test]
-fn a_filtered_lane_gets_on_while_low_is_held_back() {
+fn filtered_lane_advances_while_watermark_is_held_back() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     for read in 1..=10 {
         cursor.add_sample(1_000_000, holder_without_xid(), Instant::now());
         let bounds = cursor.forward_bounds(&snapshot, Some(100_000));
         let through = if read == 10 { i64::MAX } else { read * 100_000 };
-        assert_eq!((bounds.after, bounds.through), (0, through), "the look-back, and as much again");
+        assert_eq!((bounds.after, bounds.through), (0, through), "the look-back plus one range");
         let end = cursor.classify_end(&bounds);
         assert_eq!(end == ReadEnd::EndOfTable, read == 10);
         cursor.advance(&snapshot, &[], end);
@@ -88,7 +88,7 @@ fn a_filtered_lane_gets_on_while_low_is_held_back() {
 }
 
 #[test]
-fn a_full_memory_of_a_filtered_lane_passes_nothing() {
+fn filtered_lane_at_exclusion_limit_skips_no_ids() {
     let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
     let ids: Vec<i64> = (1..=i64::try_from(MAX_EXCLUDED).unwrap() + 1).collect();
     cursor.add_sample(0, holder_without_xid(), Instant::now());
@@ -98,7 +98,8 @@ fn a_full_memory_of_a_filtered_lane_passes_nothing() {
     let bounds = cursor.forward_bounds(&snapshot, Some(100_000));
     assert_eq!((bounds.through, cursor.classify_end(&bounds)), (position, ReadEnd::NoMoreRows));
     cursor.advance(&snapshot, &[], ReadEnd::NoMoreRows);
-    // Once `low` has moved beyond the cursor, what lies between is read.
+    // After the watermark passes the cursor, reads must still start at the cursor, because the IDs between the two have
+    // not been scanned.
     for _ in 0..3 {
         cursor.add_sample(500_000, Vec::new(), Instant::now());
         let bounds = cursor.forward_bounds(&snapshot, Some(100_000));

@@ -1,11 +1,11 @@
--- Called by: Lane::read and Lane::sweep. One snapshot for all statements until COMMIT, told by the last of them.
--- The settings keep a plan from being right only for an empty or unanalysed table: with a million rows pending a
--- bitmap scan and sort costs half a second a batch where the index scan costs a fraction of a millisecond. They are
--- local to the transaction, so a pooler hands on a clean session. The time-outs let the server end what a relay that
--- vanished has left: a snapshot that holds vacuum back.
--- A pooler may have led the connection to a replica since: what that shows is old.
--- Locks: AccessShareLock, before the snapshot. A table that an ALTER writes anew is empty in a snapshot from before its
--- commit, and a read that had waited for it would pass all events.
+-- Called by: Lane::read and Lane::sweep. Opens a transaction with a single snapshot, which the last statement returns.
+-- Locks: AccessShareLock, acquired before the snapshot is taken. After ALTER TABLE rewrites a table, it appears empty
+-- to older snapshots, so a read that took its snapshot and then waited for the lock would skip every event.
+--
+-- The planner settings prevent plans that suit only an empty or unanalysed table. With 1,000,000 pending rows, a bitmap
+-- scan and sort takes 0.5 s per batch and the index scan under 1 ms. The settings are local to the transaction, so they
+-- do not leak into pooled sessions. The timeouts end the transaction of a vanished relay, whose snapshot would hold
+-- back vacuum. pg_is_in_recovery() detects a pooler that has moved the connection to a replica with stale data.
 BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;

@@ -1,11 +1,11 @@
--- Called by: Lane::read, forward. $1 start (exclusive), $2 known ids above it, $3 most rows, $4 most bytes of one row,
--- $5 end (inclusive).
--- Index: events_pkey and retries_pkey from $1 on, merged. Locks: AccessShareLock.
+-- Called by: Lane::read, for an unfiltered forward read.
+-- $1 lower bound (exclusive), $2 excluded IDs, $3 row limit, $4 byte limit per row, $5 upper bound (inclusive).
+-- Index: events_pkey and retries_pkey from $1, in a merge join. Locks: AccessShareLock.
 --
--- What bounds the bytes of the page is a limit for each row, which costs a third of a running sum. `page`: 1 for a row
--- that fits. 0 for one that does not, or is compressed, so that its size would have to be found out: it comes without
--- its body, and the page is read by read_forward_sized.sql instead. `IS NOT TRUE` instead of NOT lets PostgreSQL 14 hash the
--- array too.
+-- A limit per row bounds the size of the page at a third of the cost of a running sum. `page` is 1 for a row that fits.
+-- It is 0 for a row that is too large, or that is compressed and so has an unknown size. Such a row is returned without
+-- its payload and headers, and the lane repeats the read with read_forward_sized.sql.
+-- `IS NOT TRUE` instead of NOT lets PostgreSQL 14 hash the array too.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,
        CASE WHEN e.fits THEN e.payload_bytes END AS payload_bytes, e.content_type,

@@ -1,12 +1,11 @@
--- Called by: Lane::read, forward, of a route with a filter or of some buckets, or where something is unwanted. $1 start
--- (exclusive), $2 known ids above it, $3 most rows, $4 most bytes of one row, $5 end (inclusive), $6 to $12 the filter: LIKE
--- patterns over aggregate types and event types, then what earlier routes take: aggregate types, event types, pairs of both;
--- and the buckets, a bit for each. $13 and $14: above which id events of which ordering keys are unwanted.
--- Index: events_pkey and retries_pkey from $1 to $5, merged. Locks: AccessShareLock.
+-- Called by: Lane::read, for a forward read that filters by route, bucket or unwanted keys.
+-- $1 to $5 as in read_forward.sql. $6 and $7 the route's LIKE patterns for aggregate type and event type. $8 to $11 the
+-- patterns of earlier routes: aggregate types, event types, and pairs of both as two arrays. $12 the bucket mask. $13
+-- the ID above which unwanted events are skipped, $14 their ordering keys.
+-- Index: events_pkey and retries_pkey from $1 to $5, in a merge join. Locks: AccessShareLock.
 --
--- As read_forward.sql, with the filter. The ids that it looks at are bounded by $5: rows of other routes,
--- of other relays' buckets and of unwanted keys are no limit.
--- The pairs are compared in a sub-select that can't become a join, which would let the planner leave the index.
+-- Rows that the filter rejects do not count towards LIMIT, so only $5 bounds the scan. The pairs are compared in a
+-- scalar subquery, which cannot become a join; a join would let the planner abandon the index.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,
        CASE WHEN e.fits THEN e.payload_bytes END AS payload_bytes, e.content_type,

@@ -1,12 +1,14 @@
--- Called by: Lane::read, forward, where rows are too large for read_forward.sql. $1 start (exclusive), $2 known ids
--- above it, $3 most rows, $4 most bytes of all rows, $5 end (inclusive).
--- Index: events_pkey and retries_pkey from $1 on, merged. Locks: AccessShareLock.
--- `Plans::new` changes one place of it by their text, for reads of a few events by a plan that is kept.
+-- Called by: Lane::read, for an unfiltered forward read when rows are too large for read_forward.sql.
+-- $1 lower bound (exclusive), $2 excluded IDs, $3 row limit, $4 byte limit for the page, $5 upper bound (inclusive).
+-- Index: events_pkey and retries_pkey from $1, in a merge join. Locks: AccessShareLock.
+-- `Plans::new` derives the speculative read from this statement by replacing the text `e.created_at`.
 --
--- `IS NOT TRUE` instead of NOT lets PostgreSQL 14 hash the array too. A stored value that is not compressed tells its
--- length without being fetched; a compressed one must be unpacked to know it. `page`: 1 for a row that fits; 2 for one
--- that fits and reaches the limit of bytes, so that rows after it, if any, were left out; 0 for one that would exceed
--- the limit: it comes without its body, to be read with the next page or, if it is the first, by read_large.sql.
+-- `IS NOT TRUE` instead of NOT lets PostgreSQL 14 hash the array too. The size of an uncompressed value is known
+-- without fetching it, whereas a compressed value must be decompressed.
+--
+-- `page` is 1 for a row that fits, and 2 for a row that fits and reaches the byte limit, so that later rows are
+-- omitted. It is 0 for a row that would exceed the limit. That row is returned without its payload and headers, and is
+-- read with the next page or, if it is the first row, by read_large.sql.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,
        CASE WHEN e.fits THEN e.payload_bytes END AS payload_bytes, e.content_type,

@@ -1,6 +1,6 @@
--- Called by: Lane::read, forward, in place of read_forward_matching.sql where rows are too large for it. $1 start (exclusive),
--- $2 known ids above it, $3 most rows, $4 most bytes of all rows, $5 end (inclusive), $6 to $14 the filter as there.
--- Index: events_pkey and retries_pkey from $1 to $5, merged. Locks: AccessShareLock. `page` as in read_forward_sized.sql.
+-- Called by: Lane::read, for a filtered forward read when rows are too large for read_forward_matching.sql.
+-- $1 to $5 and `page` as in read_forward_sized.sql. $6 to $14 as in read_forward_matching.sql.
+-- Index: events_pkey and retries_pkey from $1 to $5, in a merge join. Locks: AccessShareLock.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,
        CASE WHEN e.fits THEN e.payload_bytes END AS payload_bytes, e.content_type,

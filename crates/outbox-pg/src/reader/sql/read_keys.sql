@@ -1,5 +1,6 @@
--- Called by: Lane::read, of keys. $1 after, $2 known ids, $3 most rows, $4 most bytes, $5 through, $6 keys, $7 span.
--- Index: events_pkey from $1 to $5, at most $7 rows of it, retries_pkey for each row that matches.
+-- Called by: Lane::read, to reload the events of given ordering keys. $1 lower bound (exclusive), $2 excluded IDs, $3
+-- row limit, $4 byte limit, $5 upper bound (inclusive), $6 ordering keys, $7 maximum number of rows to scan.
+-- Index: events_pkey from $1 to $5 for at most $7 rows, and retries_pkey for each matching row.
 -- Locks: AccessShareLock. `page` as in read_forward_sized.sql.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,

@@ -1,6 +1,6 @@
--- Called by: Lane::read, of keys, of a route with a filter or of some buckets. $1 after, $2 known ids, $3 most rows, $4 most
--- bytes, $5 through, $6 keys, $7 span, $8 to $14 the filter as in read_forward_matching.sql.
--- Index: events_pkey from $1 to $5, at most $7 rows of it, of any route, retries_pkey for each row that matches.
+-- Called by: Lane::read, to reload the events of given ordering keys in a lane that filters by route or bucket.
+-- $1 to $7 as in read_keys.sql. $8 to $14 the filter, like $6 to $12 of read_forward_matching.sql.
+-- Index: events_pkey from $1 to $5 for at most $7 rows of any route, and retries_pkey for each matching row.
 -- Locks: AccessShareLock. `page` as in read_forward_sized.sql.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type,
        CASE WHEN e.fits THEN e.payload END AS payload,

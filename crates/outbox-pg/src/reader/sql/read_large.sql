@@ -1,5 +1,5 @@
--- Called by: Lane::read, in the snapshot of a page whose first row exceeds the page's byte limit. $1 id, $2 largest payload,
--- $3 largest headers. A row over either limit is returned without its body.
+-- Called by: Lane::read, in the snapshot of a page whose first row exceeds the page's byte limit.
+-- $1 row ID, $2 payload limit, $3 headers limit. A row over either limit is returned without its payload and headers.
 -- Index: events_pkey, retries_pkey. Locks: AccessShareLock.
 --
 -- Sizes are uncompressed. OFFSET 0 keeps the planner from computing them once per use.

@@ -1,5 +1,5 @@
--- Called by: Lane::read, forward, in the snapshot of read_forward_matching.sql, where it may have passed over what is unwanted.
--- $1 start (exclusive), $2 end (inclusive), $3 the unwanted keys. Of each the last event.
+-- Called by: Lane::read, in the snapshot of a filtered forward read. Returns the highest ID of each unwanted key in the
+-- scanned range. $1 lower bound (exclusive), $2 upper bound (inclusive), $3 the unwanted keys.
 -- Index: events_pkey from $1 to $2. Locks: AccessShareLock.
 SELECT key, max(id)
   FROM (SELECT id, hashtextextended(aggregate_id, hashtextextended(aggregate_type, 0)) AS key

@@ -1,19 +1,20 @@
--- Called by: Lane::read, in one message with read_begin.sql, before the snapshot of each forward read. A transaction of
--- its own, since its list must be older than the snapshot.
--- Index: none; reads the sequence, the lock table and nothing of `events`.
--- Locks: RowExclusiveLock on the sequence, as everyone takes it who asks for an id.
+-- Called by: Lane::read, before each forward read. Samples the sequence and then the lock holders; see the watermark
+-- argument in reader/mod.rs. It shares a message with read_begin.sql but has its own transaction, so that the lock
+-- holders are listed before the read's snapshot is taken.
+-- Index: none; reads the sequence and the lock table, but not `events`.
+-- Locks: RowExclusiveLock on the sequence, as for nextval().
 --
--- `last_value` alone is no answer. Once in 32 ids nextval() writes to the WAL where the sequence will be in 32 more, and
--- has that in the row until it is written; who reads the row as a table's, at the right moment, believes it. The function
--- waits for nextval(). It returns NULL as long as no id was ever handed out, and only then the row holds still.
+-- The sequence must be read before the lock table. OFFSET 0 keeps the subquery from being flattened, and the LATERAL
+-- subquery depends on its result. One pass over the lock table returns both the holders and their transaction IDs.
 --
--- Ids up to `value` belong to one of the holders or are visible to every later snapshot: an INSERT holds
--- RowExclusiveLock on `events` from before it takes its id until after its commit is visible. The list must be made
--- after the value was read, all of it: hence a sub-select that OFFSET 0 keeps whole and a LATERAL that depends on it. One
--- walk through the lock table gives holders and xids. $1 is the table `events`, a parameter so that a plan that is kept holds
--- no number of a table that was replaced since. A replica lists none of the primary's holders, so its note would prove
--- nothing; a pooler may lead a connection there that began at the primary. {processes} are the server's own, or none where
--- the session has answered before: it would not have outlived a crash, and to list them is a third of the work.
+-- The `last_value` column is unreliable. Once every 32 IDs, nextval() temporarily stores a value 32 IDs ahead in the
+-- row while it writes that value to the WAL, and a plain SELECT can see it. pg_sequence_last_value() waits for
+-- nextval() to finish. It returns NULL until the first ID is allocated, and only then is the column used.
+--
+-- $1 is the table `events`. It is a parameter so that a cached plan cannot keep the OID of a replaced table.
+-- `is_replica` detects a pooler that has moved the connection to a replica, which lists none of the primary's locks.
+-- {processes} is sample_processes.sql, or an empty array if this backend has responded before. A crash would have ended
+-- the backend, and listing the processes is a third of the statement's cost.
 SELECT s.value, pg_is_in_recovery() AS is_replica, pg_backend_pid() AS pid,
        extract(epoch FROM pg_postmaster_start_time())::text AS started,
        pg_relation_filenode(s.tableoid)::bigint AS sequence_file,

@@ -1,4 +1,5 @@
--- Called by: Lane::sweep. $1 after, $2 through, $3 most rows. Ids and keys only.
+-- Called by: Lane::sweep. Returns one page of IDs and ordering keys.
+-- $1 lower bound (exclusive), $2 upper bound (inclusive), $3 row limit.
 -- Index: events_pkey. Locks: AccessShareLock.
 SELECT id, hashtextextended(aggregate_id, hashtextextended(aggregate_type, 0)) AS key
   FROM {schema}.events

@@ -1,5 +1,6 @@
--- Called by: Lane::sweep, of a route with a filter or of some buckets. $1 after, $2 through, $3 most rows, $4 to $10 the
--- filter as in read_forward_matching.sql. Ids and keys only, with the rows that are not its own, so that a page ends somewhere.
+-- Called by: Lane::sweep, in a lane that filters by route or bucket. Rows that do not match are returned too, with
+-- `own` false, so that LIMIT bounds the scan.
+-- $1 to $3 as in sweep.sql. $4 to $10 the filter, like $6 to $12 of read_forward_matching.sql.
 -- Index: events_pkey. Locks: AccessShareLock.
 SELECT id, hashtextextended(aggregate_id, hashtextextended(aggregate_type, 0)) AS key,
        ($10::bigint >> bucket) & 1 = 1

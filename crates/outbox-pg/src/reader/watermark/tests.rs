@@ -1,4 +1,4 @@
-//! Snapshots as text, transaction ids over the end of an epoch, and how `low` moves.
+//! Tests of snapshot parsing, transaction ID wraparound and watermark advancement.
 
 use super::*;
 
@@ -7,7 +7,7 @@ fn holder(vxid: &str, xid: Option<u32>) -> LockHolder {
 }
 
 #[test]
-fn snapshots_are_read_or_refused() {
+fn parse_accepts_valid_snapshots_and_rejects_malformed_ones() {
     let snapshot = |xmin, xmax, in_progress: &[u64]| {
         Some(Snapshot { xmin, xmax, in_progress: in_progress.iter().copied().collect() })
     };
@@ -23,7 +23,7 @@ fn snapshots_are_read_or_refused() {
 }
 
 #[test]
-fn a_short_transaction_id_is_the_one_nearest_to_the_snapshot() {
+fn has_ended_handles_transaction_id_wraparound() {
     const EPOCH: u64 = 1 << 32;
     let check = |text: &str, xid: u64, ended: bool| {
         let short = u32::try_from(xid % EPOCH).unwrap();
@@ -35,17 +35,17 @@ fn a_short_transaction_id_is_the_one_nearest_to_the_snapshot() {
     check("10:20:10,15", 15, false);
     check("10:20:10,15", 20, false);
     check("10:20:10,15", 1_000_000, false);
-    // The snapshot is in a new epoch, the transaction began in the one before.
+    // The snapshot's `xmax` is in a new epoch, and its `xmin` is in the previous one.
     let old = EPOCH - 5;
     check(&format!("{old}:{}:{old}", EPOCH + 9), old, false);
     check(&format!("{}:{}:{old}", old - 1, EPOCH + 9), old + 1, true);
     check(&format!("{old}:{}:{old}", EPOCH + 9), EPOCH + 3, true);
-    // The snapshot is at the end of an epoch, the transaction has begun in the next one.
+    // The snapshot is at the end of an epoch, and the transaction began in the next one.
     check(&format!("{old}:{}:", old), EPOCH + 3, false);
 }
 
 #[test]
-fn low_waits_for_the_holders_of_a_note_and_for_a_read_after_they_are_gone() {
+fn watermark_advances_after_sampled_lock_holders_end() {
     let mut watermark = Watermark::default();
     let (now, snapshot) = (Instant::now(), Snapshot::parse("100:100:").unwrap());
     let mut read = |sequence, holders| {
@@ -55,14 +55,14 @@ fn low_waits_for_the_holders_of_a_note_and_for_a_read_after_they_are_gone() {
     };
     assert_eq!(read(10, vec![holder("3/1", Some(200))]), 0);
     assert_eq!(read(12, vec![holder("3/1", Some(200)), holder("4/1", None)]), 0);
-    assert_eq!(read(14, vec![holder("4/1", None)]), 10, "the first note's holder is gone");
-    assert_eq!(read(15, vec![holder("5/1", None)]), 14, "the later notes' are gone too");
+    assert_eq!(read(14, vec![holder("4/1", None)]), 10, "the first sample's holder has ended");
+    assert_eq!(read(15, vec![holder("5/1", None)]), 14, "the holders of later samples have ended");
     assert_eq!(read(15, vec![]), 15);
-    assert_eq!(read(17, vec![]), 17, "a note that nobody holds waits for nothing");
+    assert_eq!(read(17, vec![]), 17, "a sample without holders advances the watermark immediately");
 }
 
 #[test]
-fn a_long_writer_is_kept_aside_once_it_has_a_transaction_id() {
+fn long_writer_with_transaction_id_does_not_hold_back_watermark() {
     let start = Instant::now();
     let writer = |xid| vec![holder("3/1", xid)];
     let open = Snapshot::parse("50:60:50").unwrap();
@@ -77,19 +77,19 @@ fn a_long_writer_is_kept_aside_once_it_has_a_transaction_id() {
     assert_eq!(read(&mut watermark, 7, vec![], Duration::ZERO, &open), (5, 7));
     assert_eq!(read(&mut watermark, 8, writer(None), Duration::ZERO, &open), (7, 7));
     let long = LONG_WRITER_AGE * 2;
-    assert_eq!(read(&mut watermark, 9, writer(None), long, &open), (7, 7), "without an id it can't be recognised");
+    assert_eq!(read(&mut watermark, 9, writer(None), long, &open), (7, 7), "the writer has no transaction ID yet");
     assert_eq!(read(&mut watermark, 10, writer(Some(50)), long, &open), (7, 10));
     assert_eq!(read(&mut watermark, 20, writer(Some(50)), long, &open), (10, 20));
-    assert_eq!(watermark.final_through(), 7, "its ids may lie above what `low` was when it was first seen");
+    assert_eq!(watermark.final_through(), 7, "the long writer can still commit IDs above its floor");
     let ended = Snapshot::parse("60:60:").unwrap();
-    assert_eq!(read(&mut watermark, 21, writer(Some(50)), long, &ended).0, 7, "still listed, but its rows are visible");
+    assert_eq!(read(&mut watermark, 21, writer(Some(50)), long, &ended).0, 7, "committed after the sample");
     let low = watermark.low();
-    assert_eq!(read(&mut watermark, 22, vec![], long, &ended), (low, 22), "looked back once");
+    assert_eq!(read(&mut watermark, 22, vec![], long, &ended), (low, 22), "the look-back runs only once");
     assert_eq!(watermark.final_through(), watermark.low());
 }
 
 #[test]
-fn the_number_of_notes_is_bounded() {
+fn pending_samples_are_bounded() {
     let mut watermark = Watermark::default();
     let snapshot = Snapshot::parse("1:1:").unwrap();
     let now = Instant::now();

@@ -1,5 +1,6 @@
-//! Every interleaving of a few producers, the steps of reads, confirms, and long mishaps, run through the lane's own memory.
-//! Small where the schedules are random and large: what is wrong at all is mostly wrong with two transactions.
+//! Exhaustive model test of [`Cursor`]: every interleaving of producer steps, read steps, deletions and faults.
+//!
+//! The cases are much smaller than the randomized schedules, but most defects need only two transactions.
 
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
@@ -7,7 +8,7 @@ use std::hash::BuildHasher;
 use super::server::{Server, Step, Transaction};
 use super::*;
 
-/// What a read looks at before it takes its rows, one after another.
+/// One of the three observations that a read makes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Observation {
     Sequence,
@@ -17,10 +18,10 @@ enum Observation {
 
 use Observation::{Holders, Sequence, Snapshot as Rows};
 
-/// As [`PgLane`](crate::reader::lane::PgLane) does.
+/// The order that [`PgLane`](crate::reader::lane::PgLane) uses.
 const CORRECT_ORDER: [Observation; 3] = [Sequence, Holders, Rows];
 
-/// What a read has seen so far.
+/// The observations that the current read has made so far.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
 struct Read {
     observed: usize,
@@ -35,9 +36,9 @@ struct State {
     producers: Vec<Option<Transaction>>,
     cursor: Cursor,
     read: Read,
-    /// Reads that may still be made while producers write.
+    /// The number of reads that may still run while producers are active.
     reads: usize,
-    /// So often a read may be dropped in the middle, or time pass until writers are kept aside.
+    /// The number of faults left. A fault cancels the current read, or advances time until writers count as long.
     faults: usize,
     now: Instant,
     delivered: Vec<(i64, u64)>,
@@ -47,9 +48,9 @@ struct State {
 
 struct Search {
     order: [Observation; 3],
-    /// Rows of a page.
+    /// The maximum number of rows in a page.
     limit: usize,
-    /// The hashes of all states seen: two of a million are equal by chance once in ten million runs.
+    /// The hashes of visited states. With a million states, a collision occurs about once in ten million runs.
     seen: HashSet<u64>,
     hasher: RandomState,
 }
@@ -63,23 +64,23 @@ impl State {
         Self { server, producers, cursor, read, reads, faults, now, delivered, unsettled, forget }
     }
 
-    /// One step of a producer, and with it those before that no reader can see.
+    /// Runs one step of a producer, together with a preceding step that readers cannot observe.
     fn produce(&mut self, producer: usize) {
         let Some(mut running) = self.producers[producer].take() else { return };
         if running.next_step_is_invisible() {
-            running = self.server.step(running).expect("it inserts later");
+            running = self.server.step(running).expect("an insert follows the aggregate lock");
         }
         let waits = running.next_step_is_invisible();
         self.producers[producer] = if waits { Some(running) } else { self.server.step(running) };
     }
 
-    /// One step of a read. Whether that was its last.
+    /// Runs one step of a read and returns whether the read has finished.
     fn read(&mut self, order: [Observation; 3], limit: usize) -> bool {
         if self.read.observed == 0 {
             self.cursor.update_known(&std::mem::take(&mut self.forget), &[]);
         }
         if let Some(observation) = order.get(self.read.observed) {
-            // A look at the sequence alone may tell that there is nothing to read.
+            // The sequence value alone may show that the read would find nothing.
             if self.read.observed == 0 && *observation == Sequence && self.cursor.can_skip_read(self.server.sequence) {
                 return true;
             }
@@ -92,7 +93,7 @@ impl State {
             return false;
         }
         let Read { sequence, holders, view, .. } = std::mem::take(&mut self.read);
-        let (snapshot, table) = view.expect("it has looked");
+        let (snapshot, table) = view.expect("the read has taken its snapshot");
         self.cursor.add_sample(sequence, holders, self.now);
         let bounds = self.cursor.forward_bounds(&snapshot, None);
         let rows = table.range(bounds.after + 1..).filter(|(id, _)| !bounds.excluded.contains(id));
@@ -105,7 +106,7 @@ impl State {
         true
     }
 
-    /// The broker has confirmed what it has, and its DELETE commits.
+    /// Deletes all delivered events.
     fn settle(&mut self) {
         for id in self.unsettled.drain(..) {
             self.server.table.remove(&id);
@@ -113,7 +114,7 @@ impl State {
         }
     }
 
-    /// Every producer has ended: what is not read now never will be.
+    /// Drains the outbox after all producers have ended, and checks that each event was delivered once and in order.
     fn delivers_correctly(mut self, search: &Search) -> bool {
         let quiet = 3 + self.server.committed.len();
         for _ in 0..quiet {
@@ -129,7 +130,7 @@ impl State {
 }
 
 impl Search {
-    /// The first end in which something is lost, repeated or disordered.
+    /// Returns the first final state in which an event is lost, duplicated or reordered.
     fn find_violation(&mut self, start: State) -> Option<State> {
         let mut open = vec![start];
         while let Some(state) = open.pop() {
@@ -165,7 +166,8 @@ impl Search {
     }
 }
 
-/// The steps of a transaction that writes events of these aggregates.
+/// Returns the steps of a transaction that writes one event for each aggregate. With `row_first`, it writes a business
+/// row first and so already has a transaction ID.
 fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
     let mut steps = if row_first { vec![Step::TakeXid] } else { Vec::new() };
     for aggregate in aggregates {
@@ -176,7 +178,7 @@ fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
     steps
 }
 
-/// How many states were seen, and the first wrong end.
+/// Returns the number of visited states and the first violation.
 fn search(order: [Observation; 3], limit: usize, faults: usize, transactions: &[Vec<Step>]) -> (usize, Option<State>) {
     let mut search = Search { order, limit, seen: HashSet::new(), hasher: RandomState::new() };
     let violation = search.find_violation(State::new(transactions, 2, faults, Instant::now()));
@@ -184,13 +186,13 @@ fn search(order: [Observation; 3], limit: usize, faults: usize, transactions: &[
 }
 
 #[test]
-fn no_interleaving_loses_repeats_or_disorders() {
+fn all_interleavings_deliver_each_event_once_and_in_order() {
     let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
     let (mut states, started) = (0, Instant::now());
     let mut check = |limit, transactions: &[Vec<Step>]| {
         let (seen, violation) = search(CORRECT_ORDER, limit, usize::from(is_full), transactions);
         states += seen;
-        assert_eq!(violation, None, "{transactions:?}, {limit} rows a page");
+        assert_eq!(violation, None, "{transactions:?}, {limit} rows per page");
     };
     for second in [0, 1] {
         check(1, &[writes(&[0], true, true), writes(&[second], false, true)]);
@@ -204,9 +206,9 @@ fn no_interleaving_loses_repeats_or_disorders() {
     println!("{states} states in {:?}", started.elapsed());
 }
 
-/// A note is the sequence and then the holders, and the snapshot comes after both: every other order loses events.
+/// Checks step 6 of the [watermark argument](crate::reader).
 #[test]
-fn every_other_order_of_looks_loses() {
+fn only_sequence_then_lock_holders_then_rows_is_safe() {
     let transactions = [writes(&[0], true, true), writes(&[1], true, true)];
     for order in [
         [Holders, Sequence, Rows],

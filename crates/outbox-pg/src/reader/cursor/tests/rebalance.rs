@@ -1,11 +1,11 @@
-//! Another relay of the same route: aggregates go to it and come back, each a bucket of its own.
+//! Models a second relay on the same route, to and from which buckets move. Each aggregate is its own bucket.
 
 use std::collections::{BTreeMap, HashSet};
 
 use super::{Phase, Schedule, Variant};
 
 impl Schedule {
-    /// Whether its events are delivered by this relay or by the other one of the same route.
+    /// Whether the aggregate belongs to the route under test, whichever relay owns it.
     pub(super) fn matches_route(&self, aggregate: u64) -> bool {
         aggregate.is_multiple_of(self.routes)
     }
@@ -14,7 +14,7 @@ impl Schedule {
         self.matches_route(aggregate) && !self.released.contains(&aggregate) && !self.draining.contains(&aggregate)
     }
 
-    /// Between two reads the lane is told what has become of its buckets.
+    /// Passes ownership changes to the lane, unless a read is in progress.
     pub(super) fn update_lane_buckets(&mut self) {
         if !matches!(self.phase, Phase::Idle) {
             return;
@@ -31,14 +31,14 @@ impl Schedule {
         self.read_tokens.clone_from(&self.tokens);
     }
 
-    /// Whether a row of the read under way is to be taken in.
+    /// Whether the relay accepts a row of this aggregate from the current read.
     pub(super) fn is_current(&self, aggregate: u64) -> bool {
         let token = |tokens: &BTreeMap<u64, u64>| tokens.get(&aggregate).copied().unwrap_or(0);
         self.variant == Variant::AcceptsStaleRows && !self.released.contains(&aggregate)
             || self.is_ours(aggregate) && token(&self.tokens) == token(&self.read_tokens)
     }
 
-    /// Notes what a sweep finds of our own and the memory does not know.
+    /// Runs a full sweep and counts the events of owned buckets that reads have missed.
     pub(super) fn sweep(&mut self) {
         self.update_lane_buckets();
         let through = self.cursor.sweep_limit();
@@ -54,7 +54,7 @@ impl Schedule {
         self.violations.found_by_sweep += found.count();
     }
 
-    /// The other relay, which reads what is its own at once and in order, and settles it sooner or later.
+    /// Runs one step of the other relay, which delivers the events of its buckets in order and settles them later.
     pub(super) fn other_relay(&mut self) {
         let seen: HashSet<i64> = self.other_unsettled.iter().copied().collect();
         let table: Vec<(i64, u64)> = self.server.table.iter().map(|(id, aggregate)| (*id, *aggregate)).collect();
@@ -81,14 +81,14 @@ impl Schedule {
         }
     }
 
-    /// One of our aggregates goes to the other relay or comes back from it.
+    /// Starts releasing a random aggregate to the other relay, or regains it.
     pub(super) fn change_owner(&mut self) {
         let aggregate = self.random.below(self.aggregates);
         if self.single_relay || !self.matches_route(aggregate) {
             return;
         }
         if self.released.contains(&aggregate) {
-            // It gives back what is settled only, as we do.
+            // The other relay also drains a bucket before releasing it.
             if !self.other_unsettled.iter().any(|id| self.server.table.get(id) == Some(&aggregate)) {
                 self.released.remove(&aggregate);
                 self.gain(aggregate);
@@ -104,7 +104,7 @@ impl Schedule {
         self.gained = true;
     }
 
-    /// Gives back what is being given back and of which nothing is at the broker.
+    /// Releases the draining buckets that have no events in flight.
     pub(super) fn release_drained(&mut self) {
         let busy = |aggregate: &u64| self.unsettled.iter().any(|id| self.server.table.get(id) == Some(aggregate));
         let undrained = self.variant == Variant::ReleasesUndrained;
@@ -116,7 +116,7 @@ impl Schedule {
         }
     }
 
-    /// A row of a bucket that is being given back, or was since it was read.
+    /// Discards a row whose bucket is draining or has been released since the read began.
     pub(super) fn discard_row(&mut self, id: i64) {
         if self.variant != Variant::KeepsReleasedIds {
             self.forget.push(id);

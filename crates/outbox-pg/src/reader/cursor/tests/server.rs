@@ -1,4 +1,4 @@
-//! Producers and the server that they write to: sequence, locks, transactions, table.
+//! A model of PostgreSQL and of the producers that write to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,13 +45,13 @@ pub(super) struct Transaction {
 }
 
 impl Transaction {
-    /// Its next step is one that no reader can see.
+    /// Whether readers cannot observe the transaction's next step.
     pub(super) fn next_step_is_invisible(&self) -> bool {
         matches!(self.steps.last(), Some(Step::LockAggregate(_)))
     }
 }
 
-/// The server: sequence, locks, transactions, table.
+/// The server's state: the sequence, locks, running transactions and the `events` table.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(super) struct Server {
     pub(super) sequence: i64,
@@ -61,7 +61,7 @@ pub(super) struct Server {
     running: BTreeSet<u64>,
     holders: Vec<(String, Option<u64>)>,
     locked: BTreeMap<u64, String>,
-    /// Committed and not deleted, with the aggregate.
+    /// The aggregate of each event that is committed and not yet deleted, by ID.
     pub(super) table: BTreeMap<i64, u64>,
     pub(super) committed: BTreeMap<i64, u64>,
 }
@@ -97,14 +97,15 @@ impl Server {
         self.holders.iter().map(|(vxid, xid)| LockHolder { vxid: vxid.clone(), xid: xid.map(short) }).collect()
     }
 
-    /// The transactions that a snapshot calls in progress. Those above the latest that has completed are not among them.
+    /// Returns the transactions that a snapshot lists as running, which omits those newer than the latest completed
+    /// one.
     pub(super) fn in_progress(&self) -> Vec<LockHolder> {
         let running = self.running.range(..=self.latest_completed);
         let short = |xid: u64| u32::try_from(xid & u64::from(u32::MAX)).unwrap();
         running.map(|xid| LockHolder { vxid: format!("of {xid}"), xid: Some(short(*xid)) }).collect()
     }
 
-    /// Makes one step. `None` when the transaction is over.
+    /// Runs the transaction's next step. Returns `None` once the transaction has ended.
     pub(super) fn step(&mut self, mut transaction: Transaction) -> Option<Transaction> {
         let step = *transaction.steps.last()?;
         let vxid = transaction.vxid.clone();
@@ -112,7 +113,7 @@ impl Server {
             Step::LockAggregate(aggregate) => {
                 let holder = self.locked.entry(aggregate).or_insert_with(|| vxid.clone());
                 if *holder != vxid {
-                    return Some(transaction); // waits
+                    return Some(transaction); // Blocked on the aggregate's lock.
                 }
             }
             Step::TakeTableLock => {
@@ -151,7 +152,7 @@ impl Server {
         (!transaction.steps.is_empty()).then_some(transaction)
     }
 
-    /// A transaction that will make these steps.
+    /// Starts a transaction that will run these steps.
     pub(super) fn begin(&mut self, mut steps: Vec<Step>) -> Transaction {
         self.next_vxid += 1;
         steps.reverse();
@@ -160,7 +161,7 @@ impl Server {
 
     pub(super) fn begin_random(&mut self, random: &mut Random, aggregates: u64) -> Transaction {
         let mut steps = Vec::new();
-        // Mostly the business row comes first and with it the transaction id.
+        // Most transactions write a business row first, which assigns the transaction ID.
         if random.below(3) > 0 {
             steps.push(Step::TakeXid);
         }
@@ -168,7 +169,7 @@ impl Server {
             steps.push(Step::TakeTableLock);
         }
         let mut wanted: Vec<u64> = (0..1 + random.below(2)).map(|_| random.below(aggregates)).collect();
-        wanted.sort_unstable(); // as a producer does that can't deadlock
+        wanted.sort_unstable(); // A consistent lock order avoids deadlocks.
         for aggregate in wanted {
             steps.extend([Step::LockAggregate(aggregate), Step::TakeTableLock, Step::Insert(aggregate), Step::TakeXid]);
         }
