@@ -41,6 +41,23 @@ const LOW_RATE_EVENTS: usize = 50;
 /// The maximum number of rows in one page of a full sweep.
 const SWEEP_PAGE: i64 = 10_000;
 
+/// The limits and the filter of one forward read.
+#[derive(Clone, Copy)]
+struct ForwardParams<'a> {
+    max_events: usize,
+    max_bytes: usize,
+    /// The events to skip if the read filters rows by route, bucket or key, and `None` if it returns every row.
+    filter: Option<&'a Unwanted>,
+}
+
+/// The result of a forward read that has not yet been applied to the cursor.
+struct Scan {
+    snapshot: Snapshot,
+    page: Page,
+    /// The highest skipped ID of each unwanted key.
+    passed_over: Vec<(u64, i64)>,
+}
+
 /// The outcome of sampling and opening a snapshot for a forward read.
 enum Opening {
     /// The sample shows that the read would find nothing.
@@ -115,96 +132,130 @@ impl PgLane {
         if self.is_filtered() { &self.sql.matching } else { &self.sql.all }
     }
 
+    /// Reads the lowest unknown events.
+    ///
+    /// Cancel safe: the cursor and the watermark move only in [`Self::advance`], after the last `.await`.
     async fn forward(
         &mut self,
         max_events: usize,
         max_bytes: usize,
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
-        let (sessions, sql) = (Arc::clone(&self.sessions), Arc::clone(&self.sql));
+        let sessions = Arc::clone(&self.sessions);
         let (max_bytes, timeout, started) =
             (self.read_limit.bytes(max_bytes), self.read_limit.timeout(), Instant::now());
-        let max_row_bytes = max_bytes / max_events.max(1);
         // At a low event rate, reading unwanted events costs less than filtering them out.
         let skips_unwanted = !unwanted.keys.is_empty() && !self.is_low_rate;
-        let filtered = self.is_filtered() || skips_unwanted;
-        let read = async {
-            let mut session = sessions.open().await?;
-            let speculative = if filtered { None } else { self.speculative_read(max_events, max_bytes) };
-            // Opening transfers little data, so its timeout never grows.
-            let opened = sessions
-                .within("reading events", BASE_TIMEOUT, self.sample_and_begin(&mut session, speculative.as_ref()))
-                .await?;
-            self.read_limit.responded();
-            let snapshot = match opened {
-                Opening::Skipped => {
-                    session.keep();
-                    return Ok(None);
-                }
-                Opening::Snapshot(snapshot) => snapshot,
-                Opening::Speculated(snapshot, page) => {
-                    if page.end == ReadEnd::NoMoreRows
-                        && speculative.is_some_and(|speculative| {
-                            speculative.bounds == self.cursor.forward_bounds(&snapshot, None)
-                        })
-                    {
-                        session.keep();
-                        return Ok(Some((snapshot, page, Vec::new())));
-                    }
-                    // Repeat the read in a new snapshot. Either the result exceeded the speculative limits, and a burst
-                    // should arrive as one page, or a long writer has ended and the read must start at its floor.
-                    self.large_rows |= page.is_truncated;
-                    self.begin(session.connection()).await?
-                }
-            };
-            let bounds = self
-                .cursor
-                .forward_bounds(&snapshot, (filtered || self.is_recovering).then_some(self.forward_range.ids()));
-            let (reads, filter) = if filtered { (&sql.matching, Some(unwanted)) } else { (&sql.all, None) };
-            let mut page = Page::default();
-            if !self.large_rows {
-                let rows = self.forward_query(&reads.forward, &bounds, max_events, max_row_bytes, filter);
-                page = Page::from_rows(&rows.fetch_all(session.connection()).await?, max_events)?;
-                self.large_rows = page.is_truncated;
-            }
-            if self.large_rows {
-                let rows = self.forward_query(&reads.forward_sized, &bounds, max_events, max_bytes, filter);
-                let rows = rows.fetch_all(session.connection()).await?;
-                page = Page::at_least_one(rows, max_events, session.connection(), &sql.large, self.max_payload).await?;
-                let is_large = |event: &Claimed| event.envelope.bytes() > max_row_bytes.min(NEVER_COMPRESSED_BYTES);
-                self.large_rows = page.is_truncated || page.events.is_empty() || page.events.iter().any(is_large);
-            }
-            if page.end == ReadEnd::NoMoreRows {
-                page.end = self.cursor.classify_end(&bounds);
-            }
-            let passed_over = if unwanted.keys.is_empty() || !filtered {
-                Vec::new()
-            } else {
-                let last = page.events.last().filter(|_| page.end == ReadEnd::PageLimit);
-                let through = last.map_or(bounds.through, |last| last.envelope.id);
-                self.passed_over(session.connection(), unwanted, bounds.after, through).await?
-            };
-            session.commit().await?;
-            Ok(Some((snapshot, page, passed_over)))
-        };
-        let read = sessions.within("reading events", timeout, read).await;
+        let filter = (self.is_filtered() || skips_unwanted).then_some(unwanted);
+        let params = ForwardParams { max_events, max_bytes, filter };
+
+        let scan = sessions.within("reading events", timeout, self.scan(&sessions, params)).await;
         self.is_low_rate = false;
-        match &read {
-            Ok(Some((_, Page { end: ReadEnd::RangeLimit(_), .. }, _))) => self.forward_range.adapt(started.elapsed()),
-            Ok(Some((_, Page { end: ReadEnd::PageLimit, .. }, _))) => {}
-            _ => self.forward_range.reset(),
-        }
-        let caught_up = matches!(&read, Ok(Some((_, Page { end: ReadEnd::NoMoreRows | ReadEnd::EndOfTable, .. }, _))));
-        self.is_recovering = read.is_err() || (self.is_recovering && !caught_up);
-        let Some((snapshot, Page { events, end, .. }, passed_over)) = self.record_outcome(read, started)? else {
+        self.adapt_forward_range(&scan, started);
+        let Some(scan) = self.record_outcome(scan, started)? else {
             self.is_low_rate = true;
             return Ok(ReadBatch { complete: true, covered_through: self.cursor.position(), ..ReadBatch::default() });
         };
+        Ok(self.advance(scan))
+    }
+
+    /// Makes the database calls of a forward read: the sample, then the snapshot, then the rows. Returns `None` if the
+    /// read was skipped.
+    async fn scan(&mut self, sessions: &Sessions, params: ForwardParams<'_>) -> Result<Option<Scan>, CallError> {
+        let mut session = sessions.open().await?;
+        let is_filtered = params.filter.is_some();
+        let speculative = if is_filtered { None } else { self.speculative_read(params.max_events, params.max_bytes) };
+        // Opening transfers little data, so its timeout never grows.
+        let opened = sessions
+            .within("reading events", BASE_TIMEOUT, self.sample_and_begin(&mut session, speculative.as_ref()))
+            .await?;
+        self.read_limit.responded();
+        let snapshot = match opened {
+            Opening::Skipped => {
+                session.keep();
+                return Ok(None);
+            }
+            Opening::Snapshot(snapshot) => snapshot,
+            Opening::Speculated(snapshot, page) => {
+                if speculative.is_some_and(|speculative| self.is_confirmed(&speculative, &snapshot, &page)) {
+                    session.keep();
+                    return Ok(Some(Scan { snapshot, page, passed_over: Vec::new() }));
+                }
+                // Discard the page and repeat the read in a new snapshot, which is also later than the sample.
+                self.large_rows |= page.is_truncated;
+                self.begin(session.connection()).await?
+            }
+        };
+        let range = (is_filtered || self.is_recovering).then_some(self.forward_range.ids());
+        let bounds = self.cursor.forward_bounds(&snapshot, range);
+        let page = self.fetch_page(session.connection(), &bounds, params).await?;
+        let passed_over = self.passed_over(session.connection(), &bounds, &page, params.filter).await?;
+        session.commit().await?;
+        Ok(Some(Scan { snapshot, page, passed_over }))
+    }
+
+    /// Whether the page of a speculative read can be used.
+    ///
+    /// It cannot if it hit the speculative limits, because a burst should arrive as one page, or if the snapshot shows
+    /// that a long writer has ended, because the read must then start at that writer's floor.
+    fn is_confirmed(&self, speculative: &SpeculativeRead, snapshot: &Snapshot, page: &Page) -> bool {
+        page.end == ReadEnd::NoMoreRows && speculative.bounds == self.cursor.forward_bounds(snapshot, None)
+    }
+
+    /// Fetches the rows within `bounds` in the open transaction. Tries the cheaper statement, which limits the size of
+    /// each row, and falls back to the one that limits the size of the page.
+    async fn fetch_page(
+        &mut self,
+        connection: &mut PgConnection,
+        bounds: &Bounds,
+        params: ForwardParams<'_>,
+    ) -> Result<Page, sqlx::Error> {
+        let ForwardParams { max_events, max_bytes, filter } = params;
+        let sql = Arc::clone(&self.sql);
+        let reads = if filter.is_some() { &sql.matching } else { &sql.all };
+        let max_row_bytes = max_bytes / max_events.max(1);
+        let mut page = Page::default();
+        if !self.large_rows {
+            let rows = self.forward_query(&reads.forward, bounds, max_events, max_row_bytes, filter);
+            page = Page::from_rows(&rows.fetch_all(&mut *connection).await?, max_events)?;
+            self.large_rows = page.is_truncated;
+        }
+        if self.large_rows {
+            let rows = self.forward_query(&reads.forward_sized, bounds, max_events, max_bytes, filter);
+            let rows = rows.fetch_all(&mut *connection).await?;
+            page = Page::at_least_one(rows, max_events, connection, &sql.large, self.max_payload).await?;
+            let is_large = |event: &Claimed| event.envelope.bytes() > max_row_bytes.min(NEVER_COMPRESSED_BYTES);
+            self.large_rows = page.is_truncated || page.events.is_empty() || page.events.iter().any(is_large);
+        }
+        if page.end == ReadEnd::NoMoreRows {
+            page.end = self.cursor.classify_end(bounds);
+        }
+        Ok(page)
+    }
+
+    /// Adapts the ID range of later forward reads to the outcome of this one.
+    fn adapt_forward_range(&mut self, scan: &Result<Option<Scan>, StoreError>, started: Instant) {
+        let end = match scan {
+            Ok(Some(scan)) => Some(scan.page.end),
+            Ok(None) | Err(_) => None,
+        };
+        match end {
+            Some(ReadEnd::RangeLimit(_)) => self.forward_range.adapt(started.elapsed()),
+            Some(ReadEnd::PageLimit) => {}
+            _ => self.forward_range.reset(),
+        }
+        let caught_up = matches!(end, Some(ReadEnd::NoMoreRows | ReadEnd::EndOfTable));
+        self.is_recovering = scan.is_err() || (self.is_recovering && !caught_up);
+    }
+
+    /// Advances the cursor and the watermark after a successful scan, and returns its events.
+    fn advance(&mut self, scan: Scan) -> ReadBatch {
+        let Scan { snapshot, page: Page { events, end, .. }, passed_over } = scan;
         self.epoch.record_id(events.last().map_or(0, |last| last.envelope.id));
         let late = self.cursor.advance(&snapshot, &ids(&events), end);
         let complete = matches!(end, ReadEnd::NoMoreRows | ReadEnd::EndOfTable);
         self.is_low_rate = complete && events.len() < LOW_RATE_EVENTS;
-        Ok(ReadBatch { events, complete, late, covered_through: self.cursor.position(), passed_over })
+        ReadBatch { events, complete, late, covered_through: self.cursor.position(), passed_over }
     }
 
     /// Samples the sequence and the lock holders, then opens the snapshot or runs the speculative read. An idle lane
@@ -294,12 +345,16 @@ impl PgLane {
     async fn passed_over(
         &self,
         connection: &mut PgConnection,
-        unwanted: &Unwanted,
-        after: i64,
-        through: i64,
+        bounds: &Bounds,
+        page: &Page,
+        filter: Option<&Unwanted>,
     ) -> Result<Vec<(u64, i64)>, sqlx::Error> {
+        let Some(unwanted) = filter.filter(|unwanted| !unwanted.keys.is_empty()) else { return Ok(Vec::new()) };
+        // A full page ends the scan at its last row.
+        let last_row = page.events.last().filter(|_| page.end == ReadEnd::PageLimit);
+        let through = last_row.map_or(bounds.through, |event| event.envelope.id);
         let last = sqlx::query_as(AssertSqlSafe(&*self.sql.passed_over)).persistent(false);
-        let last = last.bind(after.max(unwanted.above)).bind(through).bind(signed(&unwanted.keys));
+        let last = last.bind(bounds.after.max(unwanted.above)).bind(through).bind(signed(&unwanted.keys));
         let last: Vec<(i64, i64)> = last.fetch_all(connection).await?;
         Ok(last.into_iter().map(|(key, id)| (key.cast_unsigned(), id)).collect())
     }
