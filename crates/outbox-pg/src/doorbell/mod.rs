@@ -90,7 +90,8 @@ use crate::db::schema::SchemaName;
 /// frequent commits would make each of them notify.
 const LINGER: Duration = Duration::from_millis(20);
 
-/// The delay between lock attempts while producers hold the lock. Each attempt costs a read, so it grows while reads are empty.
+/// The delay between lock attempts while producers hold the lock. Each attempt costs a read, so the delay grows
+/// while reads are empty.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// The valid fallback poll intervals. A shorter one would read continuously, and a longer one could overflow the clock.
@@ -100,8 +101,8 @@ const FALLBACK_RANGE: RangeInclusive<Duration> = Duration::from_millis(10)..=Dur
 /// their sessions together from reconnecting together.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen, routes
-/// poll with a backoff from 2 ms to 50 ms.
+/// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen,
+/// routes poll with a backoff from 2 ms to 50 ms.
 #[derive(Debug)]
 pub struct Doorbell {
     routes: Arc<Routes>,
@@ -145,8 +146,8 @@ impl DoorbellError {
 }
 
 impl Doorbell {
-    /// Creates a doorbell, using `listen_url` if set. `fallback` is the polling interval in the absence of notifications,
-    /// from 10 ms to 365 days.
+    /// Creates a doorbell, using `listen_url` if set. `fallback` is the polling interval in the absence of
+    /// notifications, from 10 ms to 365 days.
     ///
     /// # Errors
     /// Returns [`ConfigError`] for an invalid value. Does not connect.

@@ -21,7 +21,7 @@ const READS_PER_STEP: u32 = 16;
 pub(crate) struct ReadLimit {
     steps: u32,
     successes: u32,
-    /// The server has responded during the current read. Without that, a timeout means a dead socket and not a slow link.
+    /// The server has responded during the current read. If not, a timeout indicates a dead socket, not a slow link.
     responded: bool,
 }
 
