@@ -1,4 +1,4 @@
-//! The listening session: one connection that receives notifications and holds the key.
+//! The dedicated database session that receives notifications and holds the doorbell lock.
 
 use std::time::Duration;
 
@@ -7,56 +7,54 @@ use sqlx::{Acquire, Connection, Executor};
 use tokio::time::{Instant, timeout, timeout_at};
 use uuid::Uuid;
 
-use super::state::{Cover, Key, Ring};
+use super::state::{Holder, LockResult, Notification};
 use crate::SchemaName;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
 
-/// What a relay says with its notification when it has given the key back; producers say nothing.
-const RETURNED: &str = "returned";
+/// The payload of a release notification. Commit notifications have an empty payload.
+const RELEASE_PAYLOAD: &str = "returned";
 
-/// The longest time to connect, login included.
+/// The timeout for connecting, including authentication.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The longest wait for an answer to a statement that never waits for a lock.
+/// The timeout for a statement that never waits for a lock.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a notification to itself may take: without one there is no session, only somebody's connection.
+/// The timeout for the test notification. If it does not arrive, the connection probably has no session of its own.
 const ECHO_DEADLINE: Duration = Duration::from_secs(2);
 
-/// An idle session is asked for a sign of life this often: the driver has no keepalive of its own.
+/// The time without a query after which the session needs a health check. The driver has no keepalive of its own.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Why there is no doorbell.
+/// The reason that the relay cannot listen for commit notifications.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ListenError {
-    /// The trigger that rings is missing or disabled.
+    /// The doorbell trigger is missing or disabled.
     #[error(
         "the trigger outbox_doorbell on {schema}.events is missing or disabled; run `outbox-relay migrate up --doorbell`"
     )]
     NoTrigger { schema: String },
-    /// Producers ring with another table's key.
+    /// `events` has a new OID, so producers use a different lock key and channel.
     #[error("the table {schema}.events has been replaced; restarting the listener")]
     Replaced { schema: String },
-    /// A pooler hands the session to others between transactions.
+    /// A pooler shares the session with other clients between transactions.
     #[error(
         "this connection shares its session with others, behind a pooler in transaction mode; set database.listen_url to a \
          direct connection"
     )]
-    Shared,
-    /// Notifications don't come through.
+    Pooled,
+    /// The test notification did not arrive.
     #[error(
         "a notification sent to this connection did not arrive within {ECHO_DEADLINE:?}, as behind a pooler in \
          transaction mode; set database.listen_url to a direct connection"
     )]
     NoEcho,
-    /// No answer in time.
+    /// The database did not respond in time.
     #[error("no response from the database within {0:?}")]
-    Late(Duration),
-    /// The connection closed.
+    Timeout(Duration),
     #[error("the connection closed")]
     Closed,
-    /// The database error.
     #[error(transparent)]
     Sql(#[from] sqlx::Error),
     #[error(transparent)]
@@ -66,15 +64,15 @@ pub(super) enum ListenError {
 #[derive(Debug)]
 pub(super) struct Listener {
     listener: PgListener,
-    /// The number of the table `events`, whose trigger rings.
-    events: i64,
+    /// The OID of `events`, from which the lock key and the channel name are derived.
+    table_oid: i64,
     schema: SchemaName,
     channel: String,
-    answered: Instant,
+    last_response: Instant,
 }
 
 impl Listener {
-    /// Connects, listens, and proves that a notification reaches this session before anything is held by it.
+    /// Connects, verifies that notifications reach this session, and starts listening. Takes no lock.
     pub(super) async fn open(
         listening: &Connector,
         notifying: &Connector,
@@ -82,84 +80,85 @@ impl Listener {
     ) -> Result<Self, ListenError> {
         let (second, host) = listening.select_host().await?;
         let mut listener = within(CONNECT_DEADLINE, dedicated::connect(host)).await?;
-        let events = rings_for(&mut listener, schema).await?;
-        prove(&mut listener, second, notifying).await?;
-        let channel = format!("outbox_{events}");
+        let table_oid = checked_table_oid(&mut listener, schema).await?;
+        verify_session(&mut listener, second, notifying).await?;
+        let channel = format!("outbox_{table_oid}");
         within(RESPONSE_TIMEOUT, listener.listen(&channel)).await?;
         within(RESPONSE_TIMEOUT, dedicated::configure(&mut listener)).await?;
-        Ok(Self { listener, events, schema: schema.clone(), channel, answered: Instant::now() })
+        Ok(Self { listener, table_oid, schema: schema.clone(), channel, last_response: Instant::now() })
     }
 
-    /// Forgets what has rung so far, and then tries to get the key. Never waits for it.
-    pub(super) async fn ask(&mut self) -> Result<Key, ListenError> {
+    /// Discards the notifications received so far, then tries to take the doorbell lock without waiting. This order is
+    /// required by step 3 of the [doorbell argument](crate::doorbell).
+    pub(super) async fn try_lock(&mut self) -> Result<LockResult, ListenError> {
         while self.listener.next_buffered().is_some() {}
-        // Prepared once: the session is proved to be its own.
-        let ask = sqlx::query_as(include_str!("sql/doorbell_ask.sql")).bind(self.events);
-        let answer: (bool, bool) = within(RESPONSE_TIMEOUT, ask.fetch_one(&mut self.listener)).await?;
-        self.answered = Instant::now();
-        Ok(match answer {
-            (true, _) => Key::Got,
-            (false, true) => Key::Held,
-            (false, false) => Key::Busy,
+        // A named prepared statement is safe here, because `open` verified that the session is not pooled.
+        let query = sqlx::query_as(include_str!("sql/doorbell_try_lock.sql")).bind(self.table_oid);
+        let row: (bool, bool) = within(RESPONSE_TIMEOUT, query.fetch_one(&mut self.listener)).await?;
+        self.last_response = Instant::now();
+        Ok(match row {
+            (true, _) => LockResult::Acquired,
+            (false, true) => LockResult::HeldByRelay,
+            (false, false) => LockResult::HeldByProducers,
         })
     }
 
-    /// Gives the key back, and notifies whom it covered.
-    pub(super) async fn give_back(&mut self) -> Result<(), ListenError> {
-        let back = sqlx::query(include_str!("sql/doorbell_give_back.sql")).persistent(false);
-        let back = back.bind(self.events).bind(&self.channel).bind(RETURNED).execute(&mut self.listener);
-        within(RESPONSE_TIMEOUT, back).await?;
-        self.answered = Instant::now();
+    /// Releases the doorbell lock and then notifies the other relays.
+    pub(super) async fn unlock(&mut self) -> Result<(), ListenError> {
+        let query = sqlx::query(include_str!("sql/doorbell_unlock.sql")).persistent(false);
+        let query = query.bind(self.table_oid).bind(&self.channel).bind(RELEASE_PAYLOAD).execute(&mut self.listener);
+        within(RESPONSE_TIMEOUT, query).await?;
+        self.last_response = Instant::now();
         Ok(())
     }
 
-    /// Whether commits that notify wait for each other at this moment.
-    pub(super) async fn is_crowded(&mut self) -> Result<bool, ListenError> {
-        let crowded = sqlx::query_scalar(include_str!("sql/doorbell_crowd.sql")).fetch_one(&mut self.listener);
-        let crowded = within(RESPONSE_TIMEOUT, crowded).await?;
-        self.answered = Instant::now();
-        Ok(crowded)
+    /// Whether any notifying commit is currently waiting for another.
+    pub(super) async fn has_notify_contention(&mut self) -> Result<bool, ListenError> {
+        let contended = sqlx::query_scalar(include_str!("sql/doorbell_contention.sql")).fetch_one(&mut self.listener);
+        let contended = within(RESPONSE_TIMEOUT, contended).await?;
+        self.last_response = Instant::now();
+        Ok(contended)
     }
 
-    /// Takes what rings, for as long as nobody waits for it: what is not read stays in the server's queue, which is one for
-    /// all its databases. Returns when the session is lost.
-    pub(super) async fn ignore(&mut self) -> ListenError {
+    /// Receives and discards notifications until the session fails. Unread notifications would stay in the server's
+    /// queue, which all its databases share.
+    pub(super) async fn discard_notifications(&mut self) -> ListenError {
         loop {
-            if let Err(why) = self.rung(Cover::Other).await {
-                return why;
+            if let Err(error) = self.recv(Holder::OtherRelay).await {
+                return error;
             }
         }
     }
 
-    /// Whether the last sign of life is old.
-    pub(super) fn is_silent(&self) -> bool {
-        self.answered.elapsed() >= PING_INTERVAL
+    /// Whether the session has gone without a query for [`PING_INTERVAL`].
+    pub(super) fn is_check_due(&self) -> bool {
+        self.last_response.elapsed() >= PING_INTERVAL
     }
 
-    /// A sign of life, if the last one is old: whether the trigger is there still, and the table.
-    pub(super) async fn check(&mut self) -> Result<(), ListenError> {
-        if self.is_silent() {
-            if rings_for(&mut self.listener, &self.schema).await? != self.events {
+    /// If a health check is due, verifies that the trigger is still enabled and the table has not been replaced.
+    pub(super) async fn health_check(&mut self) -> Result<(), ListenError> {
+        if self.is_check_due() {
+            if checked_table_oid(&mut self.listener, &self.schema).await? != self.table_oid {
                 return Err(ListenError::Replaced { schema: self.schema.quoted().to_owned() });
             }
-            self.answered = Instant::now();
+            self.last_response = Instant::now();
         }
         Ok(())
     }
 
-    /// Returns who has rung, when somebody has for a relay that is covered so.
+    /// Waits for the next notification that should wake a relay sleeping under this holder's lock.
     ///
-    /// Cancel safe: what has arrived and is not returned is returned by the next call, or forgotten by
-    /// [`Listener::ask`].
-    pub(super) async fn rung(&mut self, cover: Cover) -> Result<Ring, ListenError> {
+    /// Cancel safe: a notification that has arrived but was not returned is returned by the next call, or discarded by
+    /// [`Listener::try_lock`].
+    pub(super) async fn recv(&mut self, holder: Holder) -> Result<Notification, ListenError> {
         loop {
             match self.listener.try_recv().await {
-                Ok(Some(heard)) if heard.channel() == self.channel => {
-                    if heard.payload() != RETURNED {
-                        return Ok(Ring::Commit);
+                Ok(Some(notification)) if notification.channel() == self.channel => {
+                    if notification.payload() != RELEASE_PAYLOAD {
+                        return Ok(Notification::Commit);
                     }
-                    if cover.ends_with_return() {
-                        return Ok(Ring::Return);
+                    if holder.wakes_on_release() {
+                        return Ok(Notification::Release);
                     }
                 }
                 Ok(Some(_)) => {}
@@ -170,29 +169,33 @@ impl Listener {
     }
 }
 
-/// The number of the table whose trigger rings.
-async fn rings_for(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, ListenError> {
-    let looking = async {
-        // In a transaction: at first nothing has proved that this is one session.
-        let mut looking = Acquire::begin(listener).await?;
+/// Returns the OID of `events`, or an error if its doorbell trigger is missing or disabled.
+async fn checked_table_oid(listener: &mut PgListener, schema: &SchemaName) -> Result<i64, ListenError> {
+    let lookup = async {
+        // Use a transaction, because the first call runs before a pooler has been ruled out.
+        let mut transaction = Acquire::begin(listener).await?;
         let ready = sqlx::query_as(include_str!("sql/doorbell_ready.sql")).persistent(false);
-        let ready: Option<(i64, bool)> = ready.bind(schema.as_str()).fetch_optional(&mut *looking).await?;
-        looking.commit().await?;
+        let ready: Option<(i64, bool)> = ready.bind(schema.as_str()).fetch_optional(&mut *transaction).await?;
+        transaction.commit().await?;
         Ok(ready)
     };
-    match within(RESPONSE_TIMEOUT, looking).await? {
-        Some((events, true)) => Ok(events),
+    match within(RESPONSE_TIMEOUT, lookup).await? {
+        Some((table_oid, true)) => Ok(table_oid),
         _ => Err(ListenError::NoTrigger { schema: schema.quoted().to_owned() }),
     }
 }
 
-/// Proves that this session is nobody else's, and that a notification from another connection reaches it.
-async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Connector) -> Result<(), ListenError> {
-    // First without listening: in a pooler's session that would last, and its next users get what they never asked for.
+/// Verifies that the session is not pooled and that it receives a notification sent from another connection.
+async fn verify_session(
+    listener: &mut PgListener,
+    second: PgConnection,
+    notifying: &Connector,
+) -> Result<(), ListenError> {
+    // Check for a pooler before `LISTEN`, which would persist in a pooled session and affect its later clients.
     if within(CONNECT_DEADLINE, dedicated::is_pooled(listener, second)).await? {
-        return Err(ListenError::Shared);
+        return Err(ListenError::Pooled);
     }
-    within(RESPONSE_TIMEOUT, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_forget.sql")))).await?;
+    within(RESPONSE_TIMEOUT, listener.execute(sqlx::raw_sql(include_str!("sql/doorbell_trim_queue.sql")))).await?;
     let echo = format!("outbox_echo_{}", Uuid::now_v7().simple());
     within(RESPONSE_TIMEOUT, listener.listen(&echo)).await?;
     let mut other = notifying.connect().await?;
@@ -204,15 +207,15 @@ async fn prove(listener: &mut PgListener, second: PgConnection, notifying: &Conn
         other.close().await
     };
     within(CONNECT_DEADLINE, sent).await?;
-    heard(listener, &echo).await?;
+    await_echo(listener, &echo).await?;
     within(RESPONSE_TIMEOUT, listener.unlisten(&echo)).await
 }
 
-async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), ListenError> {
+async fn await_echo(listener: &mut PgListener, channel: &str) -> Result<(), ListenError> {
     let deadline = Instant::now() + ECHO_DEADLINE;
     loop {
         match timeout_at(deadline, listener.try_recv()).await {
-            Ok(Ok(Some(heard))) if heard.channel() == channel => return Ok(()),
+            Ok(Ok(Some(notification))) if notification.channel() == channel => return Ok(()),
             Ok(Ok(Some(_))) => {}
             Ok(Ok(None)) => return Err(ListenError::Closed),
             Ok(Err(error)) => return Err(error.into()),
@@ -224,6 +227,6 @@ async fn heard(listener: &mut PgListener, channel: &str) -> Result<(), ListenErr
 async fn within<T>(deadline: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, ListenError> {
     match timeout(deadline, call).await {
         Ok(result) => Ok(result?),
-        Err(_) => Err(ListenError::Late(deadline)),
+        Err(_) => Err(ListenError::Timeout(deadline)),
     }
 }

@@ -1,8 +1,68 @@
-//! The doorbell: an idle relay sleeps until a producer's commit rings.
+//! The doorbell: an idle relay sleeps until a producer's commit notifies it.
 //!
-//! A trigger notifies only while a relay sleeps, so producers pay next to nothing while there is work. When it may sleep
-//! is decided by [`state`], without I/O; a test searches every interleaving of it. [`listener`] is the session that listens.
-//! The fallback poll is always on: only the death of the key's holder needs it.
+//! PostgreSQL serializes commits that call `NOTIFY`, so producers notify only while a relay sleeps. They detect this
+//! through the *doorbell lock*, an advisory lock whose key is 1869968482 and the OID of `events`. Producers take it in
+//! shared mode, and a relay takes it in exclusive mode before it sleeps. Neither ever waits for it.
+//!
+//! The producer's side is this trigger from `migrations/20261223000001_doorbell_condition.up.sql`, whose function calls
+//! `pg_notify('outbox_' || TG_RELID, '')`:
+//!
+//! ```sql
+//! CREATE OR REPLACE TRIGGER outbox_doorbell AFTER INSERT ON events FOR EACH STATEMENT
+//!   WHEN (NOT pg_try_advisory_xact_lock_shared(1869968482, 'events'::regclass::integer))
+//!   EXECUTE FUNCTION ring_doorbell();
+//! ```
+//!
+//! # The doorbell argument
+//!
+//! This section shows that no wakeup is lost: a relay never stays asleep while a committed event is unread.
+//!
+//! ## PostgreSQL facts
+//!
+//! - **F1.** The trigger's condition is evaluated at the end of each `INSERT`, inside the producer's transaction.
+//! - **F2.** Shared and exclusive advisory locks conflict. A transaction-level lock is released only after the commit
+//!   is visible to new snapshots.
+//! - **F3.** A notification is delivered to every listening session, but only after its transaction's commit is
+//!   visible.
+//! - **F4.** A session-level lock is held until it is unlocked or the session ends. Unlocking takes effect immediately,
+//!   without waiting for a commit.
+//!
+//! ## Steps
+//!
+//! 1. **Every producer holds the shared lock or notifies.** If the trigger gets the lock, the producer holds it until
+//!    its events are visible. If not, the producer notifies when it commits (F1, F2, F3).
+//! 2. **The relay listens before it tries the lock.** One dedicated session does both, so it receives every
+//!    notification sent from then on (F3).
+//! 3. **The relay sleeps only if a relay holds the exclusive lock.** When all of its routes are idle, it discards the
+//!    notifications received so far and then tries the lock. If producers hold it, the relay stays awake and polls.
+//!    Otherwise it either acquires the lock or sees in `pg_locks` that another relay holds it. Call that moment `T`.
+//! 4. **Every event is visible at `T` or is followed by a notification, for as long as the lock stays held.** No
+//!    producer holds the shared lock at `T` or can get it afterwards (F2). A producer that got it earlier has therefore
+//!    ended, and all others notify (step 1). A discarded notification belongs to a commit that was visible before `T`
+//!    (F3).
+//! 5. **Every route reads once more after `T`.** That read finds the events that were visible at `T`, by the
+//!    [watermark argument](crate::reader). The relay sleeps only when every route has reported an empty read that
+//!    *started* after the request; `routes` uses a generation number to disregard earlier reads.
+//! 6. **Every later commit notification causes another read.** That read starts after the event is visible (F3). At a
+//!    low commit rate, the relay repeats step 5 and the lock stays held. Otherwise the relay wakes, releases the lock
+//!    if it is the holder, and polls until it returns to step 3.
+//! 7. **The holder unlocks first and then notifies the other relays.** Producers stop notifying once the lock is free,
+//!    so relays that sleep under another relay's lock must wake. Each of them saw the lock held at its own `T`, so the
+//!    release notification is sent after it discarded notifications, and wakes it (F3, F4). In the opposite order, a
+//!    relay could wake, see the lock still held and sleep again, with no notification to follow.
+//!
+//! ## Failures
+//!
+//! These cases are outside the argument. They delay events but do not lose them.
+//!
+//! - If the holder's session ends, the lock is released without a notification. The other relays rely on the *fallback
+//!   poll*, a periodic read that always runs during sleep, and try the lock again after 10 s without a query.
+//! - If the trigger does not fire, the fallback poll finds the events. The holder's health check detects a missing or
+//!   disabled trigger and a replaced table.
+//! - If the relay's own session fails, its routes poll until it has reconnected.
+//!
+//! `state` holds the state machine for steps 3 to 7, and its tests search every interleaving with the fallback poll
+//! disabled. `listener` is the database session, and `notify_rate` decides whether the commit rate is low.
 
 mod listener;
 mod notify_rate;
@@ -21,27 +81,28 @@ use tokio::time::{Instant, sleep};
 use self::listener::{ListenError, Listener};
 use self::notify_rate::NotifyRate;
 use self::routes::{RouteWakeup, Routes};
-use self::state::{Bell, Cover, Key, Seen};
+use self::state::{Holder, Input, LockResult, State};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::schema::SchemaName;
 
-/// Where commits come so often, a relay that has just been rung stays awake for this long: to sleep between them would
-/// make each of them notify.
+/// At a high commit rate, the time for which routes must stay idle before the relay tries to sleep. Sleeping between
+/// frequent commits would make each of them notify.
 const LINGER: Duration = Duration::from_millis(20);
 
-/// The delay between lock attempts while producers hold the lock. Each attempt costs a read, so it grows while reads are empty.
+/// The delay between lock attempts while producers hold the lock. Each attempt costs a read, so the delay grows
+/// while reads are empty.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
-/// How often a sleeping relay may read without having been rung: below it would read all the time, and above clocks overflow.
-const FALLBACKS: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
+/// The valid fallback poll intervals. A shorter one would read continuously, and a longer one could overflow the clock.
+const FALLBACK_RANGE: RangeInclusive<Duration> = Duration::from_millis(10)..=Duration::from_secs(365 * 24 * 3600);
 
-/// Between two tries to open the listening session, on average: half of it at least, so that relays which lost theirs
-/// together do not come back together.
-const REOPEN_PAUSE: Duration = Duration::from_secs(5);
+/// The average delay before reopening the listening session. Jitter of 50% in either direction keeps relays that lost
+/// their sessions together from reconnecting together.
+const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen, routes
-/// poll with a backoff from 2 ms to 50 ms.
+/// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen,
+/// routes poll with a backoff from 2 ms to 50 ms.
 #[derive(Debug)]
 pub struct Doorbell {
     routes: Arc<Routes>,
@@ -80,22 +141,22 @@ impl DoorbellError {
     /// Whether notifications don't reach the connection, as behind a pooler in transaction mode.
     #[must_use]
     pub const fn lacks_notifications(&self) -> bool {
-        matches!(self.0, ListenError::Shared | ListenError::NoEcho)
+        matches!(self.0, ListenError::Pooled | ListenError::NoEcho)
     }
 }
 
 impl Doorbell {
-    /// Creates a doorbell, using `listen_url` if set. `fallback` is the polling interval in the absence of notifications,
-    /// from 10 ms to 365 days.
+    /// Creates a doorbell, using `listen_url` if set. `fallback` is the polling interval in the absence of
+    /// notifications, from 10 ms to 365 days.
     ///
     /// # Errors
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig, fallback: Duration) -> Result<Self, ConfigError> {
         config.listen_options()?;
         let (listening, notifying) = (config.listen_connector(), config.validated_connector()?);
-        if !FALLBACKS.contains(&fallback) {
-            let (least, most) = (format_duration(*FALLBACKS.start()), format_duration(*FALLBACKS.end()));
-            let problem = format!("must be {least} to {most}, got {}", format_duration(fallback));
+        if !FALLBACK_RANGE.contains(&fallback) {
+            let (min, max) = (format_duration(*FALLBACK_RANGE.start()), format_duration(*FALLBACK_RANGE.end()));
+            let problem = format!("must be {min} to {max}, got {}", format_duration(fallback));
             return Err(ConfigError::new("fallback", problem));
         }
         let schema = config.schema.clone();
@@ -128,132 +189,136 @@ impl Doorbell {
     /// # Cancel safety
     /// Dropping the future closes the listening session; the routes poll from then on.
     pub async fn run(self) -> Infallible {
-        let _awake = self.routes.awake_at_the_end();
-        let mut told = String::new();
+        let _guard = self.routes.wake_on_drop();
+        let mut last_logged = String::new();
         loop {
-            let why = match Listener::open(&self.listening, &self.notifying, &self.schema).await {
-                Ok(mut line) => {
+            let error = match Listener::open(&self.listening, &self.notifying, &self.schema).await {
+                Ok(mut listener) => {
                     tracing::info!("listening for commit notifications; idle routes wake on commit");
-                    told.clear();
+                    last_logged.clear();
                     self.routes.set_listening(true);
-                    let why = self.serve(&mut line).await;
+                    let error = self.serve(&mut listener).await;
                     self.routes.set_listening(false);
-                    why
+                    error
                 }
-                Err(why) => why,
+                Err(error) => error,
             };
             self.routes.wake(WakeCause::Doorbell);
-            // Each reason once until it listens again; an outage is told by the routes.
-            let text = why.to_string();
-            if text == told {
+            // Warn only when the error changes. The routes report database outages themselves.
+            let text = error.to_string();
+            if text == last_logged {
                 tracing::debug!(error = text, "the doorbell is still not listening");
             } else {
                 tracing::warn!(error = text, "commit notifications are unavailable; idle routes poll every 50 ms");
-                told = text;
+                last_logged = text;
             }
-            sleep(REOPEN_PAUSE.mul_f64(0.5 + fastrand::f64())).await;
+            sleep(RECONNECT_DELAY.mul_f64(0.5 + fastrand::f64())).await;
         }
     }
 
-    /// Goes from state to state until the session is lost.
-    async fn serve(&self, line: &mut Listener) -> ListenError {
-        let mut bell = Bell::Awake;
-        // A ring wakes all relays together: the fallback parts them again.
+    /// Runs the state machine until the session fails.
+    async fn serve(&self, listener: &mut Listener) -> ListenError {
+        let mut state = State::Awake;
+        // A notification wakes all relays at once, so a random phase keeps their fallback polls apart.
         let (opened, beat) = (Instant::now(), Beat::new(self.fallback, fastrand::f64()));
         let mut rate = NotifyRate::default();
-        let (mut attempt, mut found) = (1_u32, self.routes.found());
-        // A commit has rung, and what it told of is not all read yet.
-        let (mut cause, mut is_rung) = (WakeCause::Check, false);
+        let (mut attempt, mut found) = (1_u32, self.routes.found_count());
+        // `commit_pending` is set from a commit notification until all routes are idle again.
+        let (mut cause, mut commit_pending) = (WakeCause::Check, false);
         loop {
-            let seen = match bell {
-                Bell::Awake => {
-                    rate.rests();
-                    let linger = if rate.is_rare() { Duration::ZERO } else { LINGER };
+            let input = match state {
+                State::Awake => {
+                    rate.stop_measuring();
+                    let linger = if rate.is_low() { Duration::ZERO } else { LINGER };
                     tokio::select! {
-                        () = self.routes.until_idle(linger) => Ok(Seen::Nothing),
-                        lost = line.ignore() => Err(lost),
+                        () = self.routes.until_idle(linger) => Ok(Input::Idle),
+                        lost = listener.discard_notifications() => Err(lost),
                     }
                 }
-                Bell::Asking => {
-                    let answer = self.while_awake(line.is_silent(), line.ask()).await;
-                    if matches!(answer, Ok(Key::Busy)) {
-                        rate.kept_awake();
-                        let is_quiet = std::mem::replace(&mut found, self.routes.found()) == found;
+                State::Locking => {
+                    let response = self.poll_routes_during(listener.is_check_due(), listener.try_lock()).await;
+                    if matches!(response, Ok(LockResult::HeldByProducers)) {
+                        rate.record_lock_conflict();
+                        let is_quiet = std::mem::replace(&mut found, self.routes.found_count()) == found;
                         attempt = if is_quiet { attempt.saturating_add(1) } else { 1 };
                         sleep(BUSY_BACKOFF.delay(attempt)).await;
                     }
-                    answer.map(Seen::Answer)
+                    response.map(Input::LockAttempted)
                 }
-                Bell::Verifying(cover) => {
-                    rate.listens(Instant::now());
+                State::Verifying(holder) => {
+                    rate.start_measuring(Instant::now());
                     let verified = self.routes.read_once_more(std::mem::replace(&mut cause, WakeCause::Check));
                     tokio::select! {
-                        seen = verified => Ok(seen),
-                        rung = line.rung(cover) => rung.map(Seen::from),
-                        // One route may be held up by its destination for long; the others are not to wait for it.
-                        () = sleep(beat.pause(opened.elapsed())) => self.fall_back(line, cover).await,
+                        input = verified => Ok(input),
+                        notification = listener.recv(holder) => notification.map(Input::from),
+                        // A slow destination can delay one route's read for long, so the others need the fallback poll.
+                        () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
                     }
                 }
-                Bell::Asleep(cover) => {
+                State::Asleep(holder) => {
                     tokio::select! {
-                        () = self.routes.work() => Ok(Seen::Work),
-                        rung = line.rung(cover) => rung.map(Seen::from),
-                        () = sleep(beat.pause(opened.elapsed())) => self.fall_back(line, cover).await,
+                        () = self.routes.until_events_found() => Ok(Input::EventsFound),
+                        notification = listener.recv(holder) => notification.map(Input::from),
+                        () = sleep(beat.pause(opened.elapsed())) => self.fallback_poll(listener, holder).await,
                     }
                 }
-                Bell::GivingBack => line.give_back().await.map(|()| Seen::GivenBack),
+                State::Unlocking => listener.unlock().await.map(|()| Input::Unlocked),
             };
-            let seen = match seen {
-                Ok(seen) => seen,
-                Err(why) => return why,
+            let input = match input {
+                Ok(input) => input,
+                Err(error) => return error,
             };
-            match seen {
-                Seen::Rung => {
-                    rate.rang(Instant::now(), self.routes.reading());
-                    (cause, is_rung) = (WakeCause::Doorbell, true);
-                    if rate.may_be_crowded() && bell.holds_key() {
-                        match line.is_crowded().await {
-                            Ok(true) => rate.crowded(),
+            match input {
+                Input::CommitNotified => {
+                    rate.record_notification(Instant::now(), self.routes.active_count());
+                    (cause, commit_pending) = (WakeCause::Doorbell, true);
+                    if rate.is_contention_check_due() && state.holds_lock() {
+                        match listener.has_notify_contention().await {
+                            Ok(true) => rate.record_contention(),
                             Ok(false) => {}
-                            Err(why) => return why,
+                            Err(error) => return error,
                         }
                     }
                 }
-                // Its holder had a reason, which the other relays need not find out one by one.
-                Seen::Returned => rate.crowded(),
-                Seen::Nothing => is_rung = false,
+                // Assume that the holder saw a high commit rate, so that each relay need not measure it again.
+                Input::ReleaseNotified => rate.record_contention(),
+                Input::Idle => commit_pending = false,
                 _ => {}
             }
-            // Work that no commit has told of may mean that nobody rings any more. And who owns nothing has no use for the key.
-            let stays = is_rung && rate.is_rare() && self.routes.reading() > 0;
-            let next = bell.after(if stays { seen.when_rare() } else { seen });
-            if next.is_awake() && !bell.is_awake() {
+            // Events without a notification may mean that producers have stopped notifying, so they wake the relay. A
+            // relay without buckets wakes too, because it has no reason to keep the lock.
+            let stays_asleep = commit_pending && rate.is_low() && self.routes.active_count() > 0;
+            let next = state.next(if stays_asleep { input.at_low_rate() } else { input });
+            if next.is_awake() && !state.is_awake() {
                 self.routes.wake(WakeCause::Doorbell);
-            } else if !next.is_awake() && bell.is_awake() {
+            } else if !next.is_awake() && state.is_awake() {
                 self.routes.sleep();
             }
-            bell = next;
+            state = next;
         }
     }
 
-    /// What the fallback finds to do. To ask for the key is a sign of life too.
-    async fn fall_back(&self, line: &mut Listener, cover: Cover) -> Result<Seen, ListenError> {
-        match cover {
-            Cover::Other if line.is_silent() => Ok(Seen::Doubtful),
-            _ => self.while_awake(line.is_silent(), line.check()).await.map(|()| Seen::Look),
+    /// Handles an expired fallback interval and runs the health check if it is due. When another relay holds the lock,
+    /// a new lock attempt serves as the health check.
+    async fn fallback_poll(&self, listener: &mut Listener, holder: Holder) -> Result<Input, ListenError> {
+        match holder {
+            Holder::OtherRelay if listener.is_check_due() => Ok(Input::HolderUnconfirmed),
+            _ => {
+                self.poll_routes_during(listener.is_check_due(), listener.health_check()).await.map(|()| Input::Recheck)
+            }
         }
     }
 
-    /// Awaits an answer that may never come, where nothing has come for long: until then the routes poll.
-    async fn while_awake<T>(&self, is_silent: bool, answer: impl Future<Output = T>) -> T {
-        if is_silent {
+    /// Awaits `response`. If a health check is due, the connection may be dead, so the routes poll in the meantime.
+    async fn poll_routes_during<T>(&self, is_check_due: bool, response: impl Future<Output = T>) -> T {
+        if is_check_due {
             self.routes.wake(WakeCause::Check);
         }
-        let answer = answer.await;
-        if is_silent {
+        let response = response.await;
+        if is_check_due {
             self.routes.sleep();
         }
-        answer
+        response
     }
 }
 
@@ -262,7 +327,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fallback_that_would_spin_is_refused() {
+    fn reject_fallback_interval_out_of_range() {
         let of = |fallback| Doorbell::new(&PgConfig::new("postgres://h/d"), fallback);
         for fallback in [Duration::ZERO, Duration::from_millis(9), Duration::MAX] {
             assert_eq!(of(fallback).unwrap_err().field, "fallback", "{fallback:?}");

@@ -1,4 +1,4 @@
-//! What the doorbell knows of its routes, and how it lets them read.
+//! Tracks whether the routes of a relay are idle, and signals them to read, poll or sleep.
 
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,72 +9,72 @@ use outbox_core::{Activity, Backoff, WakeCause, Wakeup};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::state::Seen;
+use super::state::Input;
 
 /// The polling interval, which grows while reads are empty.
 const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
-/// What routes are told.
+/// The state that the doorbell broadcasts to all routes.
 #[derive(Debug, Clone, Copy)]
-struct Call {
-    /// Grows whenever every route has to read; an answer counts from a read that began after that.
-    number: u64,
-    /// Routes may poll.
+struct Signal {
+    /// Incremented to make every route read. Only a read that starts after the increment satisfies the request.
+    generation: u64,
+    /// Whether the routes poll on their own.
     awake: bool,
-    /// Why they have to read.
+    /// The reason for the latest increment.
     cause: WakeCause,
 }
 
-/// What a route does.
+/// The activity of one route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// It owns nothing and reads nothing.
+enum RouteState {
+    /// The route owns no buckets and does not read.
     Resting,
-    /// It reads, or has found something, or can't take more.
-    AtWork,
-    /// It waits; its last read began when this call was the latest, and found nothing.
+    /// The route is reading, has found events or has no room for more.
+    Working,
+    /// The route is waiting. Its last read started in this generation and found nothing.
     Idle(u64),
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Known {
-    state: State,
-    /// Times that it has found something.
+struct RouteStatus {
+    state: RouteState,
+    /// The number of reads that found events.
     found: u64,
 }
 
 #[derive(Debug)]
 pub(super) struct Routes {
-    call: watch::Sender<Call>,
-    known: Mutex<Vec<Known>>,
-    /// Moves with every change of `known`.
+    signal: watch::Sender<Signal>,
+    statuses: Mutex<Vec<RouteStatus>>,
+    /// Signals every change to `statuses`.
     changes: watch::Sender<()>,
-    /// A session listens.
+    /// Whether the listening session is open.
     listening: AtomicBool,
 }
 
 impl Routes {
     pub(super) fn new() -> Arc<Self> {
-        let call = watch::Sender::new(Call { number: 0, awake: true, cause: WakeCause::Doorbell });
+        let signal = watch::Sender::new(Signal { generation: 0, awake: true, cause: WakeCause::Doorbell });
         let (changes, listening) = (watch::Sender::new(()), AtomicBool::new(false));
-        Arc::new(Self { call, known: Mutex::default(), changes, listening })
+        Arc::new(Self { signal, statuses: Mutex::default(), changes, listening })
     }
 
-    fn known(&self) -> MutexGuard<'_, Vec<Known>> {
-        // A panic while the list was locked leaves a list all the same.
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn statuses(&self) -> MutexGuard<'_, Vec<RouteStatus>> {
+        // The list remains valid even if a thread panicked while holding the mutex.
+        self.statuses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, place: usize, change: impl FnOnce(&mut Known)) {
-        if let Some(known) = self.known().get_mut(place) {
-            change(known);
+    fn update(&self, index: usize, update: impl FnOnce(&mut RouteStatus)) {
+        if let Some(status) = self.statuses().get_mut(index) {
+            update(status);
         }
         self.changes.send_replace(());
     }
 
-    /// Lets all routes read now, for this cause, and poll from then on.
+    /// Makes all routes read now and poll afterwards.
     pub(super) fn wake(&self, cause: WakeCause) {
-        self.call.send_modify(|call| *call = Call { number: call.number + 1, awake: true, cause });
+        self.signal.send_modify(|signal| *signal = Signal { generation: signal.generation + 1, awake: true, cause });
     }
 
     pub(super) fn set_listening(&self, listening: bool) {
@@ -85,26 +85,26 @@ impl Routes {
         self.listening.load(Relaxed)
     }
 
-    /// Lets no route poll by itself.
+    /// Stops the routes from polling.
     pub(super) fn sleep(&self) {
-        self.call.send_modify(|call| call.awake = false);
+        self.signal.send_modify(|signal| signal.awake = false);
     }
 
-    /// Wakes the routes for good when dropped.
-    pub(super) fn awake_at_the_end(self: &Arc<Self>) -> impl Drop + use<> {
-        AwakeAtTheEnd(Arc::clone(self))
+    /// Returns a guard that switches the routes to polling when it is dropped.
+    pub(super) fn wake_on_drop(self: &Arc<Self>) -> impl Drop + use<> {
+        WakeOnDrop(Arc::clone(self))
     }
 
-    /// Returns when all routes have read since the last call and for `linger` nothing was found. A process that owns
-    /// nothing never is idle: it has no reason to hold the key.
+    /// Waits until every route is idle in the current generation and no events are found for `linger`. A relay without
+    /// buckets never counts as idle, because it has no reason to hold the doorbell lock.
     pub(super) async fn until_idle(&self, linger: Duration) {
         let mut changes = self.changes.subscribe();
         loop {
             changes.mark_unchanged();
             if self.is_idle() {
-                let found = self.found();
+                let found = self.found_count();
                 sleep(linger).await;
-                if self.is_idle() && self.found() == found {
+                if self.is_idle() && self.found_count() == found {
                     return;
                 }
             } else if changes.changed().await.is_err() {
@@ -113,122 +113,123 @@ impl Routes {
         }
     }
 
-    /// Lets each route read once, for this cause, and tells what they found together.
-    pub(super) async fn read_once_more(&self, cause: WakeCause) -> Seen {
+    /// Makes every route start a new read, and waits until one finds events or all are idle. This is step 5 of the
+    /// [doorbell argument](crate::doorbell).
+    pub(super) async fn read_once_more(&self, cause: WakeCause) -> Input {
         let mut changes = self.changes.subscribe();
-        let found = self.found();
-        self.call.send_modify(|call| (call.number, call.cause) = (call.number + 1, cause));
+        let found = self.found_count();
+        self.signal.send_modify(|signal| (signal.generation, signal.cause) = (signal.generation + 1, cause));
         loop {
             changes.mark_unchanged();
-            if self.found() != found {
-                return Seen::Work;
+            if self.found_count() != found {
+                return Input::EventsFound;
             }
             if self.is_idle() {
-                return Seen::Nothing;
+                return Input::Idle;
             }
             if changes.changed().await.is_err() {
-                return Seen::Work;
+                return Input::EventsFound;
             }
         }
     }
 
-    /// Returns when a route finds something.
-    pub(super) async fn work(&self) {
+    /// Waits until a route finds events.
+    pub(super) async fn until_events_found(&self) {
         let mut changes = self.changes.subscribe();
-        let found = self.found();
-        while self.found() == found {
+        let found = self.found_count();
+        while self.found_count() == found {
             if changes.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// How many of them own something, and so read.
-    pub(super) fn reading(&self) -> u32 {
-        let reading = self.known().iter().filter(|known| known.state != State::Resting).count();
-        u32::try_from(reading).unwrap_or(u32::MAX)
+    /// Returns the number of routes that own buckets.
+    pub(super) fn active_count(&self) -> u32 {
+        let active = self.statuses().iter().filter(|status| status.state != RouteState::Resting).count();
+        u32::try_from(active).unwrap_or(u32::MAX)
     }
 
     fn is_idle(&self) -> bool {
-        let number = self.call.borrow().number;
-        let known = self.known();
-        let idle = |known: &Known| match known.state {
-            State::Resting => true,
-            State::AtWork => false,
-            State::Idle(read) => read >= number,
+        let generation = self.signal.borrow().generation;
+        let statuses = self.statuses();
+        let idle = |status: &RouteStatus| match status.state {
+            RouteState::Resting => true,
+            RouteState::Working => false,
+            RouteState::Idle(read_generation) => read_generation >= generation,
         };
-        known.iter().any(|known| known.state != State::Resting) && known.iter().all(idle)
+        statuses.iter().any(|status| status.state != RouteState::Resting) && statuses.iter().all(idle)
     }
 
-    /// How often routes have found something.
-    pub(super) fn found(&self) -> u64 {
-        self.known().iter().map(|known| known.found).sum()
+    /// Returns the number of reads that found events, summed over all routes.
+    pub(super) fn found_count(&self) -> u64 {
+        self.statuses().iter().map(|status| status.found).sum()
     }
 }
 
-struct AwakeAtTheEnd(Arc<Routes>);
+struct WakeOnDrop(Arc<Routes>);
 
-impl Drop for AwakeAtTheEnd {
+impl Drop for WakeOnDrop {
     fn drop(&mut self) {
         self.0.set_listening(false);
         self.0.wake(WakeCause::Doorbell);
     }
 }
 
-/// Returns a wakeup source for one route.
+/// The [`Wakeup`] of one route.
 #[derive(Debug)]
 pub(super) struct RouteWakeup {
     routes: Arc<Routes>,
-    place: usize,
-    call: watch::Receiver<Call>,
-    /// The latest call when the last read began.
-    read: u64,
+    index: usize,
+    signal: watch::Receiver<Signal>,
+    /// The generation in which the route's last read started.
+    read_generation: u64,
     attempt: u32,
-    /// When the poll that was begun ends: a dropped `wait` must not begin anew.
+    /// The deadline of the current poll delay. It is stored so that a cancelled `wait` does not restart the delay.
     due: Option<Instant>,
 }
 
 impl RouteWakeup {
     pub(super) fn new(routes: &Arc<Routes>) -> Self {
-        let place = {
-            let mut known = routes.known();
-            known.push(Known { state: State::Resting, found: 0 });
-            known.len() - 1
+        let index = {
+            let mut statuses = routes.statuses();
+            statuses.push(RouteStatus { state: RouteState::Resting, found: 0 });
+            statuses.len() - 1
         };
-        let call = routes.call.subscribe();
-        Self { routes: Arc::clone(routes), place, call, read: 0, attempt: 1, due: None }
+        let signal = routes.signal.subscribe();
+        Self { routes: Arc::clone(routes), index, signal, read_generation: 0, attempt: 1, due: None }
     }
 }
 
 #[async_trait]
 impl Wakeup for RouteWakeup {
     async fn wait(&mut self) -> WakeCause {
-        let read = self.read;
-        self.routes.change(self.place, |known| known.state = State::Idle(read));
+        let read_generation = self.read_generation;
+        self.routes.update(self.index, |status| status.state = RouteState::Idle(read_generation));
         let cause = loop {
-            let Call { number, awake, cause } = *self.call.borrow_and_update();
-            if number > self.read {
+            let Signal { generation, awake, cause } = *self.signal.borrow_and_update();
+            if generation > self.read_generation {
                 self.attempt = 1;
                 break cause;
             }
             if !awake {
                 self.due = None;
-                if self.call.changed().await.is_err() {
-                    // Only when the doorbell's memory is gone, which this route holds itself.
+                if self.signal.changed().await.is_err() {
+                    // Unreachable in practice: `self.routes` keeps the sender alive.
                     return std::future::pending().await;
                 }
                 continue;
             }
             let poll = POLL_BACKOFF.delay(self.attempt);
-            // A tenth of jitter keeps many relays from polling in step.
+            // Jitter of 5% in either direction keeps relays from polling in lockstep.
             let due = *self.due.get_or_insert_with(|| Instant::now() + poll.mul_f64(0.95 + 0.1 * fastrand::f64()));
             tokio::select! {
                 () = sleep_until(due) => {
                     self.attempt = self.attempt.saturating_add(1);
                     break WakeCause::Poll;
                 }
-                // The sender lives as long as the routes that this wake-up holds.
-                _ = self.call.changed() => {}
+                // This cannot fail, because `self.routes` keeps the sender alive.
+                _ = self.signal.changed() => {}
             }
         };
         self.due = None;
@@ -242,17 +243,17 @@ impl Wakeup for RouteWakeup {
     fn note(&mut self, activity: Activity) {
         let state = match activity {
             Activity::Reading => {
-                self.read = self.call.borrow().number;
-                State::AtWork
+                self.read_generation = self.signal.borrow().generation;
+                RouteState::Working
             }
             Activity::Found => {
                 self.attempt = 1;
-                State::AtWork
+                RouteState::Working
             }
-            Activity::Resting => State::Resting,
+            Activity::Resting => RouteState::Resting,
         };
         let found = u64::from(activity == Activity::Found);
-        self.routes.change(self.place, |known| *known = Known { state, found: known.found + found });
+        self.routes.update(self.index, |status| *status = RouteStatus { state, found: status.found + found });
     }
 }
 

@@ -1,136 +1,141 @@
-//! When a relay may sleep, and what it owes to others when it wakes: the doorbell's policy, without I/O.
+//! The state machine that decides when a relay may sleep. No I/O.
 //!
-//! Producers ask for the *key* in shared mode when they insert, and hold it until after their commit is visible. Whoever
-//! can't have it notifies. So the key, held exclusively by a relay, means "ring": from then on each commit does.
+//! Step numbers refer to the [doorbell argument](crate::doorbell).
 
-/// How a sleeping relay is covered.
+/// The relay that holds the doorbell lock while this relay sleeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Cover {
-    /// It holds the key itself.
-    Own,
-    /// Another relay holds it, and notifies when it gives it back.
-    Other,
+pub(super) enum Holder {
+    /// This relay holds the lock itself.
+    ThisRelay,
+    /// Another relay holds the lock and will notify when it releases it.
+    OtherRelay,
 }
 
-impl Cover {
-    /// Whether it matters that a relay has given the key back: not to the one that has got it since. It would give the
-    /// key back in its turn, and so on, and each event would wake every relay again and again.
+impl Holder {
+    /// Whether a release notification wakes this relay. The current holder ignores it, because it refers to an earlier
+    /// holder. Otherwise each release would cause another one, and the relays would keep waking each other.
     #[must_use]
-    pub(super) const fn ends_with_return(self) -> bool {
-        matches!(self, Self::Other)
+    pub(super) const fn wakes_on_release(self) -> bool {
+        matches!(self, Self::OtherRelay)
     }
 }
 
-/// Who has rung.
+/// A notification on the doorbell's channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ring {
-    /// A producer, with its commit.
+pub(super) enum Notification {
+    /// A producer committed events.
     Commit,
-    /// A relay that has given the key back.
-    Return,
+    /// A relay released the doorbell lock.
+    Release,
 }
 
-/// What the answer to a try for the key can be.
+/// The result of an attempt to take the doorbell lock.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Key {
-    /// It is ours.
-    Got,
-    /// Another relay holds it exclusively.
-    Held,
-    /// Producers hold it: there is work, or there will be in a moment.
-    Busy,
+pub(super) enum LockResult {
+    /// This relay now holds the lock.
+    Acquired,
+    /// Another relay holds the lock in exclusive mode.
+    HeldByRelay,
+    /// No relay holds the lock, so producers held it in shared mode and their events are about to become visible.
+    HeldByProducers,
 }
 
-/// Where a relay stands, and so what it does next.
+/// The doorbell state of one relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(super) enum Bell {
-    /// Its routes read on their own until all of them find nothing.
+pub(super) enum State {
+    /// The routes poll until all of them are idle.
     Awake,
-    /// Forgets notifications that have come, then asks for the key.
-    Asking,
-    /// Lets each route read once more: what was committed before the key was held has not rung.
-    Verifying(Cover),
-    /// Waits for a notification, or for the fallback.
-    Asleep(Cover),
-    /// Gives the key back, and then notifies those whom it covered: never the other way round.
-    GivingBack,
+    /// The relay discards received notifications and then tries the lock (step 3).
+    Locking,
+    /// Each route reads once more, to find events that were committed without a notification (step 5).
+    Verifying(Holder),
+    /// The relay waits for a notification or the fallback poll (step 6).
+    Asleep(Holder),
+    /// The relay releases the lock and then notifies the other relays (step 7).
+    Unlocking,
 }
 
-/// What happened meanwhile.
+/// An input to the state machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-pub(super) enum Seen {
-    /// All routes have read and found nothing.
-    Nothing,
-    /// A route has found something.
-    Work,
-    /// A commit has rung.
-    Rung,
-    /// The relay that covered this one has given the key back.
-    Returned,
-    /// There may be something: one read tells, and whoever holds the key may keep it.
-    Look,
-    /// For long nobody has told that another relay still holds the key.
-    Doubtful,
-    /// The answer to a try for the key.
-    Answer(Key),
-    /// The key is given back.
-    GivenBack,
+pub(super) enum Input {
+    /// Every route has completed an empty read.
+    Idle,
+    /// A route found events.
+    EventsFound,
+    /// A producer's commit notification arrived.
+    CommitNotified,
+    /// The relay that held the lock has released it.
+    ReleaseNotified,
+    /// The routes must read once more, but the relay need not wake or release the lock.
+    Recheck,
+    /// This relay has not recently confirmed that another relay still holds the lock.
+    HolderUnconfirmed,
+    /// An attempt to take the lock finished.
+    LockAttempted(LockResult),
+    /// This relay has released the lock and notified the others.
+    Unlocked,
 }
 
-impl From<Ring> for Seen {
-    fn from(ring: Ring) -> Self {
-        match ring {
-            Ring::Commit => Self::Rung,
-            Ring::Return => Self::Returned,
+impl From<Notification> for Input {
+    fn from(notification: Notification) -> Self {
+        match notification {
+            Notification::Commit => Self::CommitNotified,
+            Notification::Release => Self::ReleaseNotified,
         }
     }
 }
 
-impl Seen {
-    /// What a ring and what it leads to come to where commits are rare: each of them may ring, so nobody has to wake for the
-    /// next, and among many relays an event costs all but one a single read.
+impl Input {
+    /// Maps an input to its equivalent at a low commit rate, where every commit may notify. The relay then reads
+    /// without waking or releasing the lock, so an event costs each relay that does not own it a single read.
     #[must_use]
-    pub(super) const fn when_rare(self) -> Self {
+    pub(super) const fn at_low_rate(self) -> Self {
         match self {
-            Self::Work | Self::Rung => Self::Look,
-            seen => seen,
+            Self::EventsFound | Self::CommitNotified => Self::Recheck,
+            input => input,
         }
     }
 }
 
-impl Bell {
-    /// The state that follows. What makes no sense in a state leaves it as it is.
+impl State {
+    /// Returns the next state. An input that does not apply to the current state leaves it unchanged.
     #[must_use]
-    pub(super) const fn after(self, seen: Seen) -> Self {
-        match (self, seen) {
-            (Self::GivingBack, Seen::GivenBack)
-            | (Self::Asking, Seen::Answer(Key::Busy))
-            | (Self::Verifying(Cover::Other) | Self::Asleep(Cover::Other), Seen::Work | Seen::Rung | Seen::Returned) => {
-                Self::Awake
+    pub(super) const fn next(self, input: Input) -> Self {
+        match (self, input) {
+            (Self::Unlocking, Input::Unlocked)
+            | (Self::Locking, Input::LockAttempted(LockResult::HeldByProducers))
+            | (
+                Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay),
+                Input::EventsFound | Input::CommitNotified | Input::ReleaseNotified,
+            ) => Self::Awake,
+            // An unconfirmed holder may have crashed, which a new lock attempt reveals.
+            (Self::Awake, Input::Idle)
+            | (Self::Verifying(Holder::OtherRelay) | Self::Asleep(Holder::OtherRelay), Input::HolderUnconfirmed) => {
+                Self::Locking
             }
-            // Whoever covered us may have died: asking again tells.
-            (Self::Awake, Seen::Nothing)
-            | (Self::Verifying(Cover::Other) | Self::Asleep(Cover::Other), Seen::Doubtful) => Self::Asking,
-            (Self::Asking, Seen::Answer(Key::Got)) => Self::Verifying(Cover::Own),
-            (Self::Verifying(cover) | Self::Asleep(cover), Seen::Look) => Self::Verifying(cover),
-            (Self::Asking, Seen::Answer(Key::Held)) => Self::Verifying(Cover::Other),
-            (Self::Verifying(cover), Seen::Nothing) => Self::Asleep(cover),
-            // At once, whatever is found: an idle holder beside a busy relay makes every commit notify.
-            (Self::Verifying(Cover::Own) | Self::Asleep(Cover::Own), Seen::Work | Seen::Rung) => Self::GivingBack,
+            (Self::Locking, Input::LockAttempted(LockResult::Acquired)) => Self::Verifying(Holder::ThisRelay),
+            (Self::Verifying(holder) | Self::Asleep(holder), Input::Recheck) => Self::Verifying(holder),
+            (Self::Locking, Input::LockAttempted(LockResult::HeldByRelay)) => Self::Verifying(Holder::OtherRelay),
+            (Self::Verifying(holder), Input::Idle) => Self::Asleep(holder),
+            // Release immediately: while an idle relay holds the lock, every commit for a busy relay notifies.
+            (
+                Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay),
+                Input::EventsFound | Input::CommitNotified,
+            ) => Self::Unlocking,
             (state, _) => state,
         }
     }
 
-    /// Whether the key is ours, so that each commit rings.
+    /// Whether this relay holds the doorbell lock.
     #[must_use]
-    pub(super) const fn holds_key(self) -> bool {
-        matches!(self, Self::Verifying(Cover::Own) | Self::Asleep(Cover::Own))
+    pub(super) const fn holds_lock(self) -> bool {
+        matches!(self, Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay))
     }
 
-    /// Whether routes may poll on their own.
+    /// Whether the routes poll on their own.
     #[must_use]
     pub(super) const fn is_awake(self) -> bool {
-        matches!(self, Self::Awake | Self::GivingBack)
+        matches!(self, Self::Awake | Self::Unlocking)
     }
 }
 

@@ -23,23 +23,23 @@ impl Epoch {
         self.verified_at
     }
 
-    /// Records an id that was read, to detect a sequence that lags behind the table.
+    /// Records an ID that was read, to detect a sequence that lags behind the table.
     pub(super) fn record_id(&mut self, id: i64) {
         self.highest_id = self.highest_id.max(id);
     }
 
-    /// Compares a row of `note.sql` with the previous one and returns the sequence value.
-    pub(super) fn verify(&mut self, schema: &SchemaName, note: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
-        if note.try_get("is_replica")? {
+    /// Compares a row of `sample.sql` with the previous one and returns the sequence value.
+    pub(super) fn verify(&mut self, schema: &SchemaName, sample: &PgRow, sent_at: Instant) -> Result<i64, CallError> {
+        if sample.try_get("is_replica")? {
             return Err(session::replica().into());
         }
         let mut identity = Identity {
-            started: note.try_get("started")?,
-            processes: note.try_get("processes")?,
-            sequence_file: note.try_get("sequence_file")?,
-            value: note.try_get("value")?,
+            started: sample.try_get("started")?,
+            processes: sample.try_get("processes")?,
+            sequence_file: sample.try_get("sequence_file")?,
+            value: sample.try_get("value")?,
         };
-        if let Some(detail) = self.identity.as_ref().and_then(|before| before.broken_by(&identity)) {
+        if let Some(detail) = self.identity.as_ref().and_then(|before| before.discontinuity(&identity)) {
             return Err(StoreError::new(StoreErrorKind::Restarted, detail).into());
         }
         let value = identity.value;
@@ -56,29 +56,30 @@ impl Epoch {
     }
 }
 
-/// Identifies one run of the server and its id sequence.
+/// Identifies one run of the server and its ID sequence.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Identity {
-    /// When the server was started.
+    /// The postmaster's start time.
     started: String,
-    /// Its own processes. All are new after a crash of one session, which restarts the server in place: sessions are
-    /// gone then, virtual transactions are numbered anew, and ids whose transactions never committed may come again.
-    /// Empty when they are not shown, which says nothing.
+    /// The PIDs of the server's background processes, or empty if they were not listed.
+    ///
+    /// A backend crash replaces all of them without changing `started`. After such a crash, virtual transaction IDs
+    /// start again, and the event IDs of uncommitted transactions may be reused.
     processes: Vec<i32>,
-    /// The file of the sequence: TRUNCATE … RESTART IDENTITY and ALTER SEQUENCE … RESTART make a new one.
+    /// The sequence's file node, which `TRUNCATE … RESTART IDENTITY` and `ALTER SEQUENCE … RESTART` change.
     sequence_file: i64,
-    /// The sequence's value.
+    /// The last allocated ID.
     value: i64,
 }
 
 impl Identity {
     /// Returns the reason if `later` belongs to another epoch.
-    fn broken_by(&self, later: &Self) -> Option<String> {
+    fn discontinuity(&self, later: &Self) -> Option<String> {
         if self.started != later.started {
             return Some("the database server was restarted or replaced".to_owned());
         }
-        let told = !self.processes.is_empty() && !later.processes.is_empty();
-        if told && !self.processes.iter().any(|pid| later.processes.contains(pid)) {
+        let both_listed = !self.processes.is_empty() && !later.processes.is_empty();
+        if both_listed && !self.processes.iter().any(|pid| later.processes.contains(pid)) {
             return Some("the database server restarted after a crash of one of its processes".to_owned());
         }
         if self.sequence_file != later.sequence_file || later.value < self.value {
@@ -94,10 +95,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_breaks_ids_is_reported() {
+    fn only_restarts_and_sequence_resets_start_a_new_epoch() {
         let before = Identity { started: "1".into(), processes: vec![10, 11, 12], sequence_file: 7, value: 100 };
         let check = |later: Identity, expected: Option<&str>| {
-            let found = before.broken_by(&later);
+            let found = before.discontinuity(&later);
             assert_eq!(found.is_some(), expected.is_some(), "{later:?}: {found:?}");
             assert!(found.unwrap_or_default().contains(expected.unwrap_or_default()));
         };
@@ -109,7 +110,7 @@ mod tests {
         check(Identity { sequence_file: 8, value: 500, ..before.clone() }, Some("reset"));
         check(Identity { started: "2".into(), ..before.clone() }, Some("restarted or replaced"));
         check(Identity { processes: vec![20, 21, 22], value: 500, ..before.clone() }, Some("after a crash"));
-        let untold = Identity { processes: vec![], ..before.clone() };
-        assert_eq!(untold.broken_by(&before), None);
+        let unlisted = Identity { processes: vec![], ..before.clone() };
+        assert_eq!(unlisted.discontinuity(&before), None);
     }
 }

@@ -1,0 +1,222 @@
+//! Exhaustive model test of [`Cursor`]: every interleaving of producer steps, read steps, deletions and faults.
+//!
+//! The cases are much smaller than the randomized schedules, but most defects need only two transactions.
+
+use std::collections::hash_map::RandomState;
+use std::hash::BuildHasher;
+
+use super::server::{Server, Step, Transaction};
+use super::*;
+
+/// One of the three observations that a read makes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Observation {
+    Sequence,
+    Holders,
+    Snapshot,
+}
+
+use Observation::{Holders, Sequence, Snapshot as Rows};
+
+/// The order that [`PgLane`](crate::reader::lane::PgLane) uses.
+const CORRECT_ORDER: [Observation; 3] = [Sequence, Holders, Rows];
+
+/// The observations that the current read has made so far.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash)]
+struct Read {
+    observed: usize,
+    sequence: i64,
+    holders: Vec<LockHolder>,
+    view: Option<(Snapshot, BTreeMap<i64, u64>)>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+struct State {
+    server: Server,
+    producers: Vec<Option<Transaction>>,
+    cursor: Cursor,
+    read: Read,
+    /// The number of reads that may still run while producers are active.
+    reads: usize,
+    /// The number of faults left. A fault cancels the current read, or advances time until writers count as long.
+    faults: usize,
+    now: Instant,
+    delivered: Vec<(i64, u64)>,
+    unsettled: Vec<i64>,
+    forget: Vec<i64>,
+}
+
+struct Search {
+    order: [Observation; 3],
+    /// The maximum number of rows in a page.
+    limit: usize,
+    /// The hashes of visited states. With a million states, a collision occurs about once in ten million runs.
+    seen: HashSet<u64>,
+    hasher: RandomState,
+}
+
+impl State {
+    fn new(transactions: &[Vec<Step>], reads: usize, faults: usize, now: Instant) -> Self {
+        let mut server = Server::new(800);
+        let producers = transactions.iter().map(|steps| Some(server.begin(steps.clone()))).collect();
+        let (cursor, read) = (Cursor::default(), Read::default());
+        let (delivered, unsettled, forget) = (Vec::new(), Vec::new(), Vec::new());
+        Self { server, producers, cursor, read, reads, faults, now, delivered, unsettled, forget }
+    }
+
+    /// Runs one step of a producer, together with a preceding step that readers cannot observe.
+    fn produce(&mut self, producer: usize) {
+        let Some(mut running) = self.producers[producer].take() else { return };
+        if running.next_step_is_invisible() {
+            running = self.server.step(running).expect("an insert follows the aggregate lock");
+        }
+        let waits = running.next_step_is_invisible();
+        self.producers[producer] = if waits { Some(running) } else { self.server.step(running) };
+    }
+
+    /// Runs one step of a read and returns whether the read has finished.
+    fn read(&mut self, order: [Observation; 3], limit: usize) -> bool {
+        if self.read.observed == 0 {
+            self.cursor.update_known(&std::mem::take(&mut self.forget), &[]);
+        }
+        if let Some(observation) = order.get(self.read.observed) {
+            // The sequence value alone may show that the read would find nothing.
+            if self.read.observed == 0 && *observation == Sequence && self.cursor.can_skip_read(self.server.sequence) {
+                return true;
+            }
+            self.read.observed += 1;
+            match observation {
+                Sequence => self.read.sequence = self.server.sequence,
+                Holders => self.read.holders = self.server.lock_holders(),
+                Rows => self.read.view = Some(self.server.view()),
+            }
+            return false;
+        }
+        let Read { sequence, holders, view, .. } = std::mem::take(&mut self.read);
+        let (snapshot, table) = view.expect("the read has taken its snapshot");
+        self.cursor.add_sample(sequence, holders, self.now);
+        let bounds = self.cursor.forward_bounds(&snapshot, None);
+        let rows = table.range(bounds.after + 1..).filter(|(id, _)| !bounds.excluded.contains(id));
+        let rows: Vec<(i64, u64)> = rows.take(limit).map(|(id, aggregate)| (*id, *aggregate)).collect();
+        let ids: Vec<i64> = rows.iter().map(|(id, _)| *id).collect();
+        let end = if ids.len() == limit { ReadEnd::PageLimit } else { ReadEnd::NoMoreRows };
+        self.cursor.advance(&snapshot, &ids, end);
+        self.unsettled.extend(&ids);
+        self.delivered.extend(rows);
+        true
+    }
+
+    /// Deletes all delivered events.
+    fn settle(&mut self) {
+        for id in self.unsettled.drain(..) {
+            self.server.table.remove(&id);
+            self.forget.push(id);
+        }
+    }
+
+    /// Drains the outbox after all producers have ended, and checks that each event was delivered once and in order.
+    fn delivers_correctly(mut self, search: &Search) -> bool {
+        let quiet = 3 + self.server.committed.len();
+        for _ in 0..quiet {
+            while !self.read(search.order, search.limit) {}
+        }
+        let ids: BTreeSet<i64> = self.delivered.iter().map(|(id, _)| *id).collect();
+        let mut last = BTreeMap::new();
+        let in_order = |(id, aggregate): &(i64, u64)| last.insert(*aggregate, *id).is_none_or(|before| before < *id);
+        ids.len() == self.delivered.len()
+            && ids.iter().eq(self.server.committed.keys())
+            && self.delivered.iter().all(in_order)
+    }
+}
+
+impl Search {
+    /// Returns the first final state in which an event is lost, duplicated or reordered.
+    fn find_violation(&mut self, start: State) -> Option<State> {
+        let mut open = vec![start];
+        while let Some(state) = open.pop() {
+            if state.producers.iter().all(Option::is_none) {
+                if !state.clone().delivers_correctly(self) {
+                    return Some(state);
+                }
+                continue;
+            }
+            let mut next = Vec::new();
+            let mut then = |change: &dyn Fn(&mut State)| {
+                let mut state = state.clone();
+                change(&mut state);
+                next.push(state);
+            };
+            for producer in (0..state.producers.len()).filter(|producer| state.producers[*producer].is_some()) {
+                then(&|state| state.produce(producer));
+            }
+            if state.reads > 0 {
+                let (order, limit) = (self.order, self.limit);
+                then(&|state| state.reads -= usize::from(state.read(order, limit)));
+            }
+            if !state.unsettled.is_empty() {
+                then(&|state| state.settle());
+            }
+            if state.faults > 0 {
+                then(&|state| (state.faults, state.now) = (state.faults - 1, state.now + Duration::from_secs(3)));
+                then(&|state| (state.faults, state.read) = (state.faults - 1, Read::default()));
+            }
+            open.extend(next.into_iter().filter(|state| self.seen.insert(self.hasher.hash_one(state))));
+        }
+        None
+    }
+}
+
+/// Returns the steps of a transaction that writes one event for each aggregate. With `row_first`, it writes a business
+/// row first and so already has a transaction ID.
+fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
+    let mut steps = if row_first { vec![Step::TakeXid] } else { Vec::new() };
+    for aggregate in aggregates {
+        steps.extend([Step::LockAggregate(*aggregate), Step::TakeTableLock, Step::Insert(*aggregate)]);
+        steps.extend((!row_first).then_some(Step::TakeXid));
+    }
+    steps.extend([if commits { Step::BecomeVisible } else { Step::Abort }, Step::ReleaseTableLock]);
+    steps
+}
+
+/// Returns the number of visited states and the first violation.
+fn search(order: [Observation; 3], limit: usize, faults: usize, transactions: &[Vec<Step>]) -> (usize, Option<State>) {
+    let mut search = Search { order, limit, seen: HashSet::new(), hasher: RandomState::new() };
+    let violation = search.find_violation(State::new(transactions, 2, faults, Instant::now()));
+    (search.seen.len(), violation)
+}
+
+#[test]
+fn all_interleavings_deliver_each_event_once_and_in_order() {
+    let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
+    let (mut states, started) = (0, Instant::now());
+    let mut check = |limit, transactions: &[Vec<Step>]| {
+        let (seen, violation) = search(CORRECT_ORDER, limit, usize::from(is_full), transactions);
+        states += seen;
+        assert_eq!(violation, None, "{transactions:?}, {limit} rows per page");
+    };
+    for second in [0, 1] {
+        check(1, &[writes(&[0], true, true), writes(&[second], false, true)]);
+        if is_full {
+            check(9, &[writes(&[0], false, true), writes(&[second], false, true)]);
+            check(9, &[writes(&[0], true, true), writes(&[second], true, true)]);
+            check(1, &[writes(&[0], false, false), writes(&[second], true, true)]);
+            check(1, &[writes(&[0, 1], true, true), writes(&[second], false, true)]);
+        }
+    }
+    println!("{states} states in {:?}", started.elapsed());
+}
+
+/// Checks step 6 of the [watermark argument](crate::reader).
+#[test]
+fn only_sequence_then_lock_holders_then_rows_is_safe() {
+    let transactions = [writes(&[0], true, true), writes(&[1], true, true)];
+    for order in [
+        [Holders, Sequence, Rows],
+        [Sequence, Rows, Holders],
+        [Holders, Rows, Sequence],
+        [Rows, Sequence, Holders],
+        [Rows, Holders, Sequence],
+    ] {
+        assert!(search(order, 9, 0, &transactions).1.is_some(), "{order:?}");
+    }
+}

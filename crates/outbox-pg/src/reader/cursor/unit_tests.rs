@@ -1,0 +1,110 @@
+//! Example-based tests of the cursor: the exclusion limit, skipped reads and filtered scans.
+
+use super::*;
+
+#[test]
+fn exclusion_limit_restricts_reads_to_look_back_until_watermark_advances() {
+    let mut cursor = Cursor::default();
+    let snapshot = Snapshot::parse("10:10:").unwrap();
+    let holder = || vec![LockHolder { vxid: "3/1".into(), xid: None }];
+    let ids: Vec<i64> = (1..=i64::try_from(MAX_EXCLUDED).unwrap() + 1).collect();
+    cursor.add_sample(0, holder(), Instant::now());
+    assert_eq!(cursor.forward_bounds(&snapshot, None).through, i64::MAX);
+    cursor.advance(&snapshot, &ids, ReadEnd::PageLimit);
+    cursor.update_known(&[], &ids);
+    cursor.add_sample(ids.len() as i64, holder(), Instant::now());
+    let full = cursor.forward_bounds(&snapshot, None);
+    assert_eq!((full.after, full.through), (0, cursor.position()));
+    cursor.advance(&snapshot, &[], ReadEnd::NoMoreRows);
+    for _ in 0..2 {
+        cursor.add_sample(ids.len() as i64, Vec::new(), Instant::now());
+        cursor.advance(&snapshot, &[], ReadEnd::NoMoreRows);
+    }
+    let free = cursor.forward_bounds(&snapshot, None);
+    assert_eq!((free.after, free.through, free.excluded.len()), (cursor.position(), i64::MAX, 0));
+}
+
+/// A lock holder without a transaction ID, which holds back the watermark indefinitely.
+fn holder_without_xid() -> Vec<LockHolder> {
+    vec![LockHolder { vxid: "3/1".into(), xid: None }]
+}
+
+#[test]
+fn backlog_of_other_route_is_scanned_once() {
+    let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
+    let mut reads = Vec::new();
+    for _ in 0..5 {
+        cursor.add_sample(300_000, Vec::new(), Instant::now());
+        let bounds = cursor.forward_bounds(&snapshot, Some(100_000));
+        reads.push((bounds.after, bounds.through));
+        let end = cursor.classify_end(&bounds);
+        cursor.advance(&snapshot, &[], end);
+    }
+    let end = (300_000, i64::MAX);
+    assert_eq!(reads, [(0, 100_000), (100_000, 200_000), (200_000, i64::MAX), end, end]);
+}
+
+#[test]
+fn read_is_skipped_only_when_no_new_event_can_exist() {
+    let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
+    let read = |cursor: &mut Cursor, sequence, holders, ids: &[i64], end| {
+        cursor.add_sample(sequence, holders, Instant::now());
+        cursor.advance(&snapshot, ids, end);
+    };
+    assert!(!cursor.can_skip_read(0), "no read has run yet");
+    read(&mut cursor, 3, Vec::new(), &[1, 2], ReadEnd::PageLimit);
+    assert!(!cursor.can_skip_read(3), "the last page was full");
+    read(&mut cursor, 3, Vec::new(), &[3], ReadEnd::NoMoreRows);
+    assert!(!cursor.is_idle(), "the last read found an event");
+    read(&mut cursor, 3, Vec::new(), &[], ReadEnd::NoMoreRows);
+    assert!(cursor.is_idle() && cursor.can_skip_read(3) && !cursor.can_skip_read(4));
+    read(&mut cursor, 5, holder_without_xid(), &[5], ReadEnd::NoMoreRows);
+    read(&mut cursor, 5, holder_without_xid(), &[], ReadEnd::NoMoreRows);
+    assert!(!cursor.is_idle() && !cursor.can_skip_read(5), "ID 4 can still commit");
+    read(&mut cursor, 5, Vec::new(), &[], ReadEnd::NoMoreRows);
+    for _ in 0..MAX_SKIPPED_READS {
+        assert!(cursor.can_skip_read(5));
+        cursor.record_skipped_read();
+    }
+    assert!(!cursor.can_skip_read(5), "an event may have a manually assigned ID");
+    read(&mut cursor, 5, Vec::new(), &[], ReadEnd::NoMoreRows);
+    assert!(cursor.can_skip_read(5));
+    cursor.rewind();
+    assert!(!cursor.can_skip_read(5), "buckets were gained");
+}
+
+#[test]
+fn filtered_lane_advances_while_watermark_is_held_back() {
+    let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
+    for read in 1..=10 {
+        cursor.add_sample(1_000_000, holder_without_xid(), Instant::now());
+        let bounds = cursor.forward_bounds(&snapshot, Some(100_000));
+        let through = if read == 10 { i64::MAX } else { read * 100_000 };
+        assert_eq!((bounds.after, bounds.through), (0, through), "the look-back plus one range");
+        let end = cursor.classify_end(&bounds);
+        assert_eq!(end == ReadEnd::EndOfTable, read == 10);
+        cursor.advance(&snapshot, &[], end);
+    }
+}
+
+#[test]
+fn filtered_lane_at_exclusion_limit_skips_no_ids() {
+    let (mut cursor, snapshot) = (Cursor::default(), Snapshot::parse("10:10:").unwrap());
+    let ids: Vec<i64> = (1..=i64::try_from(MAX_EXCLUDED).unwrap() + 1).collect();
+    cursor.add_sample(0, holder_without_xid(), Instant::now());
+    cursor.advance(&snapshot, &ids, ReadEnd::PageLimit);
+    let position = cursor.position();
+    cursor.add_sample(500_000, holder_without_xid(), Instant::now());
+    let bounds = cursor.forward_bounds(&snapshot, Some(100_000));
+    assert_eq!((bounds.through, cursor.classify_end(&bounds)), (position, ReadEnd::NoMoreRows));
+    cursor.advance(&snapshot, &[], ReadEnd::NoMoreRows);
+    // After the watermark passes the cursor, reads must still start at the cursor, because the IDs between the two have
+    // not been scanned.
+    for _ in 0..3 {
+        cursor.add_sample(500_000, Vec::new(), Instant::now());
+        let bounds = cursor.forward_bounds(&snapshot, Some(100_000));
+        assert!(bounds.after <= position);
+        cursor.advance(&snapshot, &[], ReadEnd::NoMoreRows);
+    }
+    assert_eq!(cursor.forward_bounds(&snapshot, Some(100_000)).after, position);
+}
