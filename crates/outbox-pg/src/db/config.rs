@@ -12,20 +12,20 @@ use crate::db::connect::Connector;
 use crate::db::password::PasswordSource;
 use crate::db::session::{PER_ROUTE, SHARED};
 
-/// What [`PgConfig::max_connections`] may be: a route needs three, as [`least_connections`] says; more than a hundred
-/// are of no use to a relay and belong to others.
+/// The valid range of [`PgConfig::max_connections`]. One route needs three (see [`least_connections`]). A relay cannot
+/// use more than 100, and would only take connection slots from other clients.
 const MAX_CONNECTIONS: RangeInclusive<u32> = 3..=100;
 
-/// The connections without which these routes could not be kept apart: for each route one for its lease and two so
-/// that reads and settles don't wait for each other, and one for the reader that looks for events that no route takes,
-/// where there could be any.
+/// The fewest connections that isolate these routes from each other.
+///
+/// Each route needs one for its lease, and two so that reads and settles do not block each other. The reader of
+/// unrouted events needs one more, unless the routes match every event.
 pub(crate) fn least_connections(routes: &Routes) -> u32 {
     let each = u32::try_from(routes.len()).unwrap_or(u32::MAX).saturating_mul(PER_ROUTE);
     each.saturating_add(u32::from(!routes.match_all()))
 }
 
-/// How many connections are opened at most when [`PgConfig::max_connections`] is not set: those, and two more for
-/// whichever route has much to do. 5 for one route.
+/// The default for [`PgConfig::max_connections`]: the minimum plus two that all routes share, so 5 for one route.
 pub(crate) fn default_connections(routes: &Routes) -> u32 {
     least_connections(routes).saturating_add(SHARED)
 }
@@ -219,7 +219,7 @@ impl Default for PgConfig {
     }
 }
 
-/// Hides the URL: it holds the password.
+/// Omits the URLs, which can contain a password.
 impl fmt::Debug for PgConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PgConfig")
@@ -235,7 +235,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn encryption_is_verified_beyond_this_machine() {
+    fn remote_hosts_default_to_verified_tls() {
         let check = |url: &str, ca_file: Option<&str>, expected: &str| {
             let mut config = PgConfig::new(url);
             config.ca_file = ca_file.map(PathBuf::from);
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn no_secret_is_shown() {
+    fn debug_output_and_errors_omit_the_password() {
         let config = PgConfig::new("postgres://u:hunter2@h/a");
         assert!(!format!("{config:?}").contains("hunter2"));
         for url in
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_parameter_is_refused_by_name_and_its_value_never_shown() {
+    fn unknown_parameter_error_omits_its_value() {
         let problem = |query: &str| {
             let error = PgConfig::new(format!("postgres://u:geheim@h/a?{query}")).connect_options().unwrap_err();
             assert!(!format!("{error} {error:?}").contains("geheim"), "{error}");
@@ -277,7 +277,7 @@ mod tests {
         };
         assert!(problem("pasword=geheim").starts_with("url: unknown parameter `pasword`; did you mean `password`?"));
         assert!(problem("sslmode=disable&ssl=geheim").contains("`ssl`"));
-        // A piece of a password with special characters of its own.
+        // These names could be fragments of a password with unescaped special characters, so they are not shown.
         assert!(problem("geheim").contains("`…`") && problem("geheim@h=1").contains("`…`"));
         let bare = PgConfig::new("postgres://u:a?geheim=b@h/a").connect_options().unwrap_err();
         assert!(bare.problem.contains("`…`") && !bare.problem.contains("geheim"), "{bare}");
@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn each_route_has_connections_of_its_own() {
+    fn minimum_connections_grow_with_routes() {
         let filter = |name: &str| outbox_core::Filter::default().aggregate_types([name]).unwrap();
         let one = Routes::everything("a");
         let some = Routes::new([("a", filter("x")), ("b", filter("y"))]).unwrap();

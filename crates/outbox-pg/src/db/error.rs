@@ -6,8 +6,8 @@ use std::fmt;
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::PgDatabaseError;
 
-/// A driver's error that shows no more in `Debug` than in `Display`: its details can hold rows, and with them payloads
-/// ("Failing row contains …").
+/// A driver error whose `Debug` output equals its `Display` output. The server's detail field can contain a whole row,
+/// including its payload ("Failing row contains …"), and must not be logged.
 pub(crate) struct Refusal(pub(crate) sqlx::Error);
 
 impl fmt::Debug for Refusal {
@@ -36,7 +36,7 @@ impl Error for Refusal {
     }
 }
 
-/// Wraps a driver's error.
+/// Classifies a driver error and adds the name of the failed operation.
 pub(crate) fn store_error(doing: &str, error: sqlx::Error) -> StoreError {
     let (kind, remedy) = match &error {
         sqlx::Error::Database(refusal) => classify(refusal.code().as_deref().unwrap_or_default()),
@@ -88,7 +88,8 @@ pub(crate) fn classify(state: &str) -> (StoreErrorKind, &'static str) {
         ),
         "57014" => (StoreErrorKind::Unavailable, "a statement_timeout or a cancel ended the statement"),
         _ if state.starts_with("28") => (StoreErrorKind::Unprepared, "check the user and password of database.url"),
-        // Connection, resources, operator intervention, deadlock, serialization, lock timeout.
+        // SQLSTATE classes: connection exception, insufficient resources, operator intervention, system error,
+        // transaction rollback (such as a deadlock) and object not in prerequisite state (such as a lock timeout).
         _ if ["08", "53", "57", "58", "40", "55"].iter().any(|class| state.starts_with(class)) => {
             (StoreErrorKind::Unavailable, "")
         }
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_have_a_kind() {
+    fn sqlstates_map_to_error_kinds() {
         let check = |state: &str, kind| assert_eq!(classify(state).0, kind, "{state}");
         check("57P01", StoreErrorKind::Unavailable); // admin_shutdown
         check("57P03", StoreErrorKind::Unavailable); // cannot_connect_now

@@ -19,7 +19,7 @@ const MAX_AGE: Duration = Duration::from_secs(60);
 /// How long a failure or a rejected password is reused, which limits the rate of calls during an outage.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The server and user for which a [`PasswordSource`] is asked.
+/// The server and user that a [`PasswordSource`] must supply a password for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Login {
@@ -96,7 +96,7 @@ impl PasswordSource {
         self.get(login, MAX_AGE).await.map_err(|problem| self.error(&problem))
     }
 
-    /// Replaces a password that the server rejected, unless it is new. Cancel safe.
+    /// Replaces a password that the server rejected, unless it was fetched within [`RETRY_INTERVAL`]. Cancel safe.
     pub(crate) async fn refresh(&self, login: &Login) -> Result<String, StoreError> {
         self.get(login, RETRY_INTERVAL).await.map_err(|problem| self.error(&problem))
     }

@@ -1,5 +1,5 @@
-//! From a row to a claimed event. A row that can't be read as an event becomes one with a defect, never an error:
-//! one bad row must not hold up the others.
+//! Decodes rows of `events`. An invalid row is returned as an event with a defect instead of an error, so that it does
+//! not block the other rows.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,10 +16,12 @@ pub(crate) const SECONDS_1970_TO_2000: u64 = 946_684_800;
 /// Marks a row as unpublishable, also after a redrive. Capture sets it to `{"reason": "…"}` for malformed input.
 pub(crate) const DEFECT_HEADER: &str = "outbox-defect";
 
-/// Longer waits mean that an operator wrote `infinity` or the like; the next refresh looks again long before.
+/// Caps the delay until a retry, which an operator may have set to `infinity`. The relay rereads the retry state long
+/// before the cap is reached.
 const MAX_DUE_IN: Duration = Duration::from_secs(365 * 24 * 3600);
 
-/// The columns of `read_forward.sql`, `read_forward_sized.sql` and `read_keys.sql` by place: a name would be looked up anew in each row.
+/// Column indexes of `read_forward.sql`, `read_forward_sized.sql` and `read_keys.sql`. Indexes avoid a lookup by name
+/// for every row.
 mod column {
     pub(super) const ID: usize = 0;
     pub(super) const EVENT_ID: usize = 1;
@@ -37,13 +39,13 @@ mod column {
     pub(super) const PAGE: usize = 16;
 }
 
-/// A row's place in its page.
+/// A row's position relative to the limits of its page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// It came without its body: it only tells that there is more.
+    /// The row is past the limit. It has no payload and only signals that more rows exist.
     Beyond,
     Within,
-    /// It reaches the limit of bytes: rows after it, if any, were left out.
+    /// The row reaches the byte limit, so any later rows were omitted.
     Last,
 }
 
@@ -55,7 +57,7 @@ pub(crate) fn place(row: &PgRow) -> Result<Place, sqlx::Error> {
     })
 }
 
-/// Reads a row of one of these statements, one with its body.
+/// Decodes a row of one of the read statements. The row must not be [`Place::Beyond`].
 pub(crate) fn claimed(row: &PgRow) -> Result<Claimed, sqlx::Error> {
     let mut defects = Vec::new();
     let mut text = |place: usize, name: &str| -> Result<Option<String>, sqlx::Error> {
@@ -100,7 +102,7 @@ pub(crate) fn claimed(row: &PgRow) -> Result<Claimed, sqlx::Error> {
         .with_headers(headers)
         .with_created_at(created_at),
         key: key.cast_unsigned(),
-        bucket: u16::try_from(bucket).unwrap_or_default(), // 0..=63 by the column's own definition
+        bucket: u16::try_from(bucket).unwrap_or_default(), // the generated column is always in 0..=63
         retrying: retrying(row, column::ATTEMPTS)?,
         defect: (!defects.is_empty()).then(|| defects.join("; ")),
     })
@@ -111,7 +113,7 @@ fn defect_reason(header: &str) -> String {
     value["reason"].as_str().map_or_else(|| format!("the header {DEFECT_HEADER} is reserved"), str::to_owned)
 }
 
-/// The retry row beside an event, from the four columns from this place on: attempts, crashes, blocked, `due_in`.
+/// Decodes an event's retry state from four consecutive columns: `attempts`, `crashes`, `blocked` and `due_in`.
 pub(crate) fn retrying(row: &PgRow, place: usize) -> Result<Option<Retrying>, sqlx::Error> {
     let Some(attempts) = row.try_get::<Option<i32>, _>(place)? else { return Ok(None) };
     let crashes: i32 = row.try_get(place + 1)?;
@@ -121,11 +123,11 @@ pub(crate) fn retrying(row: &PgRow, place: usize) -> Result<Option<Retrying>, sq
         Some(seconds) if seconds > 0.0 => Duration::try_from_secs_f64(seconds).unwrap_or(MAX_DUE_IN).min(MAX_DUE_IN),
         _ => Duration::ZERO,
     };
-    let count = |number| u32::try_from(number).unwrap_or(0); // not negative, by a constraint
+    let count = |number| u32::try_from(number).unwrap_or(0); // a CHECK constraint excludes negative counts
     Ok(Some(Retrying { attempts: count(attempts), crashes: count(crashes), blocked, due_in }))
 }
 
-/// The bytes of a text or of json, which are the same in both formats.
+/// Returns the bytes of a `text` or `json` value, which are the same in the text and binary wire formats.
 fn raw(row: &PgRow, column: usize) -> Result<Option<Vec<u8>>, sqlx::Error> {
     let value = row.try_get_raw(column)?;
     if value.is_null() {
@@ -134,8 +136,8 @@ fn raw(row: &PgRow, column: usize) -> Result<Option<Vec<u8>>, sqlx::Error> {
     value.as_bytes().map(|bytes| Some(bytes.to_vec())).map_err(sqlx::Error::Decode)
 }
 
-/// A `timestamptz`: microseconds, the ends of the range standing for infinity. Date libraries panic on what this can
-/// hold, hence by hand.
+/// Decodes a binary `timestamptz`: microseconds since 2000, with `i64::MIN` and `i64::MAX` for the infinities. Date
+/// libraries are avoided because they panic on some values in PostgreSQL's range.
 fn timestamp(row: &PgRow, column: usize) -> Result<Option<SystemTime>, sqlx::Error> {
     let micros = row.try_get_unchecked::<Option<[u8; 8]>, _>(column)?.map(i64::from_be_bytes);
     Ok(micros.and_then(system_time))
@@ -156,7 +158,7 @@ mod tests {
     use outbox_core::rfc3339_micros;
 
     #[test]
-    fn times_of_the_whole_range() {
+    fn timestamps_decode_across_the_postgres_range() {
         let check = |micros, text: Option<&str>| assert_eq!(system_time(micros).map(rfc3339_micros).as_deref(), text);
         check(0, Some("2000-01-01T00:00:00.000000Z"));
         check(-1, Some("1999-12-31T23:59:59.999999Z"));

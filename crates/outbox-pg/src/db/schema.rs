@@ -1,4 +1,4 @@
-//! The name of the schema that holds the outbox: checked once, quoted once.
+//! Validates and quotes the outbox's schema name, and substitutes it into SQL templates.
 
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-/// The longest schema name in bytes: PostgreSQL cuts longer identifiers silently (`NAMEDATALEN` - 1).
+/// The maximum length of a schema name. PostgreSQL silently truncates longer identifiers (`NAMEDATALEN` - 1).
 const MAX_SCHEMA_BYTES: usize = 63;
 
-/// What stands in the SQL files where the quoted schema goes. Never inside a literal or a dollar quote.
+/// Marks the quoted schema name in SQL files. It must not appear inside a string literal or a dollar-quoted string.
 const PLACEHOLDER: &str = "{schema}";
 
 /// The name of the schema that holds the outbox's tables. Default `outbox`.
@@ -35,34 +35,34 @@ pub struct SchemaName {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum InvalidSchemaName {
-    /// Nothing, or only white space.
+    /// The name is empty or contains only whitespace.
     #[error("the schema name must not be empty or only white space")]
     Empty,
     /// Longer than 63 bytes.
     #[error("the schema name must be at most {MAX_SCHEMA_BYTES} bytes, got {bytes}")]
     Long {
-        /// Its length in bytes of UTF-8.
+        /// The length of the name in UTF-8 bytes.
         bytes: usize,
     },
-    /// A control character such as a line break.
+    /// The name contains a control character, such as a line break.
     #[error("the schema name must not contain control characters, got {character:?}")]
     Control {
-        /// The first one.
+        /// The first control character.
         character: char,
     },
     /// PostgreSQL reserves this name.
     #[error("the schema name must not be `information_schema` nor start with `pg_`, got `{name}`")]
     Reserved {
-        /// The name.
+        /// The rejected name.
         name: String,
     },
 }
 
 impl SchemaName {
-    /// Checks a name.
+    /// Validates a schema name.
     ///
     /// # Errors
-    /// [`InvalidSchemaName`] with the rule that the name breaks.
+    /// Returns [`InvalidSchemaName`] with the rule that the name violates.
     pub fn new(name: impl Into<String>) -> Result<Self, InvalidSchemaName> {
         let name = name.into();
         if name.trim().is_empty() {
@@ -81,7 +81,7 @@ impl SchemaName {
         Ok(Self { name, quoted })
     }
 
-    /// The default schema of a consumer's inbox, which needs no outbox beside it.
+    /// The default schema of a consumer's inbox, which is independent of any outbox.
     pub(crate) fn inbox() -> Self {
         Self { name: "inbox".to_owned(), quoted: "\"inbox\"".to_owned() }
     }
@@ -92,21 +92,22 @@ impl SchemaName {
         &self.name
     }
 
-    /// The name as an identifier in SQL.
+    /// Returns the name as a quoted SQL identifier.
     #[must_use]
     pub fn quoted(&self) -> &str {
         &self.quoted
     }
 
-    /// A table of the schema as a literal, whatever the session makes of backslashes.
+    /// Returns a qualified table name as a string literal. The `E'…'` form does not depend on
+    /// `standard_conforming_strings`.
     pub(crate) fn literal(&self, table: &str) -> String {
         format!("E'{}.{table}'", self.quoted.replace('\\', "\\\\").replace('\'', "''"))
     }
 
-    /// Puts the schema into a statement from an `sql/` folder.
+    /// Substitutes the quoted schema name into a statement from an `sql/` directory.
     ///
-    /// One pass over a text of our own: what is put in is not looked at again, and values are bound, never put in. The
-    /// comment at the head stays here: it would travel with each call.
+    /// The template is scanned once, so a placeholder inside the name is not expanded. Values must be bound, not
+    /// substituted. The header comment is removed so that it is not sent with every call.
     pub(crate) fn sql(&self, template: &str) -> Arc<str> {
         let statement = template.find(|c: char| c != '\n').map_or("", |from| &template[from..]);
         let head: usize = statement.split_inclusive('\n').take_while(|line| line.starts_with("--")).map(str::len).sum();
@@ -114,10 +115,10 @@ impl SchemaName {
     }
 }
 
-/// Puts texts of our own into the places of a statement that has its schema already. What stands in double quotes stays as
-/// it is: a schema's name may look like any place.
+/// Replaces placeholders with trusted SQL fragments in a statement that already contains the schema name. Quoted
+/// identifiers are skipped, because a schema name can look like a placeholder.
 pub(crate) fn filled(statement: &str, places: &[(impl AsRef<str>, &str)]) -> String {
-    // What is put in can be long, so it is copied once and not looked through.
+    // Values can be long, so each is copied once and never scanned for placeholders.
     let mut text = String::with_capacity(statement.len() + places.iter().map(|(_, value)| value.len()).sum::<usize>());
     for (at, part) in statement.split('"').enumerate() {
         if at > 0 {
@@ -141,13 +142,13 @@ pub(crate) fn filled(statement: &str, places: &[(impl AsRef<str>, &str)]) -> Str
     text
 }
 
-/// An array of ids as a literal.
+/// Formats IDs as a PostgreSQL array literal. The values are not escaped.
 pub(crate) fn array_literal(ids: &[impl fmt::Display]) -> String {
     let mut list = String::with_capacity(4 + ids.len() * 37); // a UUID and a comma
     list.push_str("'{");
     for (place, id) in ids.iter().enumerate() {
         let comma = if place > 0 { "," } else { "" };
-        let _ = write!(list, "{comma}{id}"); // writing to a String can't fail
+        let _ = write!(list, "{comma}{id}"); // writing to a String cannot fail
     }
     list.push_str("}'");
     list
@@ -192,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_quoted_or_refused() {
+    fn valid_names_are_quoted_and_invalid_names_are_rejected() {
         let check = |name: &str, quoted: &str| assert_eq!(SchemaName::new(name).unwrap().quoted(), quoted);
         check("outbox", r#""outbox""#);
         check("a\"b", r#""a""b""#);
@@ -212,20 +213,20 @@ mod tests {
     }
 
     #[test]
-    fn a_table_is_a_literal_that_nothing_in_its_name_ends() {
+    fn table_literal_escapes_quotes_and_backslashes() {
         let literal = |name: &str| SchemaName::new(name).unwrap().literal("events");
         assert_eq!(literal("outbox"), r#"E'"outbox".events'"#);
         assert_eq!(literal("o'b\\"), "E'\"o''b\\\\\".events'");
     }
 
     #[test]
-    fn a_placeholder_in_the_name_is_not_expanded() {
+    fn schema_placeholder_in_the_name_is_not_expanded() {
         let schema = SchemaName::new("{schema}").unwrap();
         assert_eq!(&*schema.sql("SELECT 1 FROM {schema}.events"), "SELECT 1 FROM \"{schema}\".events");
     }
 
     #[test]
-    fn a_name_that_looks_like_a_place_is_not_filled() {
+    fn placeholders_inside_quoted_identifiers_are_not_replaced() {
         let places = [("$1", "'{7}'"), ("{most}", "5")];
         for name in ["$1", "a\"$1", "{most}\"\"$1"] {
             let schema = SchemaName::new(name).unwrap();
@@ -251,9 +252,9 @@ mod tests {
         files
     }
 
-    /// Inside a literal or a dollar quote the quoted name would be data, and a quote in it the end of the literal.
+    /// Inside a string literal or a dollar-quoted string, a quote in the schema name could terminate the string.
     #[test]
-    fn the_placeholder_stands_only_where_an_identifier_may() {
+    fn schema_placeholder_never_appears_inside_a_string_literal() {
         let mut seen = 0;
         for path in sql_files("src") {
             let text = std::fs::read_to_string(&path).unwrap();
@@ -269,9 +270,9 @@ mod tests {
         }
         assert!(seen > 20, "only {seen} placeholders seen: is the directory right?");
     }
-    /// A database in another encoding refuses a statement with a character that it lacks, also in a comment.
+    /// A database that does not use UTF-8 rejects a statement with a character outside its encoding, even in a comment.
     #[test]
-    fn statements_are_in_ascii() {
+    fn sql_files_contain_only_ascii() {
         for path in ["src", "migrations"].into_iter().flat_map(sql_files) {
             assert!(std::fs::read(&path).unwrap().is_ascii(), "{}", path.display());
         }

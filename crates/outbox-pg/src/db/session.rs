@@ -1,7 +1,7 @@
-//! Connections of a relay: each call has a deadline, and a connection that was in doubt is never used again.
+//! The relay's connection pool. Every call has a deadline, and a connection in an unknown state is never reused.
 //!
-//! A pool would hide why a connection could not be made, and would take back one whose transaction was cut off in the
-//! middle. Here a call owns its connection: it goes back only when the call has ended well.
+//! A call owns its connection and returns it only on success. A general-purpose pool would hide the cause of a failed
+//! connection attempt, and would reuse a connection whose transaction was interrupted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,41 +17,41 @@ use crate::db::connect::Connector;
 use crate::db::error::store_error;
 use crate::db::schema::SchemaName;
 
-/// The longest time to make a connection, login included.
+/// The timeout for opening a connection, including authentication.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 
-/// The longest time until a call has a connection, new or not, when nobody else has it.
+/// The timeout for obtaining an idle or new connection, assuming that no other call holds the permit.
 pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
 
-/// What has rested longer is asked for a sign of life before it is used: the server (`idle_session_timeout`), a pooler or a
-/// firewall may have ended it meanwhile, which is no outage.
+/// A connection that has been idle for this long is pinged before use. The server (`idle_session_timeout`), a pooler or
+/// a firewall may have closed it, which must not be reported as an outage.
 const FRESH: Duration = Duration::from_secs(1);
 
-/// The longest wait for that sign.
+/// The timeout for pinging an idle connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Connections that a route has for its reads, settles and write-backs alone, so that another route whose calls hang
-/// costs it nothing. With one, reads and settles would wait for each other.
+/// Connections reserved for one route's reads, settles and write-backs, so that a stalled route cannot starve another.
+/// With only one, reads and settles would block each other.
 const OWN: u32 = 2;
 
-/// Connections that each route has for itself: those, and one for its lease.
+/// All connections reserved for one route: [`OWN`] plus one for its lease.
 pub(crate) const PER_ROUTE: u32 = OWN + 1;
 
-/// Connections beyond those of the routes, when nothing is said: what a busy route can use, looking at what waits and
-/// writing back failures beside reads and settles.
+/// The default number of connections that all routes share. They let a busy route poll retry state and write back
+/// failures while it reads and settles.
 pub(crate) const SHARED: u32 = 2;
 
-/// The connections of one store, and those of them that no route has for itself.
+/// The idle connections of one store, and the permits that its routes share.
 #[derive(Debug)]
 pub(crate) struct Pool {
     connector: Connector,
     idle: Mutex<Vec<Idle>>,
     shared: Semaphore,
-    /// A pooler gives one connection several sessions of the server: these keep no plans for us.
+    /// Set when a connection is found to reach several backends. Prepared statements are not used behind such a pooler.
     is_pooled: AtomicBool,
 }
 
-/// A connection that nobody uses.
+/// An idle connection and its metadata.
 #[derive(Debug)]
 struct Idle {
     connection: PgConnection,
@@ -66,40 +66,40 @@ impl Pool {
         Arc::new(Self { connector, idle: Mutex::default(), shared, is_pooled })
     }
 
-    /// Lets so many more connections be opened, by whoever needs one.
+    /// Raises the limit on shared connections, which any route may use.
     pub(crate) fn share(&self, connections: u32) {
         self.shared.add_permits(usize::try_from(connections).unwrap_or(0));
     }
 
-    /// Says goodbye to the server on all idle connections.
+    /// Closes all idle connections gracefully.
     pub(crate) async fn close(&self) {
         let idle = std::mem::take(&mut *self.lock());
         for rested in idle {
-            // The server notices the closed socket if the goodbye does not arrive.
+            // If the Terminate message is not delivered, the server still detects the closed socket.
             if let Err(error) = rested.connection.close().await {
                 tracing::debug!(%error, "a database connection did not close cleanly");
             }
         }
     }
 
-    /// The connection that has rested shortest, if there is one and it still works.
+    /// Takes the most recently used idle connection. Returns `None` if there is none or it fails its ping.
     async fn rested(&self) -> Option<Idle> {
         let mut last = self.lock().pop()?;
         if last.since.elapsed() < FRESH || matches!(timeout(PING_TIMEOUT, last.connection.ping()).await, Ok(Ok(()))) {
             return Some(last);
         }
-        // The others have rested longer.
+        // The other connections have been idle even longer, so they are probably closed too.
         self.lock().clear();
         None
     }
 
     fn lock(&self) -> std::sync::MutexGuard<'_, Vec<Idle>> {
-        // A panic while the list was locked leaves a list of connections all the same.
+        // A panic cannot leave the list inconsistent, so poisoning is ignored.
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// What one route may open of a pool.
+/// One route's quota of connections from a [`Pool`].
 #[derive(Debug)]
 pub(crate) struct Sessions {
     pool: Arc<Pool>,
@@ -107,21 +107,24 @@ pub(crate) struct Sessions {
     ownership: Semaphore,
 }
 
-/// What a call is for, which decides for whom it may have to wait.
+/// Selects the quota that a call draws from, and so the calls that it can queue behind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Reads, settles, write-backs.
+    /// Reads, settles, write-backs and rebalancing.
     Work,
-    /// Leases: one connection is theirs alone, since a renewal that waits behind slow work loses the route.
+    /// Joining a route, and renewing or releasing its lease. These have a reserved connection, because the lease could
+    /// expire while a renewal queues behind slow work.
     Ownership,
 }
 
-/// The start of a transaction whose statements the server itself ends in time. A call that is only given up here leaves
-/// a backend behind for as long as it waits for a lock: called again and again, they would fill the server.
+/// Renders the SQL that begins a transaction with server-side timeouts.
+///
+/// A client-side timeout alone leaves the backend waiting for its lock, so retries would use up the server's
+/// connections.
 #[derive(Debug)]
 pub(crate) struct Begin(Arc<str>);
 
-/// How long a transaction may say nothing: the server takes its locks back then.
+/// The upper bound for `idle_in_transaction_session_timeout`, after which the server releases the transaction's locks.
 const MAX_IDLE: Duration = Duration::from_secs(15);
 
 impl Begin {
@@ -130,13 +133,13 @@ impl Begin {
     }
 
     pub(crate) fn sql(&self, limit: Duration) -> String {
-        // Zero would mean no limit.
+        // A timeout of zero would disable the limit.
         let text = |limit: Duration| limit.as_millis().max(1).to_string();
         self.0.replace("{limit_ms}", &text(limit)).replace("{idle_ms}", &text(limit.min(MAX_IDLE)))
     }
 }
 
-/// What went wrong inside a call.
+/// An error inside a store call. [`Sessions::within`] converts it to a [`StoreError`].
 #[derive(Debug)]
 pub(crate) enum CallError {
     Sql(sqlx::Error),
@@ -156,12 +159,12 @@ impl From<StoreError> for CallError {
 }
 
 impl Sessions {
-    /// Those of a route.
+    /// Creates the quota of a route.
     pub(crate) fn of_route(pool: &Arc<Pool>) -> Arc<Self> {
         Self::with(pool, OWN)
     }
 
-    /// Those of a reader that belongs to no route: one.
+    /// Creates the quota of the reader of unrouted events, which has one reserved connection.
     pub(crate) fn of_reader(pool: &Arc<Pool>) -> Arc<Self> {
         Self::with(pool, 1)
     }
@@ -171,7 +174,7 @@ impl Sessions {
         Arc::new(Self { pool: Arc::clone(pool), own, ownership: Semaphore::new(1) })
     }
 
-    /// Bounds a call in time and gives its errors their meaning. `doing` names it in errors.
+    /// Runs a call with a deadline and classifies its errors. `doing` names the call in error messages.
     pub(crate) async fn within<T>(
         &self,
         doing: &'static str,
@@ -185,26 +188,26 @@ impl Sessions {
             Err(_) => unavailable(format!("{doing}: no response from the database within {deadline:?}")),
         };
         if error.kind() == StoreErrorKind::Unavailable {
-            // The other connections were made to the same server and are likely to be as dead.
+            // The idle connections lead to the same server, so they are probably broken too.
             self.pool.lock().clear();
         }
         Err(error)
     }
 
-    /// A connection for one call.
+    /// Checks out a connection for one call.
     ///
-    /// Cancel safe: when the session is dropped before [`Session::keep`], so is the connection, and the server rolls
-    /// back what was open on it.
+    /// Cancel safe: dropping the session before [`Session::keep`] closes the connection, and the server rolls back any
+    /// open transaction.
     pub(crate) async fn open(&self) -> Result<Session<'_>, CallError> {
         self.open_for(Purpose::Work).await
     }
 
-    /// As [`Sessions::open`], for a purpose.
+    /// Like [`Sessions::open`], but draws from the quota for `purpose`.
     pub(crate) async fn open_for(&self, purpose: Purpose) -> Result<Session<'_>, CallError> {
         let closed = |_| unavailable("the store is closed".to_owned());
         let permit = match purpose {
             Purpose::Ownership => self.ownership.acquire().await,
-            // Its own first: whoever has none left may need what is shared.
+            // Prefer a reserved permit, to leave the shared ones for routes that have used up theirs.
             Purpose::Work => tokio::select! {
                 biased;
                 own = self.own.acquire() => own,
@@ -223,8 +226,10 @@ impl Sessions {
         Ok(Session { connection, made, plans, sessions: self, _permit: permit })
     }
 
-    /// A new connection, to a primary: where an address leads to a replica for a while, also what only reads would be
-    /// told of a past in which events are missing. A primary does not become a replica while its sessions live.
+    /// Opens a connection and rejects it if the server is a replica.
+    ///
+    /// An address can briefly lead to a replica, where even reads are unsafe because its snapshot may lack committed
+    /// events. One check per connection is enough, since a primary cannot become a replica without ending its sessions.
     async fn connect(&self) -> Result<PgConnection, CallError> {
         let wrong = |error| store_error("connecting to the database", error);
         let mut connection = self.pool.connector.connect().await?;
@@ -233,13 +238,13 @@ impl Sessions {
     }
 }
 
-/// A connection that one call owns.
+/// A connection that is checked out for one call.
 #[derive(Debug)]
 pub(crate) struct Session<'a> {
     connection: PgConnection,
-    /// When it was connected, at the latest.
+    /// When the connection was established. Never earlier than the actual time.
     made: Instant,
-    /// The server's session that keeps plans for this connection.
+    /// The process ID of the backend that holds this connection's prepared statements.
     plans: Option<i32>,
     sessions: &'a Sessions,
     _permit: SemaphorePermit<'a>,
@@ -250,50 +255,51 @@ impl Session<'_> {
         &mut self.connection
     }
 
-    /// Begins a transaction in which the server ends each statement after `limit`.
+    /// Begins a transaction with `limit` as its `statement_timeout`.
     pub(crate) async fn begin(&mut self, begin: &Begin, limit: Duration) -> Result<(), CallError> {
         self.connection.execute(sqlx::raw_sql(AssertSqlSafe(begin.sql(limit)))).await?;
         Ok(())
     }
 
-    /// Commits, and gives the connection back.
+    /// Commits and returns the connection to the pool.
     pub(crate) async fn commit(mut self) -> Result<(), CallError> {
         self.connection.execute(sqlx::raw_sql("COMMIT")).await?;
         self.keep();
         Ok(())
     }
 
-    /// Rolls back, and gives the connection back.
+    /// Rolls back and returns the connection to the pool.
     pub(crate) async fn roll_back(mut self) -> Result<(), CallError> {
         self.connection.execute(sqlx::raw_sql("ROLLBACK")).await?;
         self.keep();
         Ok(())
     }
 
-    /// The call has ended well and left nothing open: the connection may serve another.
+    /// Returns the connection to the pool. The caller must not leave a transaction open.
     pub(crate) fn keep(self) {
         let Self { connection, made, plans, sessions, .. } = self;
         sessions.pool.lock().push(Idle { connection, made, since: Instant::now(), plans });
     }
 
-    /// Whether it was connected before this moment: the server has not crashed since, which ends all sessions.
+    /// Whether the connection was established by `moment`. If it still works, the server has not crashed since then,
+    /// because a crash ends all sessions.
     pub(crate) fn is_older_than(&self, moment: Instant) -> bool {
         self.made <= moment
     }
 
-    /// The server's session that keeps plans for this connection, if one does.
+    /// Returns the process ID of the backend that holds this connection's prepared statements, if any.
     pub(crate) fn plans(&self) -> Option<i32> {
         self.plans
     }
 
-    /// Notes which session has answered by a plan that it keeps.
+    /// Records the backend that executed a prepared statement. A change of backend reveals a transaction pooler.
     pub(crate) fn met(&mut self, pid: i32) {
         if self.plans.replace(pid).is_some_and(|before| before != pid) {
             self.found_pooled();
         }
     }
 
-    /// Whether a pooler is known to lead a connection to one session after another.
+    /// Whether any connection of this pool was found to go through a transaction pooler.
     pub(crate) fn is_pooled(&self) -> bool {
         self.sessions.pool.is_pooled.load(Ordering::Relaxed)
     }

@@ -1,4 +1,4 @@
-//! Detects relays that share a route name but publish to different destinations, and so each get only part of the events.
+//! Detects relays that share a route name but not its destination. Each destination would get only some of the events.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -22,7 +22,7 @@ impl Destination {
         condition.replacen('{', &format!("{{\"destination\":\"{}\",", self.digest), 1)
     }
 
-    /// Logs once when another live relay starts to differ.
+    /// Logs a warning when another live relay starts to report a different destination.
     pub(crate) fn compared(&self, route: &str, differs: bool) {
         if !self.differs.swap(differs, Ordering::Relaxed) && differs {
             tracing::warn!(

@@ -6,10 +6,11 @@ use sqlx::AssertSqlSafe;
 use sqlx::postgres::PgConnection;
 use uuid::Uuid;
 
-/// How long a statement waits for each lock.
+/// Sets the short `lock_timeout` of a first attempt.
 pub(crate) const SET_LOCK_TIMEOUT: &str = include_str!("sql/lock_timeout.sql");
 
-/// Locks the given retry and event rows and returns the ids that other sessions hold. `sql` is `locked.sql`.
+/// Locks the given rows of `retries` and `events` without waiting. Returns the IDs of the rows that other sessions have
+/// locked. `sql` is `locked.sql`.
 pub(crate) async fn lock_others(
     connection: &mut PgConnection,
     sql: &str,

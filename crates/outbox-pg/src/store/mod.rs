@@ -1,4 +1,14 @@
-//! The store that a relay works with: connections, and the statements with the schema's name in them.
+//! The PostgreSQL implementation of [`Store`].
+//!
+//! Every call runs in short `READ COMMITTED` transactions with transaction-local settings and unnamed statements, which
+//! makes it safe behind a transaction pooler. Only `reader` and `liveness` keep session state.
+//!
+//! # Lock order
+//! - Acquiring buckets locks `config_in_force`, then the relay's row in `relays`, then `buckets` with `SKIP LOCKED`.
+//! - Releasing a route locks `buckets`, then `relays`. This cannot deadlock with an acquisition, which does not wait
+//!   for a bucket.
+//! - A write-back locks `buckets` (`FOR SHARE`), then `retries`, then `events`.
+//! - A settle locks `retries`, then `events`. Operator commands use the same order.
 
 mod destination;
 mod liveness;
@@ -35,7 +45,7 @@ use crate::reader::lane::PgLane;
 use crate::reader::matching::Matching;
 use crate::reader::statements::ReadSql;
 
-/// The longest time to find out whether a lane may be opened.
+/// The timeout for the checks that precede opening a lane.
 const OPEN_DEADLINE: Duration = Duration::from_secs(10);
 
 const HIDDEN_ROWS: &str = "row-level security hides events from the relay's role, so it would lose them; give the role \
@@ -51,9 +61,9 @@ const CACHED_IDS: &str = "the sequence events_id_seq must allocate ids one at a 
 pub struct PgStore {
     pool: Arc<Pool>,
     config: PgConfig,
-    /// Each route's own connections, shared out when they are first needed, and its id while it stands by.
+    /// Each route's connection quota, created on first use, and the ID of its row in `relays` while on standby.
     routes: Mutex<HashMap<String, (Arc<Sessions>, Uuid)>>,
-    /// That of the reader that belongs to no route.
+    /// The connection quota of the reader of unrouted events.
     unrouted: Arc<Sessions>,
     is_shared_out: AtomicBool,
     relay_name: String,
@@ -98,26 +108,27 @@ impl PgStore {
         })
     }
 
-    /// Copies each published event to the table `history` when it is deleted. [`Retention`](crate::Retention) removes the
-    /// copies again.
+    /// Copies each published event to the `history` table when it is settled. [`Retention`](crate::Retention) deletes
+    /// expired copies.
     #[must_use]
     pub const fn with_history(mut self) -> Self {
         self.history = History::Kept;
         self
     }
 
-    /// Lets other relays with this option take over within seconds if this process dies, instead of waiting for its lease.
+    /// Lets other relays with this option take over within seconds if this process dies, instead of waiting for its
+    /// lease to expire.
     ///
-    /// Holds an advisory lock on one connection to [`PgConfig::listen_url`], outside `max_connections`, until the store is
-    /// closed or dropped. Has no effect if that URL leads to a transaction pooler.
+    /// Holds an advisory lock on one connection to [`PgConfig::listen_url`], outside `max_connections`, until the store
+    /// is closed or dropped. Has no effect if that URL leads to a transaction pooler.
     #[must_use]
     pub fn with_crash_detection(mut self) -> Self {
         self.detector = Some(CrashDetector::new(&self.config));
         self
     }
 
-    /// Describes where a route publishes to. A warning is logged if a live relay describes the same route differently. Only a
-    /// short hash of the description is stored.
+    /// Describes a route's destination. A warning is logged if a live relay describes the same route differently. Only
+    /// a short hash of the description is stored.
     #[must_use]
     pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
         self.destinations.insert(route.into(), Destination::new(description));
@@ -132,13 +143,13 @@ impl PgStore {
         self.pool.close().await;
     }
 
-    /// The connections of a route.
+    /// Returns the connection quota of a route.
     fn sessions(&self, route: &str) -> Arc<Sessions> {
         self.route(route).0
     }
 
     fn route(&self, route: &str) -> (Arc<Sessions>, Uuid) {
-        // A panic while the map was locked leaves a map all the same.
+        // A panic cannot leave the map inconsistent, so poisoning is ignored.
         let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = routes.get(route) {
             return known.clone();
@@ -146,7 +157,8 @@ impl PgStore {
         routes.entry(route.to_owned()).or_insert_with(|| (Sessions::of_route(&self.pool), Uuid::new_v4())).clone()
     }
 
-    /// Shares out the connections among these routes, once: the first to be acquired says how many there are.
+    /// Checks that `max_connections` is enough for these routes. The first successful call also makes the unreserved
+    /// connections available to all routes.
     fn share_out(&self, routes: &Routes) -> Result<(), StoreError> {
         let wrong = |error: ConfigError| StoreError::new(StoreErrorKind::Unprepared, error.to_string());
         self.config.check_routes(routes).map_err(wrong)?;

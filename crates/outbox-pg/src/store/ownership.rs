@@ -1,16 +1,21 @@
-//! Who owns a route: leases on the database's clock, and a fencing token for each bucket.
+//! Bucket ownership: leases on the database clock, and a fencing token for each bucket.
 //!
-//! An ownership is alive as long as its row in `relays` exists. Whoever finds a lease ended deletes the row; only then
-//! are its buckets free. A renewal and that deletion meet at the row's lock, so one of them wins and the other sees it.
-//! A relay has a row for each of its routes, so that a route that no longer renews loses itself and nothing else.
-//! The rows of a route are its members, with buckets or without: how many of them share it tells how many buckets each
-//! should own, and who has too many gives some back. A member that is new, or has not renewed for long, shares nothing yet
-//! or no more: one that dies again and again would else take from the others what nobody then works on.
+//! # Leases
+//! A lease is held as long as its row in `relays` exists. Any relay that finds an expired lease deletes the row, and
+//! only then are its buckets free. A renewal and that deletion serialize on the row lock: either the deletion sees the
+//! new `lease_end` and keeps the row, or the renewal finds no row and reports the lease as lost. A relay has one row
+//! per route, so a route that stops renewing does not affect the others.
 //!
-//! Which event belongs to which route depends on all routes and their order. Two relays with different routes could
-//! publish the same event, so one list of routes is in force: every acquisition locks the row that names it first, and
-//! changes it only while no row of `relays` with another list owns a bucket. Who waits for that has a row too, for operators
-//! to see: it owns and shares nothing.
+//! # Rebalancing
+//! The rows of a route are its members, whether or not they own buckets. The number of active members determines each
+//! one's share, and a member with more than its share releases buckets. A member is not active while it is new or
+//! overdue with its renewal. Otherwise a crash-looping relay would take buckets from healthy ones and not publish them.
+//!
+//! # Route configuration
+//! An event's route depends on the whole ordered list of routes, so relays with different lists could publish the same
+//! event. `config_in_force` therefore stores the one list that may own buckets. Every acquisition locks that row first,
+//! and replaces the list only if no relay with a different list owns a bucket. A standby relay, which waits for that,
+//! also has a row in `relays` so that operators can see it. It owns no buckets and is not an active member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,11 +36,11 @@ use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
 use crate::store::pauses::Pauses;
 
-/// The longest time for a call on a few rows. A renewal has at most a third of its lease.
+/// The timeout for an ownership call, which touches few rows. A renewal is also limited to a third of its lease.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Without the row that is locked first, two relays could claim the events under two names at the same moment.
-// tidy: a remedy for the operator, not a statement that is sent
+/// Acquisitions serialize on this row. Without it, relays with different routes could claim the same events.
+// tidy: this text is a fix shown to the operator, not an executed statement
 const NO_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be decided; give it \
                       back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
 
@@ -85,18 +90,19 @@ impl OwnershipSql {
 /// A relay that wants to join a route.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Newcomer<'a> {
-    /// A label.
+    /// The relay's name, for display only.
     pub(crate) name: &'a str,
-    /// The id of its row while it stands by; as a member it has another.
+    /// The ID of the relay's row while it is on standby. It gets a new ID when it becomes a member.
     pub(crate) standby: Uuid,
-    /// Receives the route's pause, so that a restarted relay publishes nothing before its first renewal.
+    /// Receives the route's pause state, so that a restarted relay does not publish on a paused route before its first
+    /// renewal.
     pub(crate) pauses: &'a Pauses,
     /// A relay on standby never renews, so it checks for crashes when it tries to join.
     pub(super) detector: Option<&'a CrashDetector>,
 }
 
 impl Newcomer<'_> {
-    /// A statement that writes a row for it, with $1 to $6 bound.
+    /// Binds $1 to $6, which `register_relay.sql` and `stand_by.sql` have in common.
     fn row(self, sql: &str, id: Uuid, joining: &Ownership, fingerprint: &str) -> Query<'static, Postgres, PgArguments> {
         sqlx::query(AssertSqlSafe(sql))
             .persistent(false)
@@ -109,7 +115,7 @@ impl Newcomer<'_> {
     }
 }
 
-/// Joins the relays of a route as a new member and takes a share of it.
+/// Registers this relay as a new member of a route and acquires its share of the buckets.
 pub(crate) async fn acquire(
     sessions: &Sessions,
     sql: &OwnershipSql,
@@ -124,27 +130,28 @@ pub(crate) async fn acquire(
         tokens: BTreeMap::new(),
         deaths: BTreeMap::new(),
     };
-    // A slow way to the database, say a nameserver that is tried in vain first, takes nothing of the call's time: no lease is
-    // at stake yet.
+    // Connecting has a separate deadline, so that a slow step such as a DNS timeout does not count against the call. No
+    // lease can expire yet.
     let opened = sessions.within("joining the route", OPEN_DEADLINE, sessions.open_for(Purpose::Ownership)).await?;
     sessions.within("joining the route", DEADLINE, take(opened, sql, joining, Some(newcomer))).await
 }
 
-/// Takes what is missing to a member's share.
+/// Acquires free buckets until an existing member has its share.
 pub(crate) async fn take_more(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
 ) -> Result<Acquisition, StoreError> {
     let work = async {
-        // Not the connection for leases: a renewal must not wait behind a take that waits for another relay's.
+        // This can wait for another relay's acquisition, so it must not occupy the connection reserved for renewals.
         let session = sessions.open().await?;
         take(session, sql, ownership.clone(), None).await
     };
     sessions.within("acquiring buckets", DEADLINE, work).await
 }
 
-/// `joins` is a relay that is no member yet.
+/// Deletes expired leases in one transaction, then acquires free buckets in a second one under the `config_in_force`
+/// lock. `joins` is set if the relay is not a member yet.
 async fn take(
     mut session: Session<'_>,
     sql: &OwnershipSql,
@@ -200,7 +207,7 @@ async fn take(
         .await?;
     session.commit().await?;
     for (bucket, token, deaths) in taken {
-        // 0..=63, and not negative, by constraints.
+        // CHECK constraints keep `bucket` in 0..=63 and `deaths` non-negative.
         let (Ok(bucket), Ok(deaths)) = (u16::try_from(bucket), u32::try_from(deaths)) else { continue };
         ownership.tokens.insert(bucket, token);
         if deaths > 0 {
@@ -210,7 +217,8 @@ async fn take(
     Ok(Acquisition::Owned(ownership))
 }
 
-/// Behind the lock on `config_in_force`, so nobody else makes them.
+/// Creates the route's 64 bucket rows if they are missing. The caller holds the `config_in_force` lock, so no other
+/// relay creates them concurrently.
 async fn make_buckets(connection: &mut PgConnection, sql: &OwnershipSql, route: &str) -> Result<(), CallError> {
     let made = sqlx::query_scalar(AssertSqlSafe(&*sql.has_buckets)).persistent(false).bind(route);
     let made: bool = made.fetch_one(&mut *connection).await?;
@@ -224,24 +232,26 @@ fn count(rows: i64) -> usize {
     usize::try_from(rows).unwrap_or(0)
 }
 
-/// The buckets of an ownership, as the database has them.
+/// Returns the owned bucket numbers for binding as `smallint[]`.
 fn numbers(ownership: &Ownership) -> Vec<i16> {
     ownership.tokens.keys().filter_map(|bucket| i16::try_from(*bucket).ok()).collect()
 }
 
-/// Whose routes are in force.
+/// The result of trying to activate this relay's route configuration.
 enum InForce {
-    /// Ours, with their fingerprint; they stay so until the transaction ends, and beyond when it takes a bucket.
+    /// This relay's routes are active, with this fingerprint. They stay active until the transaction ends, and
+    /// afterwards as long as a relay with these routes owns a bucket.
     Ours(String),
-    /// Those of relays at work.
+    /// Relays with different routes still own buckets.
     Others {
-        /// `None` when they can't be read.
+        /// The active routes, or `None` if they cannot be parsed.
         in_force: Option<Routes>,
-        /// The fingerprint of ours.
+        /// The fingerprint of this relay's routes.
         ours: String,
     },
 }
 
+/// Locks `config_in_force` and activates `routes`, unless a relay with different routes owns a bucket.
 async fn put_in_force(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
@@ -257,7 +267,7 @@ async fn put_in_force(
     let Some((in_force, their_text, ours)) = in_force else {
         return Err(StoreError::new(StoreErrorKind::Unprepared, NO_ROW).into());
     };
-    // Asked also when ours is in force already: whatever has become of the row, nobody else may be at work.
+    // Check even if the fingerprints already match: the row may have been changed while other relays still own buckets.
     let others: bool = sqlx::query_scalar(AssertSqlSafe(&*sql.others_at_work))
         .persistent(false)
         .bind(&ours)
@@ -285,7 +295,7 @@ pub(super) async fn renew(
     if let Some(detector) = detector {
         detector.started().await;
     }
-    // Two more are left before the lease ends.
+    // A third of the lease leaves time for two more attempts before it expires.
     let deadline = DEADLINE.min(ownership.lease / 3);
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;

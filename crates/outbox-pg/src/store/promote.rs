@@ -1,7 +1,7 @@
-//! Scheduled events that are due move into `events`, where they get their place in the order.
+//! Promotes due scheduled events: moves them into `events`, where their new IDs determine their order.
 //!
-//! Any relay may do it. Question and moves are one message each, which the server brings to its end by itself: a relay that
-//! stands still or dies in the middle holds up nobody.
+//! Any relay may promote. Each transaction is sent as one simple-query message, which the server completes without
+//! waiting for the client. A relay that freezes or crashes therefore cannot keep locks that block other relays.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,29 +17,30 @@ use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 
-/// The longest time for the question, which the server ends after 5 s, and for moves, of which the last is begun after
-/// [`AT_ONCE`] and ended after 15 s.
+/// The client-side timeout: 5 s for the query for due events, [`AT_ONCE`] for starting batches, and 15 s for the last
+/// batch. The first and last are the statement timeouts in the SQL files.
 const DEADLINE: Duration = Duration::from_secs(25);
 
-/// How long moves follow one another.
+/// A call starts no new batch after this time.
 const AT_ONCE: Duration = Duration::from_secs(5);
 
-/// Events in one move: some tens of milliseconds. Fewer where a move took too long, as with a slow trigger of somebody's own.
+/// The maximum events per batch, which take tens of milliseconds. The size shrinks after a timeout, as caused by a slow
+/// user-defined trigger.
 const MOST: u32 = 1_000;
 
-/// After a move that took less, the next one may be larger.
+/// The batch size grows only after a batch that took less than this.
 const QUICK: Duration = Duration::from_secs(1);
 
-/// How many moves may be refused in one call: each is an error in the server's log.
+/// The maximum rejected batches per call. Each one writes an error to the server log.
 const MAX_REFUSED: u32 = 100;
 
-/// How long after the last of those that are due all that were refused are tried again.
+/// The interval between retries of rejected events, when there are too many to retry in every call.
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Behind which event a move begins.
+/// A keyset position in `(due_at, id)` order. A batch starts after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Place {
-    /// When it was due, as an expression.
+    /// The due time, as an SQL expression.
     from: String,
     id: i64,
 }
@@ -49,17 +50,17 @@ impl Place {
         Self { from: from.to_owned(), id }
     }
 
-    /// Before all that can be due.
+    /// The position before all scheduled events.
     fn beginning() -> Self {
         Self::at("timestamptz '-infinity'", 0)
     }
 
-    /// Whether it is that of an event.
+    /// Whether the position refers to an event. Row IDs start at 1.
     fn is_met(&self) -> bool {
         self.id > 0
     }
 
-    /// As the database has told it.
+    /// Creates a position from a timestamp that the server formatted.
     fn told(time: &str, id: i64) -> Self {
         Self::at(&format!("timestamptz '{time}'"), id)
     }
@@ -70,19 +71,19 @@ pub(crate) struct PromoteSql {
     due: Arc<str>,
     promote: Arc<str>,
     place: Arc<str>,
-    /// Events in the next move.
+    /// The size of the next batch.
     most: AtomicU32,
     refused: Mutex<Option<Refused>>,
 }
 
-/// What is known of events that were refused, where there are more than one call tries.
+/// Tracks rejected events across calls when there are too many to retry in one call.
 #[derive(Debug, Clone)]
 struct Refused {
-    /// The last one that was met. Calls go on behind it: what falls due is not kept waiting by those that were met.
+    /// The last rejected event. Calls resume after it, so that rejected events do not delay newly due ones.
     front: Place,
-    /// How far those up to there have been tried again.
+    /// How far the current retry of the events up to `front` has progressed.
     tried: Place,
-    /// When they are tried again.
+    /// When the next retry of the rejected events starts.
     again: Instant,
 }
 
@@ -105,8 +106,10 @@ impl PromoteSql {
         self.most.load(Ordering::Relaxed)
     }
 
-    /// Moves events that are due behind a place, and learns how many there is time for. Nobody can tell a slow trigger from a
-    /// lock that was waited for: so a move that ran out of time is tried again, smaller, and passes nothing by.
+    /// Promotes one batch of due events after `place` and adapts the batch size to its duration.
+    ///
+    /// A timeout does not distinguish a slow trigger from a lock wait, so it skips no event. The next call retries with
+    /// a smaller batch.
     async fn move_behind(&self, sessions: &Sessions, place: &Place, most: u32) -> Result<PgRow, CallError> {
         let session = sessions.open().await?;
         let begun = Instant::now();
@@ -120,7 +123,7 @@ impl PromoteSql {
         moved
     }
 
-    /// The message that moves up to `most` events that are due behind a place.
+    /// Renders the transaction that promotes up to `most` due events after `place`.
     fn behind(&self, place: &Place, most: u32) -> String {
         let (after, most) = (place.id.to_string(), most.to_string());
         filled(&self.promote, &[("{from}", &*place.from), ("{after}", &*after), ("{most}", &*most)])
@@ -130,18 +133,19 @@ impl PromoteSql {
 pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Promotion, StoreError> {
     let work = async {
         let (begun, mut events) = (Instant::now(), 0);
-        // A move rings the doorbell even when it moves nothing, hence the question.
+        // Check for due events first: the INSERT fires the doorbell's statement-level trigger even if it inserts no
+        // rows.
         let mut due = ask(sessions.open().await?, &sql.due).await?.try_get(0)?;
         let mut from = Place::beginning();
-        // Each move begins where the one before has ended: what that has left behind can't be vacuumed yet.
+        // Each batch resumes where the previous one ended, to avoid rescanning deleted rows that are not yet vacuumed.
         while due && begun.elapsed() < AT_ONCE {
             let most = sql.most();
             let moved = sql.move_behind(sessions, &from, most).await?;
             let count = count(&moved)?;
             events += count;
             from = match moved.try_get(1)? {
-                // What was written together may have become visible just now: it is looked for from its first event on,
-                // unless that would take long.
+                // After a full batch, resume at the first ID of the last due time, because events with that due time
+                // may have committed in the meantime. After a partial batch, rescan from the beginning.
                 Some(last) if count >= u64::from(most) => Place::told(last, 0),
                 Some(_) => Place::beginning(),
                 None => {
@@ -158,8 +162,8 @@ pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Pro
     }
 }
 
-/// An event that the table `events` refuses, by a constraint or a trigger of somebody's own, holds up no other: it stays
-/// where it is.
+/// Promotes due events while skipping those that a user-defined constraint or trigger on `events` rejects. Rejected
+/// events stay in `scheduled` and do not block the others.
 async fn around_refused(sessions: &Sessions, sql: &PromoteSql, refusal: StoreError) -> Result<Promotion, StoreError> {
     let known = sql.refused().clone();
     let mut pass = Pass { sessions, sql, begun: Instant::now(), events: 0, errors: 0, refusal };
@@ -167,7 +171,8 @@ async fn around_refused(sessions: &Sessions, sql: &PromoteSql, refusal: StoreErr
     let front = known.as_ref().map_or(&beginning, |known| &known.front).clone();
     let (front, is_through) = pass.go(front, None).await?;
     let refused = match known {
-        // Few are tried each time, so one that is committed late need not wait for its turn.
+        // One call covers all rejected events, so keep no position. Restarting from the beginning in each call also
+        // finds late commits without delay.
         None if is_through => None,
         None => Some(Refused { front: front.clone(), tried: beginning, again: pass.begun + AGAIN }),
         Some(Refused { tried, again, .. }) if !is_through || pass.begun < again => {
@@ -186,22 +191,24 @@ async fn around_refused(sessions: &Sessions, sql: &PromoteSql, refusal: StoreErr
     Ok(Promotion { events: pass.events, more: !is_through, refusal: front.is_met().then_some(pass.refusal) })
 }
 
-/// Moves in one call, where some are refused.
+/// The state of one promotion call that skips rejected events.
 struct Pass<'a> {
     sessions: &'a Sessions,
     sql: &'a PromoteSql,
     begun: Instant,
     events: u64,
     errors: u32,
-    /// The last one.
+    /// The most recent rejection.
     refusal: StoreError,
 }
 
 impl Pass<'_> {
-    /// Moves what is due behind a place, or up to another. A move that is refused is followed by smaller ones, until the event
-    /// is found; then they grow again. Returns the place of the last event that was refused, and whether all were tried.
+    /// Promotes the due events after `place`, stopping at `end` if given.
+    ///
+    /// After a rejection, the batch size shrinks until the rejected event is isolated, and then grows again. Returns
+    /// the position of the last rejected event, and whether the whole range was tried.
     async fn go(&mut self, mut place: Place, end: Option<&Place>) -> Result<(Place, bool), StoreError> {
-        // The first is the likeliest to be refused: it was before.
+        // Start with a single event: the first one is the most likely to have been rejected before.
         let (mut most, mut at_most) = (1, self.sql.most());
         while self.errors < MAX_REFUSED && self.begun.elapsed() < AT_ONCE {
             if end == Some(&place) {
@@ -234,7 +241,7 @@ impl Pass<'_> {
     }
 }
 
-/// The place of the first event behind another; the same when there is none any more.
+/// Returns the position of the first due event after `place`, or `place` itself if there is none.
 async fn place_of_next(sessions: &Sessions, sql: &PromoteSql, place: Place) -> Result<Place, StoreError> {
     let question = filled(&sql.place, &[("{from}", &*place.from), ("{after}", &*place.id.to_string())]);
     let work = async {
@@ -247,8 +254,8 @@ async fn place_of_next(sessions: &Sessions, sql: &PromoteSql, place: Place) -> R
     sessions.within("promoting a scheduled event", DEADLINE, work).await
 }
 
-/// Whether a move may succeed with other events: a value, a constraint, or whatever a function of somebody's own says, also of
-/// tables and rights that it lacks.
+/// Whether the error may be specific to one event: an invalid value, a constraint violation, or an error raised in a
+/// user-defined function, including a missing table or privilege there.
 fn is_about_a_row(error: &StoreError) -> bool {
     match error.kind() {
         StoreErrorKind::Failed => server_error(error).is_some(),
@@ -257,8 +264,8 @@ fn is_about_a_row(error: &StoreError) -> bool {
     }
 }
 
-/// How many events there is time for, after a move of up to `tried`; `None`: it ran out of time. One that was smaller than the
-/// limit tells nothing about it.
+/// Returns the next batch size after a batch of up to `tried` events. `took` is `None` after a timeout. A fast batch
+/// that was smaller than `limit` does not justify a larger one.
 fn next_most(limit: u32, tried: u32, took: Option<Duration>) -> u32 {
     match took {
         None => (tried / 10).max(1),
@@ -267,9 +274,9 @@ fn next_most(limit: u32, tried: u32, took: Option<Duration>) -> u32 {
     }
 }
 
-/// Runs a message that is a whole transaction, and returns its one row after the transaction has ended.
+/// Runs a whole transaction as one simple-query message and returns its single row after the commit.
 async fn ask(mut session: Session<'_>, message: &str) -> Result<PgRow, CallError> {
-    // All rows: the answer to the COMMIT comes behind it.
+    // `fetch_all` waits for the result of the COMMIT, which follows the row.
     match session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await {
         Ok(rows) => {
             session.keep();
@@ -277,8 +284,8 @@ async fn ask(mut session: Session<'_>, message: &str) -> Result<PgRow, CallError
         }
         Err(error @ sqlx::Error::Database(_)) => {
             // PostgreSQL reports an error before it releases the transaction's locks. Without this round trip, the next
-            // move could find the advisory lock taken and conclude that nothing is due. If the rollback fails, the
-            // connection is dropped and the original error is the one to report.
+            // batch could find the advisory lock taken and conclude that nothing is due. If the rollback fails, the
+            // connection is dropped and the original error is reported.
             let _ = session.roll_back().await;
             Err(error.into())
         }
@@ -295,7 +302,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moves_are_as_large_as_there_is_time_for() {
+    fn batch_size_shrinks_after_a_timeout_and_grows_after_a_fast_batch() {
         let (quick, slow) = (Some(Duration::from_millis(20)), Some(2 * QUICK));
         let moves = [
             (1_000, 1_000, None, 100),

@@ -1,4 +1,7 @@
-//! Confirmed events leave the table. Unfenced: that is right whoever owns their buckets now.
+//! Settles (deletes) acknowledged events. This needs no fence, because it is correct under any owner of the bucket.
+//!
+//! The first attempt sends the whole transaction in one message, with a short `lock_timeout`. If that expires, a second
+//! attempt locks the rows with `SKIP LOCKED` and deletes only those that it could lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,10 +17,10 @@ use crate::db::session::{Begin, Sessions};
 use crate::db::sqlstate;
 use crate::store::locked::{SET_LOCK_TIMEOUT, lock_others};
 
-/// The longest time for one statement over some thousand rows, waiting for locks included.
+/// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
 
-/// Whether what is published is copied when it is deleted.
+/// Whether settled events are copied to `history`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum History {
     Kept,
@@ -28,7 +31,8 @@ pub(crate) enum History {
 pub(crate) struct SettleSql {
     deadline: Duration,
     begin: Begin,
-    /// Whether the last settle got no answer in time.
+    /// Whether the previous settle failed, possibly by waiting for a lock on `history`. The next one then locks the
+    /// event rows first and copies with a short `lock_timeout`, so that such a lock is attributed to `history`.
     in_doubt: AtomicBool,
     settle: Arc<str>,
     settle_range: Arc<str>,
@@ -53,7 +57,7 @@ impl SettleSql {
         }
     }
 
-    /// The usual statement over these events.
+    /// Renders the cheapest statement that deletes these events.
     fn delete(&self, confirmed: &[Confirmed], history: History) -> String {
         let (retried_ids, retried_event_ids) = retried(confirmed);
         let kept = history == History::Kept;
@@ -75,7 +79,7 @@ impl SettleSql {
     }
 }
 
-/// Deletes them, and returns the ids of those that stay since other sessions have locked their rows.
+/// Deletes the events. Returns the IDs of those that were skipped because other sessions have locked their rows.
 pub(crate) async fn settle(
     sessions: &Sessions,
     sql: &SettleSql,
@@ -86,7 +90,7 @@ pub(crate) async fn settle(
         return Ok(Vec::new());
     }
     let copies_in_doubt = history == History::Kept && sql.in_doubt.load(Ordering::Relaxed);
-    // What was locked a moment ago is not waited for again.
+    // Do not wait again for a row that the previous call found locked.
     let waits = !copies_in_doubt && !confirmed.iter().any(|event| event.locked);
     let (begun, mut copying) = (Instant::now(), history == History::Kept);
     let work = async {
@@ -104,7 +108,8 @@ pub(crate) async fn settle(
                 }
             }
         }
-        // A lock on the whole table is waited for here: it holds up everything, and says nothing about single events.
+        // This attempt has no `lock_timeout`, so it waits for a table-level lock. Such a lock blocks all events and
+        // must not be attributed to individual ones.
         copying = false;
         let begin = format!("{undo}{}", sql.begin.sql(sql.deadline.saturating_sub(begun.elapsed())));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
@@ -123,13 +128,13 @@ pub(crate) async fn settle(
     settled.map_err(|error| if copying { of_history(error) } else { error })
 }
 
-/// Those that may have a retry row.
+/// Returns the row IDs and event IDs of the events that may have a row in `retries`.
 fn retried(confirmed: &[Confirmed]) -> (Vec<i64>, Vec<Uuid>) {
     pairs(confirmed.iter().filter(|event| event.retried).map(|event| (event.id, event.event_id)))
 }
 
-/// The statement with its parameters written out, so that it can be sent in one message with the begin and the end of its
-/// transaction. For ids alone: what comes from elsewhere is bound.
+/// Inlines the parameters, so that the statement can be sent in one message with its BEGIN and COMMIT. Use this only
+/// for row IDs and event IDs; other values must be bound.
 fn with_values(statement: &str, values: &[String]) -> String {
     let places: Vec<_> = values.iter().zip(1..).map(|(value, number)| (format!("${number}"), value.as_str())).collect();
     filled(statement, &places)
@@ -143,7 +148,7 @@ fn of_history(error: StoreError) -> StoreError {
     StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed").with_source(error)
 }
 
-/// The lowest and the highest id, if at most every second one between them is not to be settled.
+/// Returns the lowest and highest ID if the events make up at least half of that range.
 fn close_together(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
     let ids = || confirmed.iter().map(|event| event.id);
     let (lowest, highest) = (ids().min()?, ids().max()?);
@@ -151,7 +156,8 @@ fn close_together(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
     (highest.checked_sub(lowest)? < most).then_some((lowest, highest))
 }
 
-/// The event ids as a literal of bytes, each in the place of its id. In the others is one that was made just now.
+/// Encodes the event IDs as a `bytea` literal with 16 bytes per row ID, starting at `lowest`. Gaps are filled with a
+/// newly generated UUID, which matches no event.
 fn places(confirmed: &[Confirmed], lowest: i64) -> String {
     let place = |id: i64| id.checked_sub(lowest).and_then(|place| usize::try_from(place).ok()).unwrap_or(usize::MAX);
     let count = confirmed.iter().map(|event| place(event.id).saturating_add(1)).max().unwrap_or(0);
@@ -170,7 +176,7 @@ fn places(confirmed: &[Confirmed], lowest: i64) -> String {
     literal
 }
 
-/// Ids and event ids.
+/// Splits `(row ID, event ID)` pairs into two arrays for binding.
 pub(crate) fn pairs(events: impl Iterator<Item = (i64, EventId)>) -> (Vec<i64>, Vec<Uuid>) {
     events.map(|(id, event_id)| (id, event_id.as_uuid())).unzip()
 }

@@ -1,4 +1,7 @@
-//! What becomes of events that were not confirmed: retries and dead letters, each behind the fence of its bucket.
+//! Write-backs: records retries, blocks and dead letters for unacknowledged events.
+//!
+//! Each transaction first checks the fencing tokens of its buckets and locks them (see `fence.sql`), so a former owner
+//! cannot overwrite the state of the current one.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -16,7 +19,7 @@ use crate::db::{row, sqlstate};
 use crate::store::locked::{SET_LOCK_TIMEOUT, lock_others};
 use crate::store::settle::{DEADLINE, pairs};
 
-/// The most bytes that the columns `last_error` and `reason` take.
+/// The limit that CHECK constraints put on the `last_error` and `reason` columns.
 const MAX_ERROR_BYTES: usize = 4096;
 
 #[derive(Debug)]
@@ -59,8 +62,8 @@ pub(crate) async fn write_back(
     }
     let Written { ours, there, locked } = match write(sessions, sql, ownership, changes).await {
         Err(error) if server_error(&error).is_some_and(|cause| sqlstate::REJECTED_TEXT.matches(cause)) => {
-            // The errors' texts are the only values that come from elsewhere: a database that is not in UTF-8 may lack
-            // their characters, or need more bytes for them. They must not keep an event from being written back.
+            // Error messages are the only external text here. A database encoding other than UTF-8 may lack their
+            // characters or need more bytes for them. That must not prevent the write-back, so retry in ASCII.
             let in_ascii: Vec<WriteBack> = changes.iter().map(in_ascii).collect();
             write(sessions, sql, ownership, &in_ascii).await?
         }
@@ -75,13 +78,13 @@ pub(crate) async fn write_back(
     Ok(changes.iter().map(status).collect())
 }
 
-/// What a transaction has found.
+/// The outcome of a write-back transaction.
 struct Written {
-    /// The buckets that are still ours.
+    /// The buckets whose fencing tokens are still current.
     ours: HashSet<u16>,
-    /// The ids whose event was there.
+    /// The IDs of the events that still existed.
     there: HashSet<i64>,
-    /// The ids of which somebody else has locked a row.
+    /// The IDs of the events whose rows another session has locked.
     locked: HashSet<i64>,
 }
 
@@ -111,7 +114,7 @@ async fn write(
     sessions.within("writing back failed events", sql.deadline, work).await
 }
 
-/// What becomes of changes about rows that somebody else has locked.
+/// How to handle rows that another session has locked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Locked {
     WaitedFor,
@@ -137,7 +140,7 @@ async fn write_all(
         }
     };
     let free = behind.into_iter().filter(|change| !locked.contains(&change.id));
-    // Retries before events, as everywhere: what is buried comes last.
+    // Dead letters come last, because the lock order is `retries` before `events`.
     let (dead, there_still): (Vec<&WriteBack>, Vec<&WriteBack>) =
         free.partition(|change| change.change == Change::Dead);
     let (acquitted, retries): (Vec<&WriteBack>, Vec<&WriteBack>) =
@@ -148,7 +151,7 @@ async fn write_all(
     Ok(Written { ours, there, locked })
 }
 
-/// The change with its error in ASCII, other characters as `\u{2026}`.
+/// Returns the change with non-ASCII characters in its error escaped, as in `\u{2026}`.
 fn in_ascii(change: &WriteBack) -> WriteBack {
     let mut error = String::with_capacity(change.error.len());
     for character in change.error.chars() {
@@ -162,7 +165,8 @@ fn in_ascii(change: &WriteBack) -> WriteBack {
     WriteBack { error, ..change.clone() }
 }
 
-/// The buckets of these changes that are still ours; they stay so until the transaction ends.
+/// Locks and returns the buckets of these changes that this relay still owns. No other relay can take them over until
+/// the transaction ends.
 async fn fence(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
@@ -170,7 +174,7 @@ async fn fence(
     changes: &[WriteBack],
 ) -> Result<HashSet<u16>, CallError> {
     let concerned: Buckets = changes.iter().map(|change| change.bucket).collect();
-    // What is not owned has no token, and none of what it guards is written.
+    // A bucket that this relay does not own has no token, so its changes are reported as fenced.
     let tokens = ownership.tokens.iter().filter(|(bucket, _)| concerned.contains(**bucket));
     let (buckets, tokens): (Vec<i16>, Vec<i64>) =
         tokens.filter_map(|(bucket, token)| Some((i16::try_from(*bucket).ok()?, *token))).unzip();
@@ -233,7 +237,7 @@ async fn acquit(
     forget_gone(connection, sql, &ids, &event_ids, there).await
 }
 
-/// Removes the retry rows of events that are no longer there. The others' ids.
+/// Deletes the retry rows of events that no longer exist. Returns the IDs of the events that do.
 async fn forget_gone(
     connection: &mut PgConnection,
     sql: &WriteBackSql,

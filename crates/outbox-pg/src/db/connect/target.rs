@@ -173,7 +173,8 @@ fn unknown(name: &str, text: &str) -> String {
     }
 }
 
-/// Applies the policy documented on [`PgConfig`](crate::PgConfig). `PGSSLMODE` is ignored, so it cannot disable verification.
+/// Applies the policy documented on [`PgConfig`](crate::PgConfig). `PGSSLMODE` is ignored, so it cannot disable
+/// verification.
 fn with_tls(
     options: PgConnectOptions,
     parameters: &Parameters,
@@ -243,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn refusals_give_the_remedy_without_the_password() {
+    fn rejected_connection_strings_report_a_fix_without_the_password() {
         for (text, remedy) in [
             ("postgres://u:s3cret@a/db,postgres://u:s3cret@b/db", "list the hosts in one"),
             (

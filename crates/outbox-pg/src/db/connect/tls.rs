@@ -4,7 +4,7 @@ use std::io::ErrorKind;
 
 use sqlx::postgres::PgSslMode;
 
-/// Remedies by a part of the error's text, because sqlx exposes no typed TLS errors. The first match applies.
+/// Maps substrings of an error message to a fix, because sqlx exposes no typed TLS errors. The first match applies.
 const REMEDIES: &[(&[&str], &str)] = &[
     (
         &["server does not support TLS"],

@@ -1,13 +1,13 @@
-//! What a role's own patience means to our transactions.
+//! Tests that our transactions override a role's timeout settings.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 
 use super::*;
 use crate::admin::operator;
 
-/// A test of all at once on a busy machine has lost a session here, between two questions.
+/// On a busy machine, a short `idle_in_transaction_session_timeout` could end the session between two statements.
 #[tokio::test]
-async fn a_role_that_ends_idle_transactions_ends_no_question() {
+async fn transactions_override_the_idle_in_transaction_timeout_of_the_role() {
     let Some(database) = test_database_or_skip("impatient_role") else { return };
     let url = format!("{}?options[idle_in_transaction_session_timeout]=10ms", database.url);
     let mut conn = PgConnection::connect(&url).await.unwrap();
@@ -19,5 +19,5 @@ async fn a_role_that_ends_idle_transactions_ends_no_question() {
     };
     assert_eq!(patience(&mut looking(&mut conn).await.unwrap()).await, "15s");
     assert_eq!(patience(&mut operator::begin_looking(&mut conn, MAX_IDLE).await.unwrap()).await, "15s");
-    assert_eq!(patience(&mut conn).await, "10ms", "the session is as it was");
+    assert_eq!(patience(&mut conn).await, "10ms", "the override must end with the transaction");
 }

@@ -1,15 +1,22 @@
--- Called by: all of the store's calls but reads. READ COMMITTED whatever the role's default is: after a wait for a row each
--- statement must see what the other transaction left. Not READ WRITE: who makes a database read only for a while means relays
--- too. Should this relay vanish in the middle, the server gives its locks back
--- long before TCP would notice; should it give a call up, the server does too, for what waits for a lock does not notice
--- that its client has gone. {limit_ms}: the call's own deadline. {idle_ms}: the same, but 15 s at most: a relay that stands
--- still in the middle of a renewal would else hold its row, and with it who takes over, for longer than its lease.
--- Without sequential scans, since PostgreSQL takes a thousand ids among 200 000 rows for reason enough to read them all;
--- without JIT, since the price that is put on those left makes it compile for a tenth of a second what takes none.
--- Without bitmaps, so that rows are locked in the order of their ids: `id = ANY` goes along the index in it, and `IS TRUE`
--- keeps a list beside it from leading the way in an order of its own.
--- A role's own patience with locks, also the one that commits that notify take in turn, is for services: a relay has its deadline.
--- Local to the transaction, so a pooler hands on a clean session.
+-- Called by: session::Begin, for all store calls except reads and promotion, and for operator changes and retention.
+-- Begins a transaction with server-side timeouts. Every setting is LOCAL, so none leaks to other clients of a pooler.
+-- {limit_ms} is the call's deadline. {idle_ms} is the same, capped at 15 s.
+--
+-- READ COMMITTED overrides the role's default: after waiting for a row lock, a statement must see the committed row
+-- instead of failing with a serialization error. READ WRITE is omitted, so that a database that an administrator has
+-- made read-only also stops relays.
+--
+-- statement_timeout ends a call that the client has abandoned, because a backend that waits for a lock does not notice
+-- a disconnect. lock_timeout is disabled, because a role's value is meant for applications and would also apply to the
+-- lock that NOTIFY takes at commit. idle_in_transaction_session_timeout releases the locks of a frozen or unreachable
+-- relay long before TCP would. Otherwise a relay that froze during a renewal would keep its row locked, and so block a
+-- takeover, beyond the end of its lease.
+--
+-- Sequential scans are disabled because the planner chooses one to find 1,000 IDs among 200,000 rows. JIT is disabled
+-- because the cost penalty on unavoidable sequential scans would trigger about 100 ms of compilation. Bitmap scans are
+-- disabled so that rows are locked in ID order: `id = ANY (...)` then scans the primary key in order. The statements
+-- wrap `(id, event_id) IN (...)` in `IS TRUE` so that the planner cannot drive a join from that list, in another order.
+--
 -- Index: none. Locks: none.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off;

@@ -1,3 +1,3 @@
--- Called by: all of the store's calls, on each new connection.
+-- Called by: Sessions::connect, on each new connection of the store. Returns whether the server is a replica.
 -- Index: none. Locks: none.
 SELECT pg_is_in_recovery()

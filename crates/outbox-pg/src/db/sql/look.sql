@@ -1,7 +1,7 @@
--- Called by: session::looking, before each question that is asked outside a transaction. READ COMMITTED whatever the role's
--- default is: a question takes no part in a conflict. Not READ ONLY: `check` asks whether the role's transactions are.
--- The role's patience with idle transactions is meant for programs that forget theirs: a busy machine may come back to this
--- one later, and should it vanish, the server still ends it.
+-- Called by: session::looking. Begins a short transaction for queries that would otherwise run outside one.
+-- READ COMMITTED overrides the role's default, so that the queries cannot cause or suffer serialization failures. READ
+-- ONLY is omitted because `check` reports whether the role's transactions are read-only. The role's own
+-- idle_in_transaction_session_timeout may be too short for a busy client; 15 s still ends an abandoned transaction.
 -- Index: none. Locks: none.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL idle_in_transaction_session_timeout = '15s'

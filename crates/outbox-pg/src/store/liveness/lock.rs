@@ -13,13 +13,13 @@ use crate::db::connect::Connector;
 use crate::db::dedicated;
 use crate::db::error::store_error;
 
-/// Bounds connecting and locking, and each ping.
+/// The timeout for connecting and taking the lock, and for each ping.
 const TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Detects a connection that was lost without a reset.
+/// Pings detect a connection that was lost without a TCP reset.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The backoff grows tenfold: two attempts fit into the grace period, and an outage sees few more.
+/// The backoff grows tenfold, so two attempts fit into the grace period and a long outage causes few more.
 const MIN_BACKOFF: Duration = Duration::from_millis(100);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 

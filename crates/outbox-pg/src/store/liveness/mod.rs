@@ -18,7 +18,7 @@ use crate::db::session::{Begin, CallError, Session};
 /// How long a renewal waits for the first attempt to lock. Well below a third of the shortest lease.
 const STARTUP_WAIT: Duration = Duration::from_millis(500);
 
-/// States that a relay held its lock during the current run of the server. Only relays with a marker are evicted.
+/// Proof that a relay held its liveness lock since the server last started. Only relays with a marker can be evicted.
 #[derive(Debug)]
 pub(super) struct Marker(String);
 
@@ -33,7 +33,7 @@ impl Marker {
 #[derive(Debug)]
 pub(super) struct CrashDetector {
     config: PgConfig,
-    /// Random. A collision makes a crashed relay look alive until its lease expires.
+    /// The advisory lock key, chosen at random. A collision makes a crashed relay look alive until its lease expires.
     key: i32,
     lock: Mutex<Option<LivenessLock>>,
     suspects: Mutex<Suspects>,
@@ -55,10 +55,10 @@ impl CrashDetector {
 
     /// Waits briefly for the lock, so that the first renewal already has a marker.
     pub(super) async fn started(&self) {
-        let _ = timeout(STARTUP_WAIT, self.state().wait_for(|state| *state != State::Starting)).await; // a later renewal adds it
+        let _ = timeout(STARTUP_WAIT, self.state().wait_for(|state| *state != State::Starting)).await; // on timeout, a later renewal adds the marker
     }
 
-    /// Releases the lock until the next call.
+    /// Releases the lock. The next renewal or join takes it again.
     pub(super) fn stop(&self) {
         self.lock.lock().unwrap_or_else(PoisonError::into_inner).take();
     }

@@ -1,4 +1,4 @@
-//! Decides when a missing liveness lock counts as a crash. Pure.
+//! Decides when a missing liveness lock counts as a crash. Does no I/O.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -12,7 +12,7 @@ const GRACE: Duration = Duration::from_millis(1_500);
 /// maximum backoff.
 const AFTER_RECONNECT: Duration = Duration::from_secs(15);
 
-/// Relays without their lock, by ID and renewal time, and when each was first seen so.
+/// Maps each relay whose lock is missing, keyed by ID and renewal time, to the time when that was first observed.
 #[derive(Debug, Default)]
 pub(super) struct Suspects(HashMap<String, Instant>);
 

@@ -1,4 +1,4 @@
-//! What a call that was given up leaves behind on the server.
+//! Tests of settles, call deadlines and connection quotas on a real server.
 
 use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
 use sqlx::Connection as _;
@@ -14,7 +14,7 @@ use crate::store::ownership::{self, Newcomer, OwnershipSql};
 use crate::store::pauses::Pauses;
 use crate::store::write_back::{WriteBackSql, retry_states};
 
-/// The deadline of calls that are to be given up.
+/// The deadline for calls that are expected to time out.
 const SHORT: Duration = Duration::from_millis(400);
 
 const WAITING: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
@@ -52,7 +52,7 @@ async fn no_one_waits(conn: &mut PgConnection) {
 }
 
 #[tokio::test]
-async fn calls_that_are_given_up_do_not_pile_up_on_the_server() {
+async fn timed_out_calls_do_not_accumulate_waiting_backends() {
     let Some((database, mut conn)) = migrated("pile_up").await else { return };
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 2);
@@ -73,7 +73,7 @@ async fn calls_that_are_given_up_do_not_pile_up_on_the_server() {
         retry_states(&sessions, &looking, &[(1, event_id)]).await.unwrap_err();
         most = most.max(waiting(&mut watch).await);
     }
-    // The server ends each call at about the time it is given up.
+    // `statement_timeout` ends each call on the server at about the time that the client times out.
     assert!(most <= 3, "{most} backends wait after 24 calls");
     conn.execute("COMMIT").await.unwrap();
     sql.deadline = DEADLINE;
@@ -83,7 +83,7 @@ async fn calls_that_are_given_up_do_not_pile_up_on_the_server() {
 }
 
 #[tokio::test]
-async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
+async fn renewal_times_out_after_a_third_of_the_lease() {
     let Some((database, mut conn)) = migrated("slow_renewal").await else { return };
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 0);
@@ -103,7 +103,7 @@ async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
 }
 
 #[tokio::test]
-async fn a_renewal_never_waits_for_other_work() {
+async fn renewal_succeeds_while_all_work_connections_are_busy() {
     let Some((database, _)) = migrated("reserved").await else { return };
     let sessions = sessions(&database, 0);
     let sql = OwnershipSql::new(&SchemaName::default());
@@ -111,7 +111,7 @@ async fn a_renewal_never_waits_for_other_work() {
     let owned = acquire(&sessions, &sql, lease).await;
     let (_read, _settle) = (sessions.open().await.unwrap(), sessions.open().await.unwrap());
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
-    assert!(third.is_err(), "no more than was allowed");
+    assert!(third.is_err(), "the route must not exceed its quota");
     assert!(
         ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
             .await
@@ -122,7 +122,7 @@ async fn a_renewal_never_waits_for_other_work() {
 }
 
 #[tokio::test]
-async fn a_route_that_hangs_takes_no_connection_from_another() {
+async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     let Some((database, _)) = migrated("budgets").await else { return };
     let pool = Pool::new(PgConfig::new(&database.url).connector());
     pool.share(1);
@@ -131,9 +131,9 @@ async fn a_route_that_hangs_takes_no_connection_from_another() {
     for _ in 0..3 {
         held.push(hanging.open().await.unwrap());
     }
-    assert!(tokio::time::timeout(SHORT, hanging.open()).await.is_err(), "two of its own and the shared one");
+    assert!(tokio::time::timeout(SHORT, hanging.open()).await.is_err(), "the quota is two reserved and one shared");
     let _both = (other.open().await.unwrap(), other.open().await.unwrap());
-    assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "no more than was allowed");
+    assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "the route must not exceed its quota");
     let sql = OwnershipSql::new(&SchemaName::default());
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
     assert!(
@@ -146,9 +146,9 @@ async fn a_route_that_hangs_takes_no_connection_from_another() {
     other.open().await.unwrap().keep();
 }
 
-/// Somebody who holds a lock on the history holds up the copies, and no event.
+/// A lock on `history` prevents the copy, but the event can still be settled without it.
 #[tokio::test]
-async fn a_history_that_is_locked_refuses_copies_and_nothing_else() {
+async fn locked_history_table_fails_only_settles_that_copy() {
     let Some((database, mut conn)) = migrated("locked_history").await else { return };
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default()) };
@@ -157,7 +157,7 @@ async fn a_history_that_is_locked_refuses_copies_and_nothing_else() {
     for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
         let refused = settle(&sessions, &sql, &event, History::Kept).await.unwrap_err();
         assert_eq!(refused.kind(), expected, "{refused}");
-        // Only the first call is to be given up.
+        // Only the first call is expected to time out.
         sql.deadline = DEADLINE;
     }
     settle(&sessions, &sql, &event, History::Off).await.unwrap();
@@ -166,7 +166,7 @@ async fn a_history_that_is_locked_refuses_copies_and_nothing_else() {
 }
 
 #[test]
-fn ids_that_lie_close_together_are_one_range() {
+fn dense_ids_are_settled_as_a_range() {
     let confirmed = |id| Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
     let check = |ids: &[i64], expected| {
         let events: Vec<_> = ids.iter().copied().map(confirmed).collect();
@@ -181,9 +181,9 @@ fn ids_that_lie_close_together_are_one_range() {
     check(&[i64::MIN, i64::MAX], None);
 }
 
-/// Between them lie events that are not confirmed, and one whose id was another's before a restore.
+/// The range also contains unacknowledged events, and a row ID that another event had before a restore.
 #[tokio::test]
-async fn of_a_range_only_what_is_confirmed_goes() {
+async fn range_settle_deletes_only_acknowledged_events() {
     let Some((database, mut conn)) = migrated("settled_range").await else { return };
     let (sessions, sql) = (sessions(&database, 2), SettleSql::new(&SchemaName::default()));
     let nil = Uuid::nil();
@@ -210,9 +210,9 @@ async fn of_a_range_only_what_is_confirmed_goes() {
     assert_eq!(copies, 3);
 }
 
-/// Who has locked the whole table holds up everything: no single event is blamed, and no copy is given up for it.
+/// A lock on the whole `events` table blocks every settle. It must not be attributed to one event or to `history`.
 #[tokio::test]
-async fn a_table_that_is_locked_is_no_locked_event() {
+async fn locked_events_table_is_reported_as_unavailable() {
     let Some((database, mut conn)) = migrated("locked_table").await else { return };
     let sessions = sessions(&database, 2);
     let sql = SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default()) };
@@ -231,11 +231,11 @@ async fn a_table_that_is_locked_is_no_locked_event() {
     let sql = SettleSql::new(&SchemaName::default());
     let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept), async {
         let end = tokio::time::Instant::now() + Duration::from_secs(10);
-        // It has given up the usual statement, and waits for the table.
+        // Wait until the first attempt has timed out and the second is blocked on the table lock.
         let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \
                      AND query LIKE '%SKIP LOCKED%'";
         while sqlx::query_scalar::<_, i64>(waits).fetch_one(&mut watch).await.unwrap() == 0 {
-            assert!(tokio::time::Instant::now() < end, "it does not wait for the table");
+            assert!(tokio::time::Instant::now() < end, "the settle never waited for the table lock");
             tokio::task::yield_now().await;
         }
         conn.execute("COMMIT").await.unwrap();

@@ -1,5 +1,6 @@
--- Called by: Store::write_back, behind the fence. $1 ids, $2 event ids. Takes back charged crashes: a row that tells of
--- nothing else goes, another is due now. Returns the ids whose event is still there.
+-- Called by: Store::write_back, after fence.sql. Resets the crash count of events that the relay has sent without
+-- crashing. A retry row that has no attempts and is not blocked is deleted; any other becomes due immediately.
+-- $1 row IDs, $2 event IDs. Returns the IDs of the events that still exist.
 -- Index: events_pkey, retries_pkey. Locks: rows of retries.
 WITH acquitted AS (
   SELECT * FROM unnest($1::bigint[], $2::uuid[]) AS c (id, event_id)

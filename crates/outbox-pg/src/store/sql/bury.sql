@@ -1,6 +1,7 @@
--- Called by: Store::write_back, behind the fence. $1 ids, $2 event ids, $3 attempts, $4 kinds, $5 reasons.
--- Moves events to the dead letters; returns the ids that were there.
--- Index: events_pkey, retries_pkey. Locks: rows of retries, then of events.
+-- Called by: Store::write_back, after fence.sql. Moves events to dead_letters and deletes their retry rows.
+-- $1 row IDs, $2 event IDs, $3 attempts, $4 error kinds, $5 error messages. Returns the IDs of the moved events.
+-- Index: events_pkey, retries_pkey. Locks: rows of retries, then rows of events. The always-true count(*) condition
+-- forces the first DELETE to finish before the second starts.
 WITH given_up AS (
   SELECT * FROM unnest($1::bigint[], $2::uuid[], $3::integer[], $4::text[], $5::text[])
                 AS c (id, event_id, attempts, kind, reason)

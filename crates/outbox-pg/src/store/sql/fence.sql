@@ -1,7 +1,11 @@
--- Called by: Store::write_back, first in its transaction. $1 route, $2 buckets, $3 their tokens.
--- Index: buckets_pkey. Locks: FOR SHARE on the rows, so that a take-over waits for this transaction, and this
--- statement, when it had to wait for a take-over, sees the new token. A join inside the writing statement would not
--- fence: it reads the old snapshot.
+-- Called by: Store::write_back, first in its transaction. Locks and returns the buckets whose fencing tokens are
+-- current.
+-- $1 route, $2 buckets, $3 their tokens.
+-- A takeover increments the token, and FOR SHARE conflicts with that update. If this statement locks the row first, the
+-- bucket cannot be taken over until the write-back ends. If the takeover locks it first, this statement waits, rechecks
+-- the updated row under READ COMMITTED and omits the bucket. A plain join in the writing statement would not fence,
+-- because it would read the old token from its snapshot.
+-- Index: buckets_pkey. Locks: the bucket rows, FOR SHARE.
 SELECT b.bucket
   FROM {schema}.buckets AS b
  WHERE b.route = $1

@@ -1,5 +1,6 @@
--- Called by: Store::open_lane. Whether a reader of this role can see every event, and whether ids are handed out one by
--- one: a session that holds ids in a cache could use them long after others have passed them.
+-- Called by: Store::open_lane. Checks two preconditions of the reader. Row-level security must not hide events from
+-- this role. The sequence must allocate IDs one at a time, because a session could use a cached ID after the low
+-- watermark has passed it. Returns no row if the sequence is missing.
 -- Index: catalogs only. Locks: none.
 SELECT row_security_active(t.typrelid) AS hidden_rows,
        s.seqcache = 1 AND s.seqincrement = 1 AND NOT s.seqcycle AS one_by_one

@@ -1,7 +1,9 @@
--- Called by: CrashDetector::check. $1 this relay's key. Returns no row unless its lock is held in this database.
--- Returns this relay's marker, "key/start time/processes", and the relays whose marker is from this run of the server but
--- whose lock is missing, each as "id/renewal time". The marker is matched as text, for the reason given in renew.sql.
--- Recovery from a backend crash keeps the server's start time but replaces all of its background processes.
+-- Called by: CrashDetector::check. Finds relays that may have crashed. $1 this relay's lock key.
+-- Returns no row unless this relay's liveness lock is held in this database. Otherwise returns this relay's marker,
+-- "key/server start time/background PIDs", and the suspects, each as "ID/renewal time". A suspect is a relay whose lock
+-- is missing although its marker was written since the server last started. The PIDs are needed because recovery from a
+-- backend crash keeps the start time but replaces all background processes. The marker is matched as text, for the
+-- reason given in renew.sql.
 -- Index: none (one row per relay and route). Locks: AccessShareLock.
 WITH held AS MATERIALIZED (
   SELECT objid::text AS key

@@ -1,6 +1,7 @@
--- Called by: CrashDetector::check, after liveness_check.sql. $1 relays as "id/renewal time".
--- Has the effect of lease expiry. A relay that has renewed since, or is renewing now, keeps its row.
--- Index: relays_pkey. Locks: the rows, never waiting.
+-- Called by: CrashDetector::check, after liveness_check.sql. Deletes the leases of crashed relays, as expiry would. A
+-- relay that has renewed since the check, or is renewing now, keeps its row.
+-- $1 relays, each as "ID/renewal time". Returns the route and name of each evicted relay.
+-- Index: relays_pkey. Locks: the deleted rows, FOR UPDATE SKIP LOCKED.
 DELETE FROM {schema}.relays
  WHERE id IN (SELECT id FROM {schema}.relays
                WHERE id::text || '/' || extract(epoch FROM renewed_at)::text = ANY ($1::text[])

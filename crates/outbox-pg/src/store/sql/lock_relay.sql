@@ -1,3 +1,5 @@
--- Called by: Store::take_more. $1 id. No row: another relay has declared this one dead, and what it took would be free.
--- Index: relays_pkey. Locks: the row, so that nobody declares it dead before the transaction ends.
+-- Called by: Store::take_more, after lock_ownership.sql. Locks this relay's lease, so that no other relay can delete it
+-- before the acquisition commits. Returns no row if it is already deleted; buckets acquired then would count as free.
+-- $1 owner ID.
+-- Index: relays_pkey. Locks: the relay's row, FOR UPDATE.
 SELECT true FROM {schema}.relays WHERE id = $1 FOR UPDATE

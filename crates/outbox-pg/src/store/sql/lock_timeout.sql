@@ -1,5 +1,5 @@
--- Called by: Store::settle and Store::write_back, after begin_write.sql. Who has locked the rows of one event must not hold up
--- others, nor who has locked the history more than copies. Longer than ordinary transactions keep a row, and short for who
--- waits behind it.
--- Index: none. Locks: none. Local to the transaction.
+-- Called by: Store::settle and Store::write_back, after begin_write.sql. Limits lock waits until the transaction ends,
+-- so that one locked event does not block the rest of its batch, and a locked history table blocks only the copy.
+-- 250 ms outlasts ordinary row locks and delays the other events only briefly.
+-- Index: none. Locks: none.
 SET LOCAL lock_timeout = '250ms'

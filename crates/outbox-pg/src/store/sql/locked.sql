@@ -1,8 +1,9 @@
--- Called by: Store::settle and Store::write_back, when somebody has locked a row that the usual statements need. $1 ids and $2
--- event ids of events whose retry rows are written or deleted, $3 and $4 of those that are deleted themselves. Locks what
--- nobody else has, so that it is not waited for, and returns the ids of the others. What was deleted a moment ago may
--- be among them.
--- Index: retries_pkey, events_pkey. Locks: rows of retries, then of events, FOR UPDATE, in the order of their ids.
+-- Called by: Store::settle and Store::write_back, when the normal statements have hit a locked row. Locks the rows that
+-- are available, so that the following statements do not wait for a row lock. Returns the IDs of the other rows, which
+-- can include rows that were deleted concurrently.
+-- $1 row IDs and $2 event IDs of the retry rows to write or delete; $3 row IDs and $4 event IDs of the events to
+-- delete.
+-- Index: retries_pkey, events_pkey. Locks: rows of retries, then rows of events, FOR UPDATE SKIP LOCKED, in ID order.
 WITH tried AS MATERIALIZED (
   SELECT id FROM {schema}.retries
    WHERE id = ANY ($1::bigint[])

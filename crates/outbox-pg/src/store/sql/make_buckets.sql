@@ -1,4 +1,5 @@
--- Called by: Store::acquire. $1 route. Index: buckets_pkey. Locks: the new rows.
+-- Called by: Store::acquire. Creates the 64 bucket rows of route $1.
+-- Index: buckets_pkey. Locks: the new rows.
 INSERT INTO {schema}.buckets (route, bucket)
 SELECT $1, bucket FROM generate_series(0, 63) AS bucket
 ON CONFLICT DO NOTHING

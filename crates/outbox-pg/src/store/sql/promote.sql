@@ -1,14 +1,15 @@
--- Called by: Store::promote, when something is due, again and again. Moves up to {most} scheduled events, or 16 MiB of them as
--- they are stored, into events, those behind the one that was due at {from} and has the id {after}. Returns how many, and the
--- last one's time, with which the next move begins.
+-- Called by: Store::promote, repeatedly while events are due. Moves up to {most} due events, or 16 MiB of stored data,
+-- from scheduled to events, starting after due time {from} and ID {after}. Returns the count and the last due time,
+-- from which the next batch starts.
 --
--- One message, a transaction of its own: the server goes on to its end by itself, so a relay that stands still has either not
--- asked yet, or holds nothing up. Who gets the advisory key moves events; for others none is due. The key is held until the
--- commit is visible, so whoever has it next finds only what is due later than all that was moved, or was committed since;
--- the new ids are in that order. It is named by the table's row type: a name in a literal would have to be quoted twice.
--- Rows that are locked, since a transaction is cancelling them, are passed by: waiting for them would hold up all others.
+-- The whole transaction is one simple-query message, so a frozen relay cannot keep it open. Only the holder of the
+-- advisory lock promotes; other relays find no rows. The lock is held until the commit is visible, so the next holder
+-- finds only events that are due later or were committed since, and new IDs follow that order. The lock key is derived
+-- from the table's row type, because a table name in a string literal would need a second level of quoting. Rows that a
+-- cancelling transaction has locked are skipped, because waiting for them would delay all other events.
 --
--- Index: scheduled_due_at, scheduled_pkey. Locks: an advisory key and the rows, FOR UPDATE; new rows of events.
+-- Index: scheduled_due_at, scheduled_pkey.
+-- Locks: a transaction-level advisory lock; rows of scheduled, FOR UPDATE SKIP LOCKED; RowExclusiveLock on events.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;

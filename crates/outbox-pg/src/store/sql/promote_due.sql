@@ -1,8 +1,9 @@
--- Called by: Store::promote, each time. Whether a scheduled event is due. One message, a transaction of its own.
--- Index: scheduled_due_at; the first entry that is due ends it, so what is due later costs nothing. The settings keep the
--- plan so whatever the statistics say. now() is the arrival of the message; the clock itself could not be looked up in an
--- index.
--- Locks: none.
+-- Called by: Store::promote, at the start of each call. Returns whether any scheduled event is due. The whole
+-- transaction is one simple-query message. It compares with now(), the arrival time of that message, because the
+-- volatile clock_timestamp() cannot be an index condition.
+-- Index: scheduled_due_at. The scan stops at the first match and never reads future events. The planner settings keep
+-- this plan even with stale statistics.
+-- Locks: AccessShareLock.
 BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;

@@ -1,6 +1,7 @@
--- Called by: Store::promote, when an event was refused. The place of the first one that is due behind {from} and {after}, which
--- is that one: the next move begins behind it. One message, a transaction of its own.
--- Index: scheduled_due_at. Locks: none.
+-- Called by: Store::promote, after a single event was rejected. Returns that event's due time and ID, so that the next
+-- batch can skip it. It is the first due event after due time {from} and ID {after}. The whole transaction is one
+-- simple-query message.
+-- Index: scheduled_due_at. Locks: AccessShareLock.
 BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;

@@ -1,3 +1,5 @@
--- Called by: Store::acquire, behind lock_ownership.sql and others_at_work.sql. $1 fingerprint, $2 routes as JSON.
--- Index: none (one row). Locks: the row, locked already.
+-- Called by: Store::acquire and Store::take_more, after lock_ownership.sql and others_at_work.sql. Makes this relay's
+-- routes the active configuration.
+-- $1 fingerprint, $2 routes as JSON.
+-- Index: none (one row). Locks: the config_in_force row, already locked.
 UPDATE {schema}.config_in_force SET fingerprint = $1, routes = $2::text::json, changed_at = clock_timestamp()

@@ -1,12 +1,20 @@
--- Called by: Store::renew. $1 id, $2 lease in seconds, $3 buckets that it owns, $4 how the route stands with it, as JSON, for
--- operators. No row: another relay has declared this one dead. Besides: how many live relays the route has; as standing.sql
--- counts, how many share it and how many of them come before this one, null while this one is new; and how many buckets it
--- might take, as take_buckets.sql counts.
--- $5 is the digest of its destination; the fifth column tells whether a live relay has another. The digest is matched as text,
--- because JSON operators fail on escapes that the database's encoding lacks.
--- A relay is new for the first third of its lease and seems alive for half of it after a renewal, of which it makes three
--- in that time: one that dies again and again takes no share from the others.
--- The last column tells whether the route is paused.
+-- Called by: Store::renew. Extends a lease and returns the figures for rebalancing. Returns no row if another relay has
+-- deleted the lease.
+-- $1 owner ID, $2 lease in seconds, $3 the buckets that the relay knows it owns, $4 its condition as JSON, for
+-- operators, $5 the digest of its destination.
+--
+-- Result columns:
+-- 1. The number of live relays on the route.
+-- 2. The number of active members, counted as in standing.sql.
+-- 3. The number of active members older than this relay, or NULL while this relay is new.
+-- 4. The number of buckets that this relay could acquire, selected as in take_buckets.sql.
+-- 5. Whether a live relay has a different destination.
+-- 6. Whether the route is paused.
+--
+-- A relay is new for the first third of its lease. Each later renewal makes it active for half a lease, and it renews
+-- at least three times per lease. A crash-looping relay therefore never takes a share from the others.
+-- The digest is matched as text, because JSON operators fail on escapes that the database encoding cannot represent.
+--
 -- Index: relays_pkey, buckets_pkey (64 rows). Locks: the relay's row.
 WITH own AS (
   UPDATE {schema}.relays

@@ -1,6 +1,7 @@
--- Called by: Store::write_back, behind the fence. $1 ids, $2 event ids, $3 attempts, $4 crashes, $5 delays in seconds,
--- $6 kinds, $7 errors, $8 whether they are blocked. Returns the ids whose event is still there.
--- Index: events_pkey, retries_pkey. Locks: rows of retries.
+-- Called by: Store::write_back, after fence.sql. Inserts or updates the retry rows of failed events.
+-- $1 row IDs, $2 event IDs, $3 attempts, $4 crashes, $5 delays in seconds, $6 error kinds, $7 error messages,
+-- $8 blocked flags. Returns the IDs of the events that still exist.
+-- Index: events_pkey, retries_pkey. Locks: rows of retries, in ID order.
 INSERT INTO {schema}.retries AS r
        (id, event_id, bucket, aggregate_type, aggregate_id, attempts, crashes, next_attempt_at, last_error_kind,
         last_error, blocked)

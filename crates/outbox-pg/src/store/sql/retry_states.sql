@@ -1,7 +1,8 @@
--- Called by: Store::retry_states. $1 ids, $2 event ids. One row for each, in their order.
+-- Called by: Store::retry_states. Returns, in input order, whether each event still exists and its retry state.
+-- $1 row IDs, $2 event IDs.
+-- OFFSET 0 forces one index lookup per ID. If the statistics say that the table is empty, a join may instead scan the
+-- whole index for every input row, which takes 15 s with 200,000 dead rows.
 -- Index: events_pkey, retries_pkey. Locks: AccessShareLock.
--- OFFSET 0 keeps each search one by its id. As a join it may go along the whole index for each row, where the statistics say
--- that the table is empty: 15 s over 200 000 deleted rows.
 SELECT e.id IS NOT NULL AS there, r.attempts, r.crashes, r.blocked,
        CASE WHEN r.id IS NOT NULL
             THEN (extract(epoch FROM r.next_attempt_at) - extract(epoch FROM clock_timestamp()))::float8 END AS due_in

@@ -1,6 +1,6 @@
--- Called by: Store::settle. $1 ids, $2 their event ids.
--- Index: events_pkey. Locks: RowExclusiveLock, the rows themselves.
--- By both, since an id can come back after a restore. Right whoever owns the bucket now, so there is no fence.
+-- Called by: Store::settle. Deletes acknowledged events. This is correct under any owner, so it is not fenced.
+-- $1 row IDs, $2 event IDs. Both must match, because a row ID can be reused after a restore.
+-- Index: events_pkey. Locks: RowExclusiveLock, and the deleted rows in ID order.
 DELETE FROM {schema}.events
  WHERE id = ANY ($1::bigint[])
    AND ((id, event_id) IN (SELECT * FROM unnest($1::bigint[], $2::uuid[]))) IS TRUE

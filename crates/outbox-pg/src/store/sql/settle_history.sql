@@ -1,6 +1,9 @@
--- Called by: Store::settle, when published events are kept. $1 ids, $2 event ids, $3 and $4 those of them that may have a
--- retry row. What is deleted here is copied here: of two relays that settle one event one makes the copy.
--- Index: events_pkey, retries_pkey. Locks: rows of retries, then of events; RowExclusiveLock on history and a partition.
+-- Called by: Store::settle, with history enabled. Deletes acknowledged events and their retry rows, and copies the
+-- events to history. Only rows that this DELETE returns are copied, so two relays that settle the same event make one
+-- copy.
+-- $1 row IDs, $2 event IDs; $3 row IDs and $4 event IDs of the events that may have a retry row.
+-- Index: events_pkey, retries_pkey.
+-- Locks: rows of retries, then rows of events; RowExclusiveLock on history and the target partition.
 WITH tried AS (
   DELETE FROM {schema}.retries
    WHERE id = ANY ($3::bigint[])

@@ -1,6 +1,9 @@
--- Called by: Store::settle, when published events are kept, the ids lie close together, and none of them has been tried before.
--- Parameters, index and locks as of settle_range.sql, and RowExclusiveLock on history and a partition. What is deleted here is
--- copied here: of two relays that settle one event one makes the copy.
+-- Called by: Store::settle, with history enabled, when the IDs are dense and none has a retry row. Like
+-- settle_range.sql, but also copies the events to history. Only rows that this DELETE returns are copied, so two relays
+-- that settle the same event make one copy.
+-- $1 to $3 as in settle_range.sql.
+-- Index: events_pkey from $2 to $3. Locks: the deleted rows; RowExclusiveLock on events, history and the target
+-- partition.
 WITH gone AS (
   DELETE FROM {schema}.events
    WHERE id BETWEEN $2 AND $3

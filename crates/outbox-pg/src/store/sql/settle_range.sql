@@ -1,8 +1,8 @@
--- Called by: Store::settle, when the ids lie close together. $1 their event ids, each in the place of its id, $2 the lowest id,
--- $3 the highest. In the place of an id between them that is to stay there is an event id that no event has.
--- Index: events_pkey from $2 to $3. Locks: RowExclusiveLock, the rows themselves.
--- One walk along the index instead of a search for each id, and a place that is computed instead of one that is looked for:
--- together half of what a settle costs otherwise.
+-- Called by: Store::settle, when the IDs are dense and none has a retry row. Deletes acknowledged events.
+-- $1 the event IDs, 16 bytes each at offset (id - $2) * 16, $2 the lowest row ID, $3 the highest. The slot of a row
+-- that must remain holds a UUID that no event has.
+-- One range scan with computed offsets costs half as much as the per-ID lookups of settle.sql.
+-- Index: events_pkey from $2 to $3. Locks: RowExclusiveLock, and the deleted rows in ID order.
 DELETE FROM {schema}.events
  WHERE id BETWEEN $2 AND $3
    AND uuid_send(event_id) = substr($1::bytea, ((id - $2) * 16 + 1)::integer, 16)

@@ -1,6 +1,7 @@
--- Called by: Store::settle, when some of the events have failed before. $1 ids, $2 event ids, $3 and $4 those of
--- them that may have a retry row. Index: events_pkey, retries_pkey. Locks: rows of retries, then of events, as everywhere: an
--- operator chooses and locks blocked events by their retry rows.
+-- Called by: Store::settle, when some events have failed before. Deletes acknowledged events and their retry rows.
+-- $1 row IDs, $2 event IDs; $3 row IDs and $4 event IDs of the events that may have a retry row.
+-- Index: events_pkey, retries_pkey. Locks: rows of retries, then rows of events, which the always-true count(*)
+-- condition enforces. Operator commands lock blocked events by their retry rows, so the opposite order could deadlock.
 WITH tried AS (
   DELETE FROM {schema}.retries
    WHERE id = ANY ($3::bigint[])

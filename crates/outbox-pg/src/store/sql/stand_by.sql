@@ -1,7 +1,8 @@
--- Called by: Store::acquire, behind lock_ownership.sql, while relays with other routes are at work: so operators see who
--- waits. $1 id, $2 name, $3 lease in seconds, $4 version, $5 the fingerprint of its routes, $6 route, $7 its condition.
--- It is called about once a second and writes three times in a lease. Who waits owns nothing and shares nothing.
--- Index: relays_pkey. Locks: the row, which is nobody else's.
+-- Called by: Store::acquire, after lock_ownership.sql, while relays with different routes own buckets. Records a
+-- standby relay so that operators can see it. The row owns no buckets and is not an active member. The statement runs
+-- about once a second, but updates the row only three times per lease.
+-- $1 standby ID, $2 relay name, $3 lease in seconds, $4 version, $5 fingerprint of its routes, $6 route, $7 condition.
+-- Index: relays_pkey. Locks: this relay's standby row.
 INSERT INTO {schema}.relays AS r
        (id, route, name, lease_end, config_fingerprint, version, condition, renewed_at, supports_pause)
 VALUES ($1, $6, $2, clock_timestamp() + make_interval(secs => $3), $5, $4, $7::text::json, clock_timestamp(), true)

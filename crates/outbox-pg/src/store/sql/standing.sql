@@ -1,6 +1,8 @@
--- Called by: Store::acquire and Store::take_more, behind lock_ownership.sql. $1 id. How many relays share the route with the
--- same routes, and how many of them come before this one, the oldest first; null while this one is new.
--- Index: none (one row for each live relay). Locks: AccessShareLock.
+-- Called by: Store::acquire and Store::take_more, after lock_ownership.sql. Counts the active members that have this
+-- relay's route and fingerprint. The second column counts those older than this relay, and is NULL while this relay is
+-- new.
+-- $1 owner ID.
+-- Index: none (one row per relay and route). Locks: AccessShareLock.
 SELECT count(other.id),
        CASE WHEN own.shares_until IS NOT NULL
             THEN count(*) FILTER (WHERE (other.started_at, other.id) < (own.started_at, own.id)) END

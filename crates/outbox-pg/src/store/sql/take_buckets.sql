@@ -1,11 +1,14 @@
--- Called by: Store::acquire and Store::take_more, behind lock_ownership.sql: one relay at a time takes. $1 route, $2 owner,
--- $3 buckets that it owns already, $4 how many more at most.
--- Free is what has no owner, whose owner's row is gone, and what is this owner's without its knowledge: the answer to a
--- call that took it was lost. A relay whose lease has ended has lost its row before: see expire_relays.sql.
--- Index: buckets_pkey, relays_pkey. Locks: the rows, FOR UPDATE, never waiting: what a write-back of an earlier owner
--- holds is taken the next time.
--- Who gives back leaves no owner: one that is still there has died, or could not reach the database for longer than its
--- lease, unless it is this one itself.
+-- Called by: Store::acquire and Store::take_more, after lock_ownership.sql has serialized acquisitions. Acquires free
+-- buckets and increments their fencing tokens. Returns each bucket with its token and crash count.
+-- $1 route, $2 owner, $3 the buckets that the relay knows it owns, $4 the maximum number to acquire.
+--
+-- A bucket is free if it has no owner or its owner has no row in relays; expire_relays.sql has already deleted expired
+-- leases. Buckets that this relay acquired in a call whose response was lost are returned again.
+-- A clean release clears the owner. A bucket that still names another owner therefore counts a crash in deaths: that
+-- relay died, or could not reach the database for longer than its lease.
+--
+-- Index: buckets_pkey, relays_pkey. Locks: the bucket rows, FOR UPDATE SKIP LOCKED. A bucket that a former owner's
+-- write-back has locked is left for a later call.
 WITH free AS MATERIALIZED (
   SELECT bucket
     FROM {schema}.buckets AS f

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_text_in_ascii_keeps_what_it_can() {
+fn non_ascii_error_text_is_escaped_and_truncated() {
     let check = |error: &str, expected: &str| {
         let change = WriteBack {
             id: 1,
