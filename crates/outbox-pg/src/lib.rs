@@ -1,14 +1,59 @@
-//! The PostgreSQL outbox: schema, producer API and the store used by relays.
+//! A transactional outbox for PostgreSQL.
 //!
-//! | You write | start with |
+//! A service writes an event in the same transaction as the change that it describes, so both commit or neither does. A
+//! relay then publishes the committed events to a broker, at least once and by default in order per aggregate. This
+//! crate is the database side: the schema, the producer API, a consumer inbox, operator queries and the relay's store.
+//!
+//! # Example
+//!
+//! ```no_run
+//! use outbox_core::{NewEvent, Payload};
+//! use outbox_pg::{Outbox, SchemaName, migrate};
+//! use sqlx::{Connection, PgConnection};
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let mut conn = PgConnection::connect("postgres://app@localhost/shop").await?;
+//!     // Creates or upgrades the tables in the `outbox` schema.
+//!     migrate::up(&mut conn, &SchemaName::default()).await?;
+//!     let outbox = Outbox::default();
+//!
+//!     let mut tx = conn.begin().await?;
+//!     // Update the aggregate first: its row lock keeps its events in commit order.
+//!     sqlx::query("UPDATE orders SET state = 'paid' WHERE id = 17").execute(&mut *tx).await?;
+//!     let payload = Payload::json(&serde_json::json!({ "order": 17 }))?;
+//!     let event = NewEvent::new("order", "17", "order.paid", payload);
+//!     outbox.in_transaction(&mut tx).enqueue(&event).await?;
+//!     tx.commit().await?;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! Events are written on your `sqlx` transaction, so the `sqlx` version (0.9) is part of the public API. For other
+//! database drivers, use the `outbox-producer` crate.
+//!
+//! # Cargo features
+//!
+//! No feature is enabled by default.
+//!
+//! | Feature | Effect |
 //! |---|---|
-//! | a service that emits events | [`Outbox`], in your own transaction |
-//! | an idempotent consumer | [`inbox::Inbox`] |
-//! | a relay of your own | [`PgStore`], [`Doorbell`], [`Retention`], [`Sampler`] |
-//! | change data capture | the module `wal` (feature `wal`) |
-//! | a tool for operators | [`migrate`], [`check`], [`status`], [`events`], [`routes`], [`audit`], and by state [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
+//! | `opentelemetry` | Adds the current trace context to enqueued events |
+//! | `wal` | Adds the `wal` module: change data capture from the write-ahead log |
 //!
-//! Events must be written on your transaction's `sqlx` connection, so the `sqlx` version is part of the public API.
+//! # Where to go next
+//!
+//! | Task | Start with |
+//! |---|---|
+//! | Write, schedule or cancel events | [`Outbox`], [`Writer`] |
+//! | Skip duplicates in a consumer | [`inbox`] |
+//! | Install the schema and its roles | [`migrate`] |
+//! | Publish events | The `outbox-relay` binary, or `outbox_relay::PgRelay` to embed a relay |
+//! | Inspect an outbox | [`check`], [`status`], [`events`], [`routes`], [`audit`] |
+//! | Manage events by state | [`retries`], [`blocked`], [`dead_letters`], [`scheduled`], [`history`] |
+//!
+//! [`PgStore`], [`Doorbell`], [`Retention`] and [`Sampler`] are the low-level parts of a relay. To embed one, use
+//! `outbox_relay::PgRelay`, which configures and runs them together.
 
 mod admin;
 mod db;
