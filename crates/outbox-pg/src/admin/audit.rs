@@ -12,9 +12,9 @@ use crate::db::session;
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Entry {
-    /// Its position in the log.
+    /// The entry's position in the log.
     pub id: i64,
-    /// When its transaction began.
+    /// When the transaction that made the change began.
     pub done_at: SystemTime,
     /// The database login.
     pub login: String,

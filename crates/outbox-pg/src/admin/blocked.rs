@@ -38,13 +38,13 @@ pub struct Blocked {
     pub kind: String,
     /// The last error.
     pub error: String,
-    /// How long it has been blocked, by the database's clock.
+    /// How long the event has been blocked, by the database clock.
     pub since: Duration,
 }
 
 type Row = (i64, Uuid, String, String, String, i32, i32, String, String, i64);
 
-/// Lists up to `most` blocked events with ids above `after`, in order; from 0 for the first page.
+/// Lists up to `most` blocked events with ids above `after` (0 for the first page), in id order.
 ///
 /// # Errors
 /// Returns the database error.
@@ -73,10 +73,11 @@ pub async fn retry(
     blocked("blocked retry", change).make(conn, schema, selector, operator, after).await
 }
 
-/// Moves blocked events with ids above `after` to the dead letters, unblocking their aggregates. Writes an audit record.
+/// Moves blocked events with ids above `after` to the dead letters, unblocking their aggregates. Writes an audit
+/// record.
 ///
 /// # Errors
-/// As [`retry`].
+/// See [`retry`].
 pub async fn skip(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -102,7 +103,7 @@ const fn blocked(action: &'static str, change: &'static str) -> Change {
 impl Blocked {
     fn from_row(row: Row) -> Self {
         let (id, event_id, aggregate_type, aggregate_id, event_type, attempts, crashes, kind, error, since) = row;
-        let count = |number| u32::try_from(number).unwrap_or(0); // not negative, by a constraint
+        let count = |number| u32::try_from(number).unwrap_or(0); // a CHECK constraint excludes negative counts
         Self {
             id,
             event_id: EventId::from_uuid(event_id),

@@ -9,7 +9,7 @@ use crate::SchemaName;
 use crate::db::{sequence, session};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 
-/// The server versions that are supported, by major number.
+/// The supported major versions of PostgreSQL.
 const SERVER_VERSIONS: std::ops::RangeInclusive<u32> = 14..=18;
 
 /// The database settings and schema state that [`Facts::findings`] evaluates.
@@ -30,15 +30,16 @@ pub struct Facts {
     pub fsync: bool,
     /// The current role, quoted where needed.
     pub role: String,
-    /// The database.
+    /// The database name.
     pub database: String,
-    /// The schema, quoted.
+    /// The quoted schema name.
     pub schema: String,
     /// The migration status, or `None` if the role cannot read it.
     pub migrations: Option<MigrationStatus>,
     /// The table properties, or `None` if the tables do not exist.
     pub table: Option<TableFacts>,
     /// Privileges that a relay needs and this role lacks.
+    #[doc(alias = "missing_privileges")]
     pub missing_rights: Vec<MissingRight>,
     /// Problems with the data that prevent ordered delivery, each with its fix.
     pub data_problems: Vec<String>,
@@ -96,6 +97,7 @@ impl TableFacts {
 /// A privilege that a relay needs and the role lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "MissingPrivilege")]
 pub struct MissingRight {
     /// The privilege, for example `SELECT`.
     pub right: String,
@@ -110,7 +112,7 @@ pub struct MissingRight {
 pub enum Severity {
     /// A relay can run, with weaker guarantees.
     Warning,
-    /// A relay can't or must not run.
+    /// A relay cannot or must not run.
     Error,
 }
 
@@ -155,7 +157,8 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
         MissingRight { right, object, grant }
     };
     let missing_rights: Vec<MissingRight> = rights.into_iter().map(missing).collect();
-    // Only a role that may read the bookkeeping is asked for it: a refusal would fail the caller's transaction.
+    // Read `_sqlx_migrations` only with the required privileges, because a permission error would abort the
+    // transaction.
     let hidden = |right: &MissingRight| right.right == "USAGE" || right.object.ends_with("._sqlx_migrations");
     let visible = !missing_rights.iter().any(hidden);
     let migrations = if visible { Some(migrate::status(conn, schema).await?) } else { None };
@@ -244,7 +247,7 @@ impl Facts {
         if let Some(table) = &self.table {
             self.table_findings(table, &mut add);
         }
-        // Before its migrations a table is not missed.
+        // Report missing tables only if all migrations are applied; otherwise the pending migrations explain them.
         if self.migrations.as_ref().is_some_and(MigrationStatus::is_current) {
             let events = ["events".to_owned()];
             for name in self.table.as_ref().map_or(&events[..], |table| &table.missing) {

@@ -26,7 +26,7 @@ pub struct Reason {
     pub kind: String,
     /// The error text.
     pub error: String,
-    /// How many dead letters have it.
+    /// The number of dead letters with this error.
     pub events: u64,
     /// When the latest of them was dead-lettered.
     pub last_at: SystemTime,
@@ -60,22 +60,23 @@ pub struct DeadLetter {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Body {
-    /// The event's own headers, as they are stored.
+    /// The event's headers, as stored.
     pub headers: Option<String>,
-    /// The payload, where it is JSON.
+    /// The payload, if it is JSON.
     pub payload: Option<String>,
-    /// The payload, where it is not JSON.
+    /// The payload, if it is binary.
     pub payload_bytes: Option<Vec<u8>>,
-    /// The payload's content type, if it has its own.
+    /// The payload's content type, if the producer set one.
     pub content_type: Option<String>,
-    /// When the transaction that wrote it began.
+    /// When the producer's transaction began.
     pub created_at: SystemTime,
 }
 
 /// The event id to use for a redriven or replayed event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Redriven {
-    /// Keeps the id. Consumers that have seen it drop the event, as do NATS and SQS FIFO within their deduplication window.
+    /// Keeps the id. Consumers that have already seen it drop the event, as do NATS and SQS FIFO within their
+    /// deduplication window.
     SameId,
     /// Assigns a new id, which bypasses deduplication.
     NewId,
@@ -83,8 +84,8 @@ pub enum Redriven {
 
 type LetterRow = (i64, Uuid, String, String, String, i32, String, String, i64);
 
-/// Lists dead letters with ids above `after` (0 for the first page). Returns up to `most`, plus any that share the last id,
-/// which can happen after a restore.
+/// Lists dead letters with ids above `after` (0 for the first page). Returns up to `most`, plus any that share the last
+/// id, which can happen after a restore.
 ///
 /// # Errors
 /// Returns the database error.
@@ -172,7 +173,7 @@ pub async fn redrive(
 /// Permanently deletes up to [`MAX_CHANGED`] dead letters with ids above `after`. Writes an audit record.
 ///
 /// # Errors
-/// As [`redrive`].
+/// See [`redrive`].
 pub async fn discard(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -213,7 +214,7 @@ impl DeadLetter {
 }
 
 impl Body {
-    /// After the columns of a dead letter.
+    /// Decodes the columns of `dead_letters_show.sql` that follow those of [`DeadLetter`].
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
         Ok(Self {
             headers: row.try_get(9)?,

@@ -56,8 +56,8 @@ impl Published {
     }
 }
 
-/// Moves a prefix of `found`, up to [`MAX_CHANGED`] events and 16 MiB, back to the end of `events` in their original order.
-/// Writes an audit record with `selector` and returns the number moved.
+/// Moves a prefix of `found`, up to [`MAX_CHANGED`] events and 16 MiB, back to the end of `events` in their original
+/// order. Writes an audit record with `selector` and returns the number moved.
 ///
 /// Returns `None` and changes nothing if any row was moved or deleted since [`find`]. Call `find` again.
 ///

@@ -17,11 +17,11 @@ use crate::SchemaName;
 use crate::db::session::{self, Begin};
 use crate::db::sqlstate;
 
-/// The longest time for one statement, waiting for another operator included.
+/// The statement timeout, which includes waiting for another operator's change.
 const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
 
-/// The most bytes of bodies that one transaction moves, but for the first event: they are written anew, which must not come
-/// near [`STATEMENT_LIMIT`]. As with scheduled events that are due.
+/// A transaction stops adding events once their headers and payloads reach this size. Moving an event rewrites them,
+/// which must finish well within [`STATEMENT_LIMIT`]. Promotion uses the same limit.
 const MAX_BYTES: i64 = 16 * 1024 * 1024;
 
 /// The maximum attempts after deadlocks and serialization failures.
@@ -46,7 +46,7 @@ pub struct Selector {
     /// Matches this error kind, such as `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
-    /// Failed with exactly this error text.
+    /// Matches events that failed with exactly this error text.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error: Option<String>,
     /// Matches events that failed, were scheduled or were published at or after this database time.
@@ -114,8 +114,9 @@ pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
 ///
 /// # Errors
 /// Returns the database error.
+#[doc(alias = "begin_read_only")]
 pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
-    // Zero would mean no limit.
+    // A timeout of zero would disable the limit.
     let begin = include_str!("sql/operator_look.sql").replace("{limit_ms}", &limit.as_millis().max(1).to_string());
     conn.begin_with(AssertSqlSafe(begin)).await
 }
@@ -177,7 +178,7 @@ impl Selector {
         self
     }
 
-    /// The parameters $1 to $10 of each statement that selects: where to begin, how many, and the conditions.
+    /// Binds $1 to $10 of a statement that selects events: the start id, the row limit and the filter conditions.
     pub(crate) fn arguments(&self, after: i64, most: u32) -> Result<PgArguments, sqlx::Error> {
         let event_ids: Vec<Uuid> = self.event_ids.iter().map(|id| id.as_uuid()).collect();
         let mut arguments = PgArguments::default();
@@ -215,19 +216,19 @@ impl Selector {
     }
 }
 
-/// What is done to the events that are chosen.
+/// An audited change to the selected events, made of one statement that selects them and one that changes them.
 pub(crate) struct Change {
-    /// For the table `audit`.
+    /// The action recorded in `audit`.
     pub(crate) action: &'static str,
-    /// Chooses and locks them.
+    /// The statement that selects and locks the events. It returns their row ids, event ids and sizes.
     pub(crate) choose: &'static str,
     /// The parameter $11 of `choose`, if it has one: the highest id to scan.
     pub(crate) last_id: Option<i64>,
-    /// Changes them; returns how many.
+    /// The statement that changes the events and returns their count.
     pub(crate) change: &'static str,
     /// The parameter $3 of `change`, if it has one.
     pub(crate) option: Option<bool>,
-    /// The most events in one transaction: no lock is held for much longer than a second.
+    /// The maximum events per transaction, chosen so that locks are held for about a second at most.
     pub(crate) most: u32,
 }
 
@@ -285,8 +286,8 @@ impl Change {
     }
 }
 
-/// How many events one transaction changes, by their ids and the bytes of their bodies. Those that share an id stay
-/// together: the next page begins behind it.
+/// Returns how many of these `(row id, size)` pairs fit within [`MAX_BYTES`]. Rows with the same id are never split,
+/// because the next page starts after that id.
 pub(crate) fn fitting(chosen: impl Iterator<Item = (i64, i64)>) -> usize {
     let (mut bytes_before, mut last) = (0_i64, None);
     let fits = |(id, bytes): &(i64, i64)| {
@@ -297,20 +298,20 @@ pub(crate) fn fitting(chosen: impl Iterator<Item = (i64, i64)>) -> usize {
     chosen.take_while(fits).count()
 }
 
-/// Begins the transaction of a change, when it is this operator's turn.
+/// Begins the transaction of a change and waits for the advisory lock that serializes operator changes.
 pub(crate) async fn begin<'c>(
     conn: &'c mut PgConnection,
     schema: &SchemaName,
 ) -> Result<Transaction<'c, Postgres>, sqlx::Error> {
     let begin = Begin::new(schema).sql(STATEMENT_LIMIT);
     let mut transaction = conn.begin_with(AssertSqlSafe(begin)).await?;
-    // A statement of its own: the next one sees what the operator before has left.
+    // The lock has its own statement, so that the next statement's snapshot includes the previous operator's changes.
     let turn = sqlx::query(include_str!("sql/operator_turn.sql")).persistent(false).bind(schema.as_str());
     transaction.execute(turn).await?;
     Ok(transaction)
 }
 
-/// Notes in the table `audit` what was done, in the same transaction.
+/// Records a change in the `audit` table, in the transaction that makes it.
 pub(crate) async fn audit(
     transaction: &mut PgConnection,
     schema: &SchemaName,
@@ -330,21 +331,21 @@ pub(crate) async fn audit(
     transaction.execute(audit).await.map(|_| ())
 }
 
-/// Microseconds since 1970; times that no event has are cut off.
+/// Converts a time to microseconds since the Unix epoch, clamped to `0..=i64::MAX`.
 pub(crate) fn micros(time: SystemTime) -> i64 {
     let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     i64::try_from(since.as_micros()).unwrap_or(i64::MAX)
 }
 
-/// A time that the database tells as microseconds since 1970. Before that is possible, by hand, and past what a clock of
-/// the system holds too.
+/// Converts microseconds since the Unix epoch to a time. Manually edited rows can hold negative values, or values that
+/// `SystemTime` cannot represent; the latter become the epoch.
 pub(crate) fn system_time(micros: i64) -> SystemTime {
     let (since, epoch) = (Duration::from_micros(micros.unsigned_abs()), SystemTime::UNIX_EPOCH);
     let time = if micros < 0 { epoch.checked_sub(since) } else { epoch.checked_add(since) };
     time.unwrap_or(epoch)
 }
 
-#[allow(clippy::ref_option, reason = "serde calls it so")]
+#[allow(clippy::ref_option, reason = "serde's `serialize_with` requires this signature")]
 fn as_text<S: Serializer>(time: &Option<SystemTime>, serializer: S) -> Result<S::Ok, S::Error> {
     time.map(rfc3339_micros).serialize(serializer)
 }
@@ -354,7 +355,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bodies_are_bounded_and_equal_ids_stay_together() {
+    fn batch_respects_the_byte_limit_without_splitting_equal_ids() {
         let check = |chosen: &[(i64, i64)], expected| {
             assert_eq!(fitting(chosen.iter().copied()), expected, "{chosen:?}");
         };

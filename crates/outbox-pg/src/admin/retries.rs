@@ -40,7 +40,7 @@ pub struct Waiting {
 
 type Row = (i64, Uuid, String, String, String, i32, i32, String, String, Option<i64>);
 
-/// Lists up to `most` waiting events with ids above `after`, in order; from 0 for the first page. `since` and `before`
+/// Lists up to `most` waiting events with ids above `after` (0 for the first page), in id order. `since` and `before`
 /// select by the time of the last failure.
 ///
 /// # Errors
@@ -55,7 +55,8 @@ pub async fn list(
     selector.page(conn, schema, include_str!("sql/retries_list.sql"), after, most, Waiting::from_row).await
 }
 
-/// Ends the backoff of up to [`MAX_CHANGED`] events with ids above `after`, and writes an audit row. Attempt counts are kept.
+/// Ends the backoff of up to [`MAX_CHANGED`] events with ids above `after`, and writes an audit row. Attempt counts are
+/// kept.
 ///
 /// # Errors
 /// Returns the database error; nothing was changed unless the connection was lost.
@@ -80,7 +81,7 @@ pub async fn retry_now(
 impl Waiting {
     fn from_row(row: Row) -> Self {
         let (id, event_id, aggregate_type, aggregate_id, event_type, attempts, crashes, kind, error, due_in) = row;
-        let count = |number| u32::try_from(number).unwrap_or(0); // not negative, by a constraint
+        let count = |number| u32::try_from(number).unwrap_or(0); // a CHECK constraint excludes negative counts
         Self {
             id,
             event_id: EventId::from_uuid(event_id),

@@ -17,9 +17,9 @@ use crate::db::session;
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Routing {
-    /// The routes in force; `None` before the first relay has run, or if a newer version's format cannot be read.
+    /// The active routes; `None` before the first relay has run, or if a newer version's format cannot be read.
     pub routes: Option<Routes>,
-    /// All pauses, including those of routes that are no longer in force.
+    /// All pauses, including those of routes that are no longer configured.
     pub pauses: Vec<Pause>,
     /// One entry per live relay and route.
     pub members: Vec<Member>,
@@ -51,11 +51,11 @@ pub struct Member {
     pub version: String,
     /// `false` for an older relay, which keeps publishing on a paused route.
     pub supports_pause: bool,
-    /// Its latest health report; the default if it has sent none.
+    /// The relay's latest health report, or the default if it has sent none.
     pub condition: Condition,
-    /// The buckets that it owns.
+    /// The buckets that the relay owns.
     pub buckets: Buckets,
-    /// When it last renewed its lease, or else started, by the database's clock.
+    /// When the relay last renewed its lease, or else when it started, by the database clock.
     pub renewed: SystemTime,
 }
 
@@ -63,16 +63,16 @@ pub struct Member {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Backlog {
-    /// Their aggregate type.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// Their event type.
+    /// The event type.
     pub event_type: String,
-    /// How many there are.
+    /// The number of events.
     pub events: u64,
 }
 
 impl Routing {
-    /// The route in force that takes such an event.
+    /// Returns the name of the active route that matches an event with these types.
     #[must_use]
     pub fn route_of(&self, aggregate_type: &str, event_type: &str) -> Option<&str> {
         let routes = self.routes.as_ref()?;
@@ -88,7 +88,7 @@ impl Routing {
 
 type MemberRow = (String, String, String, bool, Option<String>, Vec<i16>, i64);
 
-/// Returns the routes in force, their pauses and their relays.
+/// Returns the active routes, their pauses and their relays.
 ///
 /// # Errors
 /// Returns the database error.

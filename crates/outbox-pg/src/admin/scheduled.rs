@@ -26,14 +26,14 @@ pub struct Scheduled {
     pub aggregate_id: String,
     /// The event type.
     pub event_type: String,
-    /// When it is due, by the database's clock.
+    /// When the event is due, by the database clock.
     pub due_at: SystemTime,
 }
 
 type Row = (i64, Uuid, String, String, String, i64);
 
-/// Lists up to `most` scheduled events with ids above `after` (0 for the first page). `since` and `before` select by creation
-/// time. Scheduled events have no error kind.
+/// Lists up to `most` scheduled events with ids above `after` (0 for the first page). `since` and `before` select by
+/// creation time. Scheduled events have no error kind.
 ///
 /// # Errors
 /// Returns the database error.

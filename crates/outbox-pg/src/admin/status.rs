@@ -24,7 +24,7 @@ pub struct Count {
     pub exact: bool,
 }
 
-/// Events that are committed and not yet confirmed.
+/// Events that are committed but not yet acknowledged by the broker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pending {
@@ -40,7 +40,7 @@ pub struct Pending {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouteOwner {
-    /// The route.
+    /// The route's name.
     pub route: String,
     /// The owning relay instance, or `None` for unowned buckets.
     pub owner: Option<Uuid>,
@@ -53,12 +53,15 @@ pub struct RouteOwner {
     /// The time until the lease expires, by the database clock. Zero if it has expired, `None` without a relay.
     pub lease_left: Option<Duration>,
     /// The highest number of consecutive unclean exits among these buckets' owners.
+    #[doc(alias = "crashes")]
     pub deaths: u32,
-    /// The fingerprint of the relay's routes, if it is still registered. The relay is on standby unless this is in force.
+    /// The fingerprint of the relay's routes, if it is still registered. The relay is on standby unless this equals
+    /// [`Status::in_force`].
     pub fingerprint: Option<String>,
     /// The last reported condition, or `None` if the relay's version reports none that this one can read.
     pub condition: Option<Condition>,
-    /// The age of that report.
+    /// The age of the last reported condition.
+    #[doc(alias = "report_age")]
     pub told_ago: Option<Duration>,
 }
 
@@ -70,15 +73,17 @@ pub struct Status {
     pub migrations: MigrationStatus,
     /// The owners of each route, including live relays without buckets.
     pub owners: Vec<RouteOwner>,
-    /// The fingerprint of the routes in force: only relays with it may own buckets. `None` before the first relay.
+    /// The fingerprint of the active routes; only relays with this fingerprint may own buckets. `None` before the first
+    /// relay has run.
+    #[doc(alias = "active_fingerprint")]
     pub in_force: Option<String>,
-    /// Events that are committed and not yet confirmed.
+    /// Events that are committed but not yet acknowledged by the broker.
     pub pending: Pending,
     /// Scheduled events.
     pub scheduled: Count,
-    /// Events that have failed and wait for their next attempt.
+    /// Failed events that are waiting for their next attempt.
     pub retries: Count,
-    /// Events that wait for an operator.
+    /// Blocked events, which are waiting for an operator.
     pub blocked: Count,
     /// Events that failed permanently.
     pub dead_letters: Count,
@@ -91,7 +96,7 @@ pub enum StatusError {
     /// The schema has pending migrations.
     #[error("schema \"{schema}\" lacks migrations {pending:?}: run the migrations")]
     Unprepared {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The pending versions.
         pending: Vec<i64>,
@@ -102,9 +107,9 @@ pub enum StatusError {
     /// The role lacks a privilege.
     #[error("this role may not read {object}: {grant}")]
     Denied {
-        /// The table.
+        /// The table that could not be read.
         object: &'static str,
-        /// The grant that fixes it.
+        /// The `GRANT` that fixes the error.
         grant: String,
         /// The database error.
         #[source]
@@ -118,7 +123,7 @@ pub enum StatusError {
 /// Returns the outbox status. Reads about 10,000 rows per table at most and does not block writers.
 ///
 /// # Errors
-/// [`StatusError`].
+/// Returns [`StatusError`] if the schema is not an up-to-date outbox, a privilege is missing or a query fails.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Status, StatusError> {
     let mut looking = session::looking(conn).await?;
     let conn = &mut *looking;
@@ -163,7 +168,7 @@ pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Co
     })
 }
 
-/// Retrying events, blocked events and blocked aggregates.
+/// Counts retrying events, blocked events and blocked aggregates.
 async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<[Count; 3], sqlx::Error> {
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/status_retries.sql"))));
     let (all, retrying, blocked, aggregates) = session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;
@@ -214,7 +219,7 @@ async fn owners(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Rout
 
 fn denied(source: sqlx::Error, schema: &SchemaName, object: &'static str) -> StatusError {
     if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&source) {
-        // tidy: a sentence for the operator, not a statement that is sent
+        // tidy: this text is a fix shown to the operator, not an executed statement
         let (reader, quoted) = (Role::Reader.of(schema), schema.quoted());
         let grant = format!("GRANT {reader} TO it, or USAGE ON SCHEMA {quoted} and SELECT ON {quoted}.{object}");
         StatusError::Denied { object, grant, source }
@@ -232,7 +237,7 @@ fn micros(micros: i64) -> Duration {
     Duration::from_micros(unsigned(micros))
 }
 
-/// What is below zero (a lease that has ended) counts as zero.
+/// Clamps negative values, such as the time left on an expired lease, to zero.
 fn unsigned(number: i64) -> u64 {
     u64::try_from(number).unwrap_or(0)
 }

@@ -40,13 +40,13 @@ pub const MIN_RETENTION: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 /// the table takes about 4 GB.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
-/// The most rows that one statement of [`Inbox::purge`] deletes: some tens of milliseconds.
+/// The maximum rows that one statement of [`Inbox::purge`] deletes, which takes tens of milliseconds.
 const PURGED_AT_ONCE: u32 = 10_000;
 
-/// Longer ones are cut to a thousand years: PostgreSQL's times do not begin much earlier.
+/// Retention is capped at 1,000 years, so that the cutoff stays within PostgreSQL's timestamp range.
 const MAX_RETENTION_MICROS: i64 = 1000 * 365 * 24 * 60 * 60 * 1_000_000;
 
-/// How long [`Inbox::create`] waits for others who do the same.
+/// How long [`Inbox::create`] waits for concurrent calls.
 const WAIT_FOR_OTHERS: &str = "60s";
 
 /// Whether an event is a duplicate.
@@ -78,7 +78,7 @@ pub enum InboxError {
     /// usable.
     #[error("the consumer's name must have 1 to {MAX_NAME_BYTES} bytes and no U+0000, got {bytes} bytes")]
     Consumer {
-        /// Its length in bytes of UTF-8.
+        /// The length of the name in UTF-8 bytes.
         bytes: usize,
     },
     /// The retention is too short to cover redeliveries. Nothing was deleted.
@@ -93,7 +93,7 @@ pub enum InboxError {
     /// The table or its schema could not be created.
     #[error("could not create the inbox in schema \"{schema}\": let an administrator do it, or grant this role CREATE")]
     Create {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The database error.
         #[source]
@@ -102,7 +102,7 @@ pub enum InboxError {
     /// The inbox table does not exist.
     #[error("schema \"{schema}\" has no inbox table: call Inbox::create, or run the SQL from Inbox::sql")]
     Missing {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The database error.
         #[source]
@@ -114,7 +114,7 @@ pub enum InboxError {
          purging also needs DELETE and SELECT"
     )]
     Denied {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The database error.
         #[source]
@@ -152,7 +152,8 @@ impl Inbox {
     /// # Cancel safety
     /// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
     pub async fn create(&self, conn: &mut PgConnection) -> Result<(), InboxError> {
-        // As with the migrations: read committed, or what others have just created would not be seen.
+        // As in migrations, READ COMMITTED lets this transaction see a table that was created while it waited for the
+        // lock.
         let mut tx = conn.begin_with(include_str!("../migrate/sql/migrate_begin.sql")).await?;
         let settings = sqlx::query(include_str!("../migrate/sql/migrate_settings.sql")).persistent(false);
         settings.bind(format!("{}, pg_temp", self.schema.quoted())).bind(WAIT_FOR_OTHERS).execute(&mut *tx).await?;

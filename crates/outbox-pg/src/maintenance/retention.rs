@@ -17,7 +17,7 @@ use crate::db::connect::Connector;
 use crate::db::schema::SchemaName;
 use crate::db::session::{self, Begin};
 
-/// Between two rounds. Partitions are made three days ahead.
+/// The interval between runs. Partitions are created three days ahead, so a missed run is harmless.
 const INTERVAL: Duration = Duration::from_secs(3600);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -25,16 +25,16 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::fr
 /// Consecutive failures before a warning; a brief lock conflict is normal.
 const WARN_AFTER: u32 = 3;
 
-/// The longest time for one step, a few megabytes or a partition.
+/// The timeout for one step, which deletes a few megabytes or drops one partition.
 const STEP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The same where a large default partition has to be looked through: a hundred gigabytes.
+/// The timeout for creating a partition, which may have to scan a default partition of up to 100 GB.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Added to server-side timeouts.
+/// Added to a server-side timeout to get the client-side timeout.
 const NETWORK_MARGIN: Duration = Duration::from_secs(10);
 
-/// Between two pieces of the default partition or of the dead letters, so that deletions are no burden.
+/// The pause between batches of deletes from the default partition or the dead letters, which limits database load.
 const BATCH_PAUSE: Duration = Duration::from_millis(100);
 
 /// The reason recorded in `audit`.
@@ -99,7 +99,7 @@ impl RetentionHealth {
 
 impl Progress {
     fn done(&self) -> MutexGuard<'_, Instant> {
-        // A panic while it was locked leaves a time all the same.
+        // A panic cannot leave the timestamp inconsistent, so poisoning is ignored.
         self.done.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -116,12 +116,12 @@ pub struct Purged {
     pub next: Option<i64>,
 }
 
-/// What ended a round.
+/// The reason why a run failed.
 #[derive(Debug)]
 enum Failure {
     Rejected(String),
     Unavailable(String),
-    /// Another session holds the maintenance lock. It may belong to a relay that has crashed, so the work is not done yet.
+    /// Another session holds the maintenance lock. Its relay may have crashed, so the run must be retried.
     Busy,
 }
 
@@ -145,8 +145,8 @@ impl Retention {
         self
     }
 
-    /// Keeps dead letters for `keep`. Default: forever. Each deleted batch is audited. The relay's role needs the additional
-    /// privileges listed by [`missing_rights_to_dead_letters`].
+    /// Keeps dead letters for `keep`. Default: forever. Each deleted batch is audited. The relay's role needs the
+    /// additional privileges listed by [`missing_rights_to_dead_letters`].
     #[must_use]
     pub const fn with_dead_letters(mut self, keep: Duration) -> Self {
         self.dead_letters = Some(keep);
@@ -211,7 +211,7 @@ impl Retention {
             while within(SCAN_TIMEOUT, self.extend(&mut conn, partition)).await?.ok_or(Failure::Busy)? {}
             self.published(&mut conn, now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)).await?;
         }
-        // The server notices the closed socket if the goodbye does not arrive.
+        // If the Terminate message is not delivered, the server still detects the closed socket.
         let _ = within(STEP_TIMEOUT, conn.close()).await;
         letters
     }
@@ -250,7 +250,8 @@ impl Retention {
         Ok(())
     }
 
-    /// Returns whether there may be more to do, or `None` if the maintenance lock is taken.
+    /// Creates the next missing partition. Returns whether more may be missing, or `None` if the maintenance lock is
+    /// taken.
     async fn extend(&self, conn: &mut PgConnection, partition: Partition) -> Result<Option<bool>, sqlx::Error> {
         let mut more = None;
         if self.try_lock(conn, SCAN_TIMEOUT).await? {
@@ -262,7 +263,7 @@ impl Retention {
         Ok(more)
     }
 
-    /// Returns `None` if the maintenance lock is taken.
+    /// Deletes one batch of expired history. Returns `None` if the maintenance lock is taken.
     async fn purge(
         &self,
         conn: &mut PgConnection,
@@ -300,7 +301,7 @@ async fn remove(
     before: SystemTime,
     page: i64,
 ) -> Result<Purged, sqlx::Error> {
-    // Nothing lies beyond: PostgreSQL numbers a table's pages with 32 bits.
+    // PostgreSQL page numbers are 32-bit.
     let page = page.clamp(0, u32::MAX.into());
     let sql = schema.sql(include_str!("sql/history_purge.sql"));
     let removing = sqlx::query_as(AssertSqlSafe(sql)).persistent(false).bind(micros(before)).bind(page);
@@ -312,8 +313,8 @@ async fn remove(
 /// cutoff is kept. Writes an audit record if anything was deleted.
 ///
 /// # Errors
-/// Returns the database error, with SQLSTATE 55P03 if the history is in use. Nothing was changed, unless the connection was
-/// lost during commit.
+/// Returns the database error, with SQLSTATE 55P03 if the history is in use. Nothing was changed, unless the connection
+/// was lost during commit.
 pub async fn purge(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -345,6 +346,7 @@ pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemT
 ///
 /// # Errors
 /// Returns the database error.
+#[doc(alias = "missing_history_privileges")]
 pub async fn missing_rights(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
     missing(conn, schema, include_str!("sql/history_rights.sql")).await
 }
@@ -353,6 +355,7 @@ pub async fn missing_rights(conn: &mut PgConnection, schema: &SchemaName) -> Res
 ///
 /// # Errors
 /// Returns the database error.
+#[doc(alias = "missing_dead_letter_privileges")]
 pub async fn missing_rights_to_dead_letters(
     conn: &mut PgConnection,
     schema: &SchemaName,

@@ -15,34 +15,35 @@ use crate::db::connect::Connector;
 use crate::db::schema::SchemaName;
 use crate::db::session;
 
-/// Between two rounds of questions: as often as the figures are usually collected.
+/// The sampling interval, which matches a typical scrape interval.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// An idle connection that does not respond within this time is replaced.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The longest time for a round: five statements of at most 2 s each, and their ways.
+/// The timeout for one sample: five statements of at most 2 s each, plus network latency.
 const ROUND_DEADLINE: Duration = Duration::from_secs(12);
 
-/// Each so many rounds pending events are counted from the very first id; in between from the first that was pending, so
-/// that rows that are long deleted but not vacuumed are not walked over. A late commit below that is seen a minute later.
+/// Every fourth sample counts pending events from ID zero. The others start at the previous first pending ID, to skip
+/// dead rows that are not yet vacuumed. A late commit below that ID is therefore counted within a minute.
 const FROM_ZERO_EACH: u32 = 4;
 
-/// Writers that are looked at.
+/// The maximum number of writing transactions that one sample inspects.
 const MAX_WRITERS: i64 = 1_000;
 
 /// The latest sample. A field is `None` if its query failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "Gauges")]
 pub struct Figures {
-    /// Events that are committed and not yet confirmed, of all routes.
+    /// Events of all routes that are committed but not yet acknowledged by the broker.
     pub pending: Option<Pending>,
     /// Failed events, including blocked ones, and blocked aggregates.
     pub retries: Option<(Count, Count)>,
     /// Events that failed permanently.
     pub dead_letters: Option<Count>,
-    /// The age of the oldest open transaction writing to `events`, or zero. For sessions that this role cannot inspect, it is
-    /// measured from when they were first seen.
+    /// The age of the oldest open transaction writing to `events`, or zero. For sessions that this role cannot inspect,
+    /// it is measured from when they were first seen.
     pub oldest_writer_age: Option<Duration>,
     /// The age, in transactions, of the oldest snapshot that blocks vacuum.
     pub oldest_xmin_age: Option<u64>,
@@ -60,7 +61,7 @@ pub struct Sampler {
     schema: SchemaName,
     figures: watch::Sender<Figures>,
     rounds: u32,
-    /// All that was pending in the last round is above it.
+    /// All events that were pending in the previous sample have IDs above this one.
     above: i64,
     writers: Writers,
     told: Option<String>,
@@ -68,6 +69,7 @@ pub struct Sampler {
 
 /// A handle to the latest sample. Cheap to clone; never queries the database.
 #[derive(Debug, Clone)]
+#[doc(alias = "LatestGauges")]
 pub struct LatestFigures(watch::Receiver<Figures>);
 
 impl LatestFigures {
@@ -134,7 +136,7 @@ impl Sampler {
         }
     }
 
-    /// The connection of the last round, if it works still: the server or a pooler may have ended it at rest.
+    /// Reuses the previous connection if it responds to a ping. The server or a pooler may have closed it while idle.
     async fn connect(&self, rested: Option<PgConnection>) -> Result<PgConnection, String> {
         if let Some(mut rested) = rested
             && matches!(timeout(PING_TIMEOUT, rested.ping()).await, Ok(Ok(())))
@@ -144,7 +146,8 @@ impl Sampler {
         self.connector.connect().await.map_err(|error| error.to_string())
     }
 
-    /// All in one transaction, each question behind a savepoint: one that is refused leaves the others their answers.
+    /// Takes one sample in a single transaction. Each query has its own savepoint, so that a failed one does not abort
+    /// the others.
     async fn round(&mut self, conn: &mut PgConnection, figures: &mut Figures) -> Result<(), sqlx::Error> {
         let above = if self.rounds.is_multiple_of(FROM_ZERO_EACH) { 0 } else { self.above };
         self.rounds = self.rounds.wrapping_add(1);
@@ -180,11 +183,11 @@ impl Sampler {
     }
 }
 
-/// A question that the database refuses has no answer; anything else ends the round.
+/// Turns a server error into a missing value and records the first such error. Any other error ends the sample.
 fn answer<T>(asked: Result<T, sqlx::Error>, refused: &mut Option<String>) -> Result<Option<T>, sqlx::Error> {
     match asked {
         Ok(answer) => Ok(Some(answer)),
-        // The row of pg_class is missing: so is the table.
+        // `RowNotFound` means that the table has no row in `pg_class`, so it does not exist.
         Err(error @ (sqlx::Error::Database(_) | sqlx::Error::RowNotFound)) => {
             refused.get_or_insert_with(|| error.to_string());
             Ok(None)
@@ -193,7 +196,7 @@ fn answer<T>(asked: Result<T, sqlx::Error>, refused: &mut Option<String>) -> Res
     }
 }
 
-/// A transaction that writes to `events`, and for how many microseconds it has been open.
+/// The virtual transaction ID of a transaction that writes to `events`, and its age in microseconds.
 type Writer = (String, Option<i64>);
 
 async fn writers(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Writer>, sqlx::Error> {
@@ -201,14 +204,15 @@ async fn writers(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Wri
     session::fetch_all(conn, query.bind(MAX_WRITERS)).await
 }
 
-/// The age of the oldest snapshot, and the dead rows of `events`.
+/// Returns the age of the oldest snapshot and the number of dead rows in `events`.
 async fn vacuum(conn: &mut PgConnection, schema: &SchemaName) -> Result<(u64, u64), sqlx::Error> {
     let query = sqlx::query(AssertSqlSafe(schema.sql(include_str!("sql/sample_vacuum.sql"))));
     let (age, dead): (i64, i64) = session::fetch_one(conn, query).await?;
     Ok((u64::try_from(age).unwrap_or(0), u64::try_from(dead).unwrap_or(0)))
 }
 
-/// Roles that were granted before the capture migration lack the privilege, which is not an error.
+/// Whether this role can read the capture position. Roles set up before the capture migration cannot, which is not an
+/// error.
 #[cfg(feature = "wal")]
 async fn may_read_capture(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, sqlx::Error> {
     sqlx::query_scalar(include_str!("sql/sample_capture.sql"))
@@ -218,7 +222,7 @@ async fn may_read_capture(conn: &mut PgConnection, schema: &SchemaName) -> Resul
         .await
 }
 
-/// Writers of the last round and when each was first seen.
+/// The writing transactions of the previous sample, and when each was first seen.
 #[derive(Debug, Default)]
 struct Writers {
     seen: HashMap<String, Instant>,
@@ -244,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_writer_that_may_not_be_asked_about_is_as_old_as_it_is_known() {
+    fn writer_without_a_visible_start_time_is_aged_from_first_observation() {
         let second = Duration::from_secs(1);
         let (begun, mut writers) = (Instant::now(), Writers::default());
         let all = |names: &[&str]| names.iter().map(|name| ((*name).to_owned(), None)).collect::<Vec<_>>();
@@ -252,7 +256,7 @@ mod tests {
         assert_eq!(writers.oldest(all(&["3/1", "4/1"]), begun + 15 * second), 15 * second);
         assert_eq!(writers.oldest(vec![("4/1".to_owned(), Some(40_000_000))], begun + 30 * second), 40 * second);
         assert_eq!(writers.oldest(Vec::new(), begun + 45 * second), Duration::ZERO);
-        assert_eq!(writers.oldest(all(&["3/1"]), begun + 60 * second), Duration::ZERO, "another one");
+        assert_eq!(writers.oldest(all(&["3/1"]), begun + 60 * second), Duration::ZERO, "reused ID");
         assert_eq!(writers.seen.len(), 1);
     }
 }

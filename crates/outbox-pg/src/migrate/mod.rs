@@ -21,14 +21,15 @@ use crate::SchemaName;
 use crate::db::session;
 use crate::db::sqlstate::LOCK_TIMEOUT;
 
-/// How long a runner waits for other runners: far longer than a migration takes.
+/// How long to wait for a concurrent migration run. Migrations take far less than this.
 const WAIT_FOR_RUNNERS: Duration = Duration::from_secs(60);
 
-/// How long a run waits for tables, all its steps together. Producers queue up behind it, so it gives up soon; but not
-/// before PostgreSQL has taken an autovacuum out of its way, after its `deadlock_timeout` of a second.
+/// The total time that a run may wait for table locks. It is short because producers queue behind a waiting lock
+/// request, but exceeds the default `deadlock_timeout` of 1 s, after which PostgreSQL cancels a blocking autovacuum.
 const WAIT_FOR_TABLES: Duration = Duration::from_secs(2);
 
-/// What a step may wait though others have used up the time: a lock that is held for a moment is no reason to give up.
+/// The minimum `lock_timeout` of a migration, so that a briefly held lock does not fail a run that has used up
+/// [`WAIT_FOR_TABLES`].
 const WAIT_AT_LEAST: Duration = Duration::from_millis(100);
 
 const BEGIN: &str = include_str!("sql/migrate_begin.sql");
@@ -45,7 +46,7 @@ const DOORBELL_READY: &str = include_str!("../doorbell/sql/doorbell_ready.sql");
 const DOORBELL_ON: &str = include_str!("sql/doorbell_on.sql");
 const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
 
-/// Which migrations a schema has.
+/// The applied and pending migrations of a schema.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MigrationStatus {
@@ -78,7 +79,7 @@ pub enum MigrateError {
     /// The schema is newer than this release.
     #[error("the schema has unknown migration {version}: use a newer release")]
     Unknown {
-        /// The version.
+        /// The migration's version.
         version: i64,
     },
     /// Another program keeps its own migrations in this schema.
@@ -87,30 +88,30 @@ pub enum MigrateError {
          outbox (database.schema)"
     )]
     Foreign {
-        /// The schema, quoted.
+        /// The quoted schema name.
         schema: String,
     },
     /// An applied migration has a different checksum than in this release.
     #[error("migration {version} was applied with a different checksum")]
     Changed {
-        /// The version.
+        /// The migration's version.
         version: i64,
     },
     /// Another tool began this migration and did not finish it.
     #[error("migration {version} was left unfinished by another tool: fix it and the table _sqlx_migrations")]
     Unfinished {
-        /// The version.
+        /// The migration's version.
         version: i64,
     },
-    /// The connection is inside a transaction of the caller.
+    /// The connection is already in a transaction.
     #[error("the connection is already inside a transaction")]
     InTransaction,
-    /// The schema is not there and could not be created.
+    /// The schema does not exist and could not be created.
     #[error(
         "schema \"{schema}\" could not be created; let an administrator create it, or grant CREATE on the database"
     )]
     CreateSchema {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The database error.
         #[source]
@@ -128,7 +129,7 @@ pub enum MigrateError {
     /// A migration failed.
     #[error("migration {version} failed")]
     Step {
-        /// The version.
+        /// The migration's version.
         version: i64,
         /// The database error.
         #[source]
@@ -140,7 +141,7 @@ pub enum MigrateError {
     /// The schema has outbox tables but no migration records, and does not match a known version.
     #[error("schema {schema} has no migration records and cannot be verified: {reason}")]
     Unverified {
-        /// The schema, quoted.
+        /// The quoted schema name.
         schema: String,
         /// The first difference, with the remedy.
         reason: String,
@@ -149,13 +150,13 @@ pub enum MigrateError {
 
 /// Applies all pending migrations, creating the schema if it is missing. Returns the versions that it applied.
 ///
-/// If the tables exist without their bookkeeping rows, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the schema
-/// and restores the rows.
+/// If the tables exist without their migration records, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the
+/// schema and restores the records.
 ///
 /// Idempotent. The connection must not be in a transaction. Producers are blocked for about two seconds at most.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
 /// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
@@ -196,13 +197,13 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
 
 /// Reverts all migrations above `target` (0 for all), newest first, and returns their versions.
 ///
-/// **Events that are not delivered yet are deleted with their tables.** The schema itself stays.
+/// **Undelivered events are deleted with their tables.** The schema itself is not dropped.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
-/// As [`up`].
+/// See [`up`].
 pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
     let done = revert(conn, schema, target).await;
     finish(conn, schema, done).await
@@ -232,10 +233,10 @@ async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Re
 /// Restores the doorbell (commit notification) trigger and returns whether it was missing. [`up`] does not restore it.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
-/// As [`up`].
+/// See [`up`].
 pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
     let changed = set_doorbell(conn, schema, true).await;
     finish(conn, schema, changed).await
@@ -246,10 +247,10 @@ pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Resul
 /// Relays then poll. Use this with `PREPARE TRANSACTION`, which rejects transactions that notify.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
-/// As [`up`].
+/// See [`up`].
 pub async fn remove_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
     let changed = set_doorbell(conn, schema, false).await;
     finish(conn, schema, changed).await
@@ -292,8 +293,8 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Migr
     })
 }
 
-/// Returns a script that creates each [`Role`](crate::Role) with minimal privileges. Run it as an administrator, after the
-/// migrations.
+/// Returns a script that creates each [`Role`](crate::Role) with minimal privileges. Run it as an administrator, after
+/// the migrations.
 #[must_use]
 pub fn roles_sql(schema: &SchemaName) -> String {
     roles::sql(schema)
@@ -317,13 +318,13 @@ async fn begin<'c>(conn: &'c mut PgConnection, schema: &SchemaName) -> Result<Tr
     Ok(tx)
 }
 
-/// How long the next statements of a migration may wait for a lock, each of them.
+/// Applies the migration settings for the rest of the transaction, with `wait` as the `lock_timeout`.
 async fn wait_at_most(conn: &mut PgConnection, schema: &SchemaName, wait: Duration) -> Result<(), sqlx::Error> {
     let settings = sqlx::query(SETTINGS).persistent(false).bind(search_path(schema));
     settings.bind(format!("{}ms", wait.as_millis())).execute(conn).await.map(drop)
 }
 
-/// What a run that began its steps then may still wait.
+/// Returns the remaining lock wait budget of a run whose migrations started at `begun`.
 fn left(begun: Instant) -> Duration {
     WAIT_FOR_TABLES.saturating_sub(begun.elapsed()).max(WAIT_AT_LEAST)
 }
@@ -346,7 +347,7 @@ async fn finish<T>(
         done => return done,
     };
     let query = sqlx::query_scalar(HOLDERS).persistent(false).bind(schema.as_str());
-    // What went wrong first is what counts.
+    // If this diagnostic query fails, report the original error.
     let Ok(holders): Result<Vec<String>, _> = query.fetch_all(conn).await else {
         return Err(MigrateError::Database(source));
     };
@@ -369,8 +370,8 @@ async fn applied(conn: &mut PgConnection, schema: &SchemaName) -> Result<Applied
     Ok(rows.into_iter().map(|(version, checksum, success)| (version, AppliedRow { checksum, success })).collect())
 }
 
-/// Whether an unknown version is another program's, and not a newer one's of ours: that one has all steps that we know, and its
-/// own behind them.
+/// Whether an unknown version belongs to another application rather than to a newer release. A newer release would have
+/// applied every known migration, and its own versions would be higher.
 fn is_foreign(version: i64, is_applied: impl Fn(i64) -> bool) -> bool {
     STEPS.iter().any(|step| step.version > version || !is_applied(step.version))
 }

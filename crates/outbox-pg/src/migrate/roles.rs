@@ -1,11 +1,11 @@
-//! The roles that an outbox's logins have. Roles belong to the whole cluster, so they are named by the schema: who has a
-//! right to one outbox has none to another.
+//! The database roles of an outbox. Roles are cluster-wide, so their names include the schema name; privileges on one
+//! outbox then give no access to another.
 
 use std::borrow::Cow;
 
 use crate::db::schema::{SchemaName, filled};
 
-/// The longest name in bytes, as that of a schema.
+/// The maximum length of a PostgreSQL identifier.
 const MAX_BYTES: usize = 63;
 
 /// A database role created by `migrate roles`. Each outbox schema has its own set.
@@ -48,7 +48,7 @@ impl Role {
     }
 }
 
-/// The roles with their rights.
+/// Renders the script that creates the roles and grants their privileges.
 pub(crate) fn sql(schema: &SchemaName) -> String {
     let mut places = vec![("{roles}".to_owned(), quoted(&stem(schema.as_str())))];
     places.extend(Role::ALL.map(|role| (format!("{{{}}}", role.duty()), role.of(schema))));
@@ -56,18 +56,18 @@ pub(crate) fn sql(schema: &SchemaName) -> String {
     filled(&schema.sql(include_str!("sql/roles.sql")), &places).trim_start().to_owned()
 }
 
-/// What the names of a schema's roles begin with. PostgreSQL would cut long names silently, and schemas that begin alike
-/// would share their roles.
+/// Returns the prefix of a schema's role names. A long schema name is shortened with a hash, because PostgreSQL's
+/// silent truncation would give the same roles to schemas with a common prefix.
 fn stem(schema: &str) -> Cow<'_, str> {
     if schema == "pg" {
-        // PostgreSQL keeps names that begin with `pg_` for itself.
+        // PostgreSQL reserves role names that start with `pg_`.
         return Cow::Borrowed("outbox_pg");
     }
     let room = MAX_BYTES - "_producer".len();
     if schema.len() <= room {
         return Cow::Borrowed(schema);
     }
-    // FNV-1a: it must never change.
+    // 64-bit FNV-1a. The hash is part of existing role names, so it must never change.
     let number = schema
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_schema_has_names_of_its_own_that_fit() {
+    fn role_names_are_unique_per_schema_and_fit_the_identifier_limit() {
         let check = |schema: &str, role: Role, name: &str| {
             assert_eq!(role.of(&SchemaName::new(schema).unwrap()), name);
         };

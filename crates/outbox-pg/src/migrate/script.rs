@@ -9,7 +9,7 @@ use crate::migrate::steps::{STEPS, Step};
 const SAVE_SETTINGS: &str = include_str!("sql/script_save_settings.sql");
 const RESTORE_SETTINGS: &str = include_str!("sql/script_restore_settings.sql");
 
-/// Who begins and commits the transaction of a script.
+/// Whether the script or its caller begins and commits the transaction.
 #[derive(Debug, Clone, Copy)]
 enum Transaction {
     Script,

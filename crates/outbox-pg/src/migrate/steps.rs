@@ -1,9 +1,9 @@
-//! The steps of the schema's life: every migration there is, with the checksum that sqlx would keep.
+//! The embedded migrations and their sqlx-compatible checksums.
 
 use sqlx::SqlSafeStr;
 use sqlx::migrate::{Migration, MigrationType};
 
-/// One step of the schema's life, with the texts that do and undo it.
+/// One migration, with the SQL that applies and reverts it.
 pub(crate) struct Step {
     pub(crate) version: i64,
     pub(crate) name: &'static str,
@@ -11,7 +11,7 @@ pub(crate) struct Step {
     pub(crate) down: &'static str,
 }
 
-/// All steps, oldest first. A test compares this list with the directory.
+/// All migrations, oldest first. A test compares this list with the `migrations` directory.
 pub(crate) const STEPS: &[Step] = &[
     Step {
         version: 20_261_130_000_001,
@@ -88,7 +88,7 @@ pub(crate) const STEPS: &[Step] = &[
 ];
 
 impl Step {
-    /// The checksum that sqlx would keep for this step.
+    /// Returns the checksum that sqlx records for this migration.
     pub(crate) fn checksum(&self) -> Vec<u8> {
         let up = self.up.into_sql_str();
         Migration::new(self.version, self.name.into(), MigrationType::ReversibleUp, up, false).checksum.into_owned()
@@ -100,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_list_has_every_file_of_the_directory() {
+    fn embedded_migrations_match_the_directory() {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/migrations");
         let mut files: Vec<String> = std::fs::read_dir(directory)
             .unwrap()

@@ -38,7 +38,7 @@ pub enum EnqueueError {
     /// The outbox table does not exist.
     #[error("outbox schema \"{schema}\" is missing or outdated; run the migrations or check the schema name")]
     Missing {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The driver's error.
         #[source]

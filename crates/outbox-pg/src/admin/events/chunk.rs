@@ -43,7 +43,7 @@ impl Chunk {
     ) -> Result<Self, sqlx::Error> {
         let floor = match top.table {
             Table::History => top.position - PAGES * PAGE,
-            // These two have an index on the event id.
+            // These tables have an index on the event id, so one chunk can cover the whole table.
             Table::DeadLetters | Table::Scheduled if !selector.event_ids.is_empty() => 0,
             table => {
                 let sql = filled(&schema.sql(include_str!("sql/chunk.sql")), &[("{table}", table.name())]);
@@ -86,8 +86,8 @@ impl Chunk {
     }
 }
 
-/// Where the search of a table starts: one position per history partition, and one for any other table. Each comes
-/// with the selector narrowed to its partition.
+/// Returns the starting positions for searching a table: one per history partition, or a single one for any other
+/// table. Each comes with the selector narrowed to the partition's time range.
 pub(super) async fn starts(
     conn: &mut PgConnection,
     schema: &SchemaName,

@@ -111,7 +111,8 @@ pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Searc
     Ok(page)
 }
 
-/// The relay role can read all tables but these two.
+/// Whether this role can read the table. Only `dead_letters` and `history` are checked, because the relay role can read
+/// all others.
 async fn is_readable(conn: &mut PgConnection, schema: &SchemaName, table: Table) -> Result<bool, sqlx::Error> {
     if !matches!(table, Table::DeadLetters | Table::History) {
         return Ok(true);

@@ -66,21 +66,21 @@ impl State {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Record {
-    /// Where it was found. A search from here returns the events after it.
+    /// The event's position in the search. A search from this cursor returns the events after it.
     pub cursor: Cursor,
-    /// Its state.
+    /// The event's state.
     pub state: State,
-    /// Its position in delivery order. Scheduled events are numbered separately.
+    /// The row id, which determines delivery order. Scheduled events are numbered separately.
     pub id: i64,
     /// The deduplication key.
     pub event_id: EventId,
-    /// The type of its aggregate.
+    /// The aggregate type.
     pub aggregate_type: String,
-    /// The id of its aggregate.
+    /// The aggregate id.
     pub aggregate_id: String,
-    /// Its type.
+    /// The event type.
     pub event_type: String,
-    /// Its bucket, while it awaits delivery.
+    /// The event's bucket, while it awaits delivery.
     pub bucket: Option<u16>,
     /// Attempts counted so far.
     pub attempts: u32,
@@ -88,11 +88,11 @@ pub struct Record {
     pub kind: Option<String>,
     /// The last error.
     pub error: Option<String>,
-    /// The start of the transaction that wrote it.
+    /// When the producer's transaction began.
     pub created_at: SystemTime,
-    /// The time of its publication, last failure or creation. `since` and `before` compare with this.
+    /// When the event was published, last failed or was created. `since` and `before` filter on this time.
     pub changed_at: SystemTime,
-    /// When its next attempt or scheduled delivery is due.
+    /// When the next attempt or the scheduled delivery is due.
     pub due_at: Option<SystemTime>,
 }
 

@@ -1,6 +1,6 @@
--- Called by: blocked::list. $1 after (exclusive), $2 most rows, $3 event ids, $4 aggregate type, $5 aggregate id, $6 event
--- type, $7 kind, $8 since and $9 before in microseconds; what is null selects all. Blocked events with what became of them.
--- $10 is the exact error text.
+-- Called by: blocked::list. Lists blocked events with their attempts and last error.
+-- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $7 error
+-- kind, $8 since and $9 before in microseconds, $10 exact error text. A NULL filter matches everything.
 -- Index: retries_pkey from $1 on. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
        coalesce(r.last_error_kind, ''), coalesce(r.last_error, ''),

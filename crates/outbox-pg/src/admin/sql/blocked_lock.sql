@@ -1,7 +1,8 @@
--- Called by: blocked::retry and blocked::skip, when it is their turn. $1 to $10 as in blocked_list.sql. A row that a relay
--- changes meanwhile is looked at again: one that is blocked no more is not returned. With the bytes of their bodies as
--- they are stored.
--- Index: retries_pkey from $1 on. Locks: the rows, FOR UPDATE, in the order of their ids.
+-- Called by: blocked::retry and blocked::skip, after operator_turn.sql. Locks the selected blocked events and returns
+-- their stored sizes. READ COMMITTED rechecks a row that a relay changes concurrently, and omits it if it is no longer
+-- blocked.
+-- $1 to $10 as in blocked_list.sql.
+-- Index: retries_pkey from $1 on. Locks: rows of retries, FOR UPDATE, in ID order.
 SELECT r.id, r.event_id,
        coalesce((SELECT coalesce(pg_column_size(e.payload), 0)::bigint + coalesce(pg_column_size(e.payload_bytes), 0)
                         + coalesce(pg_column_size(e.headers), 0)

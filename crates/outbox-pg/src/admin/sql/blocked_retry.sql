@@ -1,6 +1,7 @@
--- Called by: blocked::retry, after blocked_lock.sql. $1 ids, $2 event ids. As if they had never failed, but for the last
--- error, which is kept for people. Returns how many.
--- Index: retries_pkey, events_pkey. Locks: the rows, locked already.
+-- Called by: blocked::retry, after blocked_lock.sql. Unblocks events and resets their attempts and crashes. The last
+-- error is kept for diagnosis.
+-- $1 row IDs, $2 event IDs. Returns the number unblocked.
+-- Index: retries_pkey, events_pkey. Locks: rows of retries, already locked.
 WITH freed AS (
   UPDATE {schema}.retries AS r
      SET blocked = false, attempts = 0, crashes = 0, next_attempt_at = clock_timestamp(),

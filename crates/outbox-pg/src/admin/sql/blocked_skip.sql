@@ -1,5 +1,6 @@
--- Called by: blocked::skip, after blocked_lock.sql. $1 ids, $2 event ids. Moves them to the dead letters with what blocked
--- them; returns how many. Index: events_pkey, retries_pkey. Locks: rows of events; those of retries are locked already.
+-- Called by: blocked::skip, after blocked_lock.sql. Moves blocked events to dead_letters with their last error.
+-- $1 row IDs, $2 event IDs. Returns the number moved.
+-- Index: events_pkey, retries_pkey. Locks: rows of events; the rows of retries are already locked.
 WITH skipped AS (
   SELECT r.id, r.event_id, r.attempts, coalesce(r.last_error_kind, 'blocked') AS kind,
          coalesce(r.last_error, 'blocked by hand') AS reason

@@ -1,2 +1,3 @@
--- Called by: check::is_same_database. $1 a random number. Locks: an advisory key until the end of the transaction.
+-- Called by: check::is_same_database. Takes an advisory lock that check_marked.sql then looks for. $1 a random key.
+-- Index: none. Locks: a transaction-level advisory lock.
 SELECT pg_advisory_xact_lock($1)

@@ -1,4 +1,5 @@
--- Called by: check::is_same_database. $1 what check_mark.sql has locked in another session. Keys belong to a database.
+-- Called by: check::is_same_database, on the other connection. Returns whether the advisory lock with key $1, taken by
+-- check_mark.sql, is held in this database. Advisory locks are local to a database.
 -- Index: none. Locks: none.
 SELECT EXISTS (SELECT FROM pg_locks AS l JOIN pg_database AS d ON d.oid = l.database
                 WHERE d.datname = current_database() AND l.locktype = 'advisory' AND l.objsubid = 1 AND l.granted

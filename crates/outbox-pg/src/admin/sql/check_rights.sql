@@ -1,4 +1,5 @@
--- Caller: check. Rights that a relay needs and this role lacks. $1 = schema. Catalog only.
+-- Called by: check::facts. Lists the privileges that a relay needs and this role lacks. $1 schema.
+-- Index: catalogs only. Locks: none.
 WITH needed (object, rights) AS (VALUES
   ('events', 'SELECT INSERT DELETE UPDATE(id)'),
   ('scheduled', 'SELECT DELETE UPDATE(id)'),
@@ -24,6 +25,6 @@ UNION ALL
 SELECT right_name, CASE relkind WHEN 'S' THEN 'SEQUENCE' ELSE 'TABLE' END, object
   FROM found
  WHERE NOT CASE WHEN relkind = 'S' THEN has_sequence_privilege(oid, right_name)
-                WHEN right_name LIKE '%(%' -- a right to one column
+                WHEN right_name LIKE '%(%' -- a column privilege
                 THEN has_column_privilege(oid, rtrim(split_part(right_name, '(', 2), ')'), split_part(right_name, '(', 1))
                 ELSE has_table_privilege(oid, right_name) END

@@ -1,7 +1,8 @@
--- Caller: check. The sequence of events, its primary key, what can stand between it and an INSERT or a DELETE (rules;
--- triggers before each row), tables whose row-level security applies to us, whether a subscription writes into events,
--- whether the doorbell rings, tables that a crash would empty, tables that are gone, and our SECURITY DEFINER functions
--- that PUBLIC can execute. $1 = schema. Catalog only, without locks on our tables; no row when events is not there.
+-- Called by: check::facts. Returns the fields of TableFacts, or no row if events does not exist. $1 schema.
+-- For events: its sequence and primary key, rules and BEFORE row triggers that can suppress an INSERT or DELETE,
+-- logical subscriptions and the doorbell trigger. For the schema: tables whose row-level security applies to this role,
+-- unlogged tables, missing tables, and SECURITY DEFINER functions that PUBLIC can execute.
+-- Index: catalogs only. Locks: none on the outbox tables.
 SELECT s.seqincrement AS sequence_increment, s.seqcache AS sequence_cache, coalesce(s.seqcycle, false) AS sequence_cycles,
        EXISTS (SELECT FROM pg_index AS i WHERE i.indrelid = e.oid AND i.indisprimary AND i.indisvalid) AS has_primary_key,
        ARRAY(SELECT quote_ident(r.rulename) FROM pg_rewrite AS r

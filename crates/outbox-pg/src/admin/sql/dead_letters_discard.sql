@@ -1,5 +1,6 @@
--- Called by: dead_letters::discard, after dead_letters_discard_lock.sql. $1 ids, $2 event ids. Returns how many.
--- Index: dead_letters_pkey. Locks: the rows, locked already.
+-- Called by: dead_letters::discard, after dead_letters_discard_lock.sql or dead_letters_lock.sql. Deletes dead letters.
+-- $1 row IDs, $2 event IDs. Returns the number deleted.
+-- Index: dead_letters_pkey. Locks: the deleted rows, already locked.
 WITH gone AS (
   DELETE FROM {schema}.dead_letters
    WHERE id = ANY ($1::bigint[])

@@ -1,6 +1,7 @@
--- Called by: dead_letters::discard, when it is its turn. $1 to $9 as in dead_letters_list.sql. As dead_letters_lock.sql, but
--- without sizes: a relay that deletes old ones may not read their bodies.
--- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the rows, FOR UPDATE, in the order of their ids.
+-- Called by: dead_letters::discard, after operator_turn.sql. Like dead_letters_lock.sql, but returns zero sizes,
+-- because retention runs as the relay role, which cannot read payloads.
+-- $1 to $9 as in dead_letters_list.sql.
+-- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the selected rows, FOR UPDATE, in ID order.
 SELECT d.id, d.event_id, 0::bigint
   FROM {schema}.dead_letters AS d
  WHERE d.id > $1

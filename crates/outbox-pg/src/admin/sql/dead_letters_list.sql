@@ -1,7 +1,7 @@
--- Called by: dead_letters::list. $1 after (exclusive), $2 most rows, $3 event ids, $4 aggregate type, $5 aggregate id, $6 event
--- type, $7 kind, $8 since and $9 before in microseconds; what is null selects all. No bodies. Rows with the id of the last
--- one come too, so that the next page misses none.
--- $10 is the exact error text.
+-- Called by: dead_letters::list. Lists dead letters without their payloads. WITH TIES includes all rows that share the
+-- last ID, so that the next page misses none.
+-- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $7 error
+-- kind, $8 since and $9 before in microseconds, $10 exact error text. A NULL filter matches everything.
 -- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: AccessShareLock.
 SELECT d.id, d.event_id, d.aggregate_type, d.aggregate_id, d.event_type, d.attempts, d.reason_kind, d.reason,
        CASE WHEN isfinite(d.died_at)

@@ -1,6 +1,7 @@
--- Called by: dead_letters::redrive, and discard by error text. $1 to $10 as in dead_letters_list.sql.
--- With the bytes of their bodies as they are stored.
--- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the rows, FOR UPDATE, in the order of their ids.
+-- Called by: dead_letters::redrive, and dead_letters::discard when it filters by error text. Locks the selected dead
+-- letters and returns their stored sizes.
+-- $1 to $10 as in dead_letters_list.sql.
+-- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the selected rows, FOR UPDATE, in ID order.
 SELECT d.id, d.event_id,
        coalesce(pg_column_size(d.payload), 0)::bigint + coalesce(pg_column_size(d.payload_bytes), 0)
        + coalesce(pg_column_size(d.headers), 0)

@@ -1,5 +1,6 @@
--- Called by: dead_letters::reasons. $1 maximum dead letters to count, $2 maximum groups, $3 to $10 as in
--- dead_letters_list.sql. The last column is the total over all groups, including those beyond $2.
+-- Called by: dead_letters::reasons. Groups dead letters by error, largest group first. The last column is the total
+-- over all groups, including those beyond the limit.
+-- $1 maximum dead letters to count, $2 maximum groups, $3 to $10 as in dead_letters_list.sql.
 -- Index: none, or dead_letters_event_id. Locks: AccessShareLock.
 SELECT reason_kind, reason, count(*),
        CASE WHEN isfinite(max(died_at)) THEN (extract(epoch FROM max(died_at)) * 1000000)::bigint ELSE 0 END,

@@ -1,6 +1,7 @@
--- Called by: dead_letters::redrive, after dead_letters_lock.sql. $1 ids, $2 event ids, $3 whether each gets a new event id.
--- Moves them back into events, with new places in their old order; returns how many.
--- Index: dead_letters_pkey. Locks: the rows, locked already; new rows of events.
+-- Called by: dead_letters::redrive, after dead_letters_lock.sql. Moves dead letters back to events, where they get new
+-- row IDs in their original order.
+-- $1 row IDs, $2 event IDs, $3 whether to assign new event IDs. Returns the number moved.
+-- Index: dead_letters_pkey. Locks: the deleted rows, already locked; RowExclusiveLock on events.
 WITH moved AS (
   DELETE FROM {schema}.dead_letters
    WHERE id = ANY ($1::bigint[])

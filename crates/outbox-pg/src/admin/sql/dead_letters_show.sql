@@ -1,4 +1,4 @@
--- Called by: dead_letters::show. $1 the event id. Whole, the last death first.
+-- Called by: dead_letters::show. Returns the dead letters with event ID $1, including their payloads, newest first.
 -- Index: dead_letters_event_id. Locks: AccessShareLock.
 SELECT d.id, d.event_id, d.aggregate_type, d.aggregate_id, d.event_type, d.attempts, d.reason_kind, d.reason,
        CASE WHEN isfinite(d.died_at)

@@ -1,4 +1,5 @@
--- Called by: dead_letters::size. $1 the event id. The bytes of what dead_letters::show would bring, and of the same rows.
+-- Called by: dead_letters::size. Returns the total size in bytes of the headers and payloads that dead_letters_show.sql
+-- returns for event ID $1.
 -- Index: dead_letters_event_id. Locks: AccessShareLock.
 SELECT coalesce(sum(bytes), 0)::bigint
   FROM (SELECT coalesce(octet_length(d.headers::text), 0)::bigint + coalesce(octet_length(d.payload::text), 0)

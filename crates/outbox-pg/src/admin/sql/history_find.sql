@@ -1,8 +1,9 @@
--- Called by: history::find. $1 after (exclusive), $2 most rows, $3 event ids, $4 aggregate type, $5 aggregate id, $6 event type,
--- $7 kind, which no published event has, $8 since and $9 before in microseconds; what is null selects all. Where each event
--- is, in its old order, and the bytes of its body as they are stored; rows with the id of the last one come too.
--- $10 is the exact error text.
--- Index: none, a sort of what is found. Partitions outside $8 and $9 are not read. Locks: AccessShareLock.
+-- Called by: history::find. Returns the ctid and stored size of published events, in their original order. WITH TIES
+-- includes all rows that share the last ID.
+-- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $8 since
+-- and $9 before in microseconds. A NULL filter matches everything. Published events have no error, so nothing matches
+-- if $7 (error kind) or $10 (error text) is set.
+-- Index: none; the matches are sorted. Partitions outside $8 and $9 are pruned. Locks: AccessShareLock.
 SELECT h.id, h.event_id, h.ctid::text,
        coalesce(pg_column_size(h.payload), 0)::bigint + coalesce(pg_column_size(h.payload_bytes), 0)
        + coalesce(pg_column_size(h.headers), 0)

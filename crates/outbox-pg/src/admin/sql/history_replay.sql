@@ -1,7 +1,8 @@
--- Called by: history::replay, when it is its turn. $1 ids, $2 event ids, $3 whether each gets a new event id, $4 where they were
--- found. Moves them back into events, with new places in their old order; returns how many. What has been moved or purged
--- since is not among them: another row may be in its place.
--- Index: none, the rows by their places. Locks: the rows; new rows of events.
+-- Called by: history::replay, after operator_turn.sql. Moves published events back to events, where they get new row
+-- IDs in their original order. Both IDs are rechecked, because a row may have been moved or purged and its ctid reused.
+-- $1 row IDs, $2 event IDs, $3 whether to assign new event IDs, $4 ctids from history_find.sql. Returns the number
+-- moved.
+-- Index: none, a TID scan. Locks: the deleted rows; RowExclusiveLock on events.
 WITH moved AS (
   DELETE FROM {schema}.history
    WHERE ctid = ANY ($4::text[]::tid[])

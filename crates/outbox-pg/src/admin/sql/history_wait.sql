@@ -1,4 +1,4 @@
--- Called by: history::find, before it looks. Waits while rows move into a partition that is being made: a statement that began
--- to wait for them by itself knows the old partitions only, and misses what has moved.
--- Index: none. Locks: AccessShareLock on history and its partitions, as the search itself.
+-- Called by: history::find, before history_find.sql. Waits for any transaction that is moving rows into a new
+-- partition. If the search itself waited for that lock, it would use the old partition list and miss the moved rows.
+-- Index: none. Locks: AccessShareLock on history and its partitions, which the search needs anyway.
 LOCK TABLE {schema}.history IN ACCESS SHARE MODE

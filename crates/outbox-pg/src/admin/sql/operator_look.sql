@@ -1,5 +1,5 @@
--- Called by: operator::begin_looking, for who asks on behalf of others. A transaction that changes nothing, and in which the
--- server itself ends what takes too long: who gives a question up leaves it running otherwise. {limit_ms}: how long that is.
+-- Called by: operator::begin_looking. Begins a read-only transaction with a statement timeout of {limit_ms}
+-- milliseconds. Without it, a query would keep running on the server after the client has timed out.
 -- Index: none. Locks: none.
 BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY;
 SET LOCAL statement_timeout = '{limit_ms}ms';

@@ -1,4 +1,4 @@
--- Called by: each change that an operator makes, first in its transaction. $1 the schema's name. Operators take turns: who
--- comes second chooses among what the first has left, and no two of them disorder an aggregate.
--- Index: none. Locks: an advisory key until the end of the transaction.
+-- Called by: operator::begin, first in the transaction of every operator change. Serializes these changes, so that each
+-- sees the result of the previous one and two of them cannot reorder an aggregate's events. $1 schema.
+-- Index: none. Locks: a transaction-level advisory lock.
 SELECT pg_advisory_xact_lock(hashtextextended('outbox operator ' || $1, 0))

@@ -1,5 +1,6 @@
--- Called by: retries::list. $1 to $10 as in blocked_list.sql. Events that wait for their next attempt, and in how many
--- microseconds it is due; null for never.
+-- Called by: retries::list. Lists events that are waiting for a retry, with the microseconds until it is due, or NULL
+-- if it is postponed indefinitely.
+-- $1 to $10 as in blocked_list.sql.
 -- Index: retries_pkey from $1 on. Locks: AccessShareLock.
 SELECT r.id, r.event_id, r.aggregate_type, r.aggregate_id, e.event_type, r.attempts, r.crashes,
        coalesce(r.last_error_kind, ''), coalesce(r.last_error, ''),

@@ -1,3 +1,3 @@
--- Called by: routes::list. The routes in force; null before the first relay has run.
+-- Called by: routes::list. Returns the active routes, or NULL before the first relay has run.
 -- Index: none (one row). Locks: AccessShareLock.
 SELECT routes::text FROM {schema}.config_in_force

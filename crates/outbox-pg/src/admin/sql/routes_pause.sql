@@ -1,4 +1,4 @@
--- Called by: routes::pause. $1 route, $2 reason, $3 actor. An existing pause is kept.
+-- Called by: routes::pause. Pauses a route, unless it is already paused. $1 route, $2 reason, $3 actor.
 -- Index: none (one row). Locks: the row, which relays also lock while they acquire buckets.
 UPDATE {schema}.config_in_force
    SET paused_routes = paused_routes || jsonb_build_object($1::text, jsonb_build_object(

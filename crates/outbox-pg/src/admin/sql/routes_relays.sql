@@ -1,4 +1,4 @@
--- Called by: routes::list. Live relays with the buckets that they own.
+-- Called by: routes::list. Lists the live relays and the buckets that they own.
 -- Index: buckets_pkey (64 rows per relay). Locks: AccessShareLock.
 SELECT r.route, r.name, r.version, r.supports_pause, r.condition::text,
        ARRAY(SELECT b.bucket FROM {schema}.buckets AS b WHERE b.route = r.route AND b.owner = r.id),

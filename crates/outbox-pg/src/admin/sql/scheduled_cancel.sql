@@ -1,5 +1,6 @@
--- Called by: scheduled::cancel, after scheduled_lock.sql. $1 ids, $2 event ids. Returns how many.
--- Index: scheduled_pkey. Locks: the rows, locked already.
+-- Called by: scheduled::cancel, after scheduled_lock.sql. Deletes scheduled events.
+-- $1 row IDs, $2 event IDs. Returns the number deleted.
+-- Index: scheduled_pkey. Locks: the deleted rows, already locked.
 WITH gone AS (
   DELETE FROM {schema}.scheduled
    WHERE id = ANY ($1::bigint[])

@@ -1,7 +1,8 @@
--- Called by: scheduled::list. $1 after (exclusive), $2 most rows, $3 event ids, $4 aggregate type, $5 aggregate id, $6 event
--- type, $7 kind, which none has, $8 written since and $9 before in microseconds; what is null selects all. No bodies.
--- The last times that PostgreSQL knows have more microseconds since 1970 than a bigint holds.
--- $10 is the exact error text.
+-- Called by: scheduled::list. Lists scheduled events without their payloads. The due time is clamped, because
+-- PostgreSQL's latest timestamps overflow a bigint of microseconds since the Unix epoch.
+-- $1 start ID (exclusive), $2 maximum rows, $3 event IDs, $4 aggregate type, $5 aggregate ID, $6 event type, $8 created
+-- since and $9 created before in microseconds. A NULL filter matches everything. Scheduled events have no error, so
+-- nothing matches if $7 (error kind) or $10 (error text) is set.
 -- Index: scheduled_pkey from $1 on, or scheduled_event_id. Locks: AccessShareLock.
 SELECT s.id, s.event_id, s.aggregate_type, s.aggregate_id, s.event_type,
        least(extract(epoch FROM s.due_at) * 1000000, 9223372036854775807)::bigint

@@ -1,6 +1,7 @@
--- Called by: scheduled::cancel, when it is its turn. $1 to $10 as in scheduled_list.sql. It waits for a relay that is just
--- promoting one of them, which is not returned then. With the bytes of their bodies as they are stored.
--- Index: scheduled_pkey from $1 on, or scheduled_event_id. Locks: the rows, FOR UPDATE, in the order of their ids.
+-- Called by: scheduled::cancel, after operator_turn.sql. Locks the selected scheduled events and returns their stored
+-- sizes. If a relay is promoting one of them, the statement waits for it and omits that event.
+-- $1 to $10 as in scheduled_list.sql.
+-- Index: scheduled_pkey from $1 on, or scheduled_event_id. Locks: the selected rows, FOR UPDATE, in ID order.
 SELECT s.id, s.event_id,
        coalesce(pg_column_size(s.payload), 0)::bigint + coalesce(pg_column_size(s.payload_bytes), 0)
        + coalesce(pg_column_size(s.headers), 0)

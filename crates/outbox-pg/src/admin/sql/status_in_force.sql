@@ -1,2 +1,3 @@
--- Caller: status. The fingerprint of the routes in force; null before the first relay. One row.
+-- Called by: status::status. Returns the fingerprint of the active routes, or NULL before the first relay has run.
+-- Index: none (one row). Locks: AccessShareLock.
 SELECT fingerprint FROM {schema}.config_in_force

@@ -1,6 +1,7 @@
--- Caller: status. Who owns the buckets of each route, and the live relays that own none, with what each has told last.
--- What is left of routes that are no longer in force, and owned by nobody, is left out.
--- Reads all of buckets, 64 rows a route, and all of relays, a row for each relay and route.
+-- Called by: status::status. Lists the bucket owners of each route and the live relays without buckets, each with its
+-- last reported condition. Unowned buckets of routes that are no longer configured are omitted.
+-- Index: none; reads all of buckets (64 rows per route) and relays (one row per relay and route). Locks:
+-- AccessShareLock.
 SELECT coalesce(b.route, r.route), coalesce(b.owner, r.id), r.name, r.version, coalesce(b.buckets, 0),
        (extract(epoch FROM r.lease_end - clock_timestamp()) * 1000000)::bigint, coalesce(b.deaths, 0),
        r.config_fingerprint, (extract(epoch FROM clock_timestamp() - r.renewed_at) * 1000000)::bigint, r.condition::text

@@ -1,6 +1,9 @@
--- Caller: status and the sampler. Pending events above id $1, counted up to $2 by the primary key, beyond that the
--- server's own running estimate; the first of them, and how long ago, in microseconds, its transaction began. Reads at
--- most $2 + 1 rows, and once what is deleted before them and not yet vacuumed: that can be millions.
+-- Called by: status::pending. Returns the number of pending events, capped at $2 + 1; the statistics estimate, for use
+-- above that cap; and the first event's ID and age in microseconds, measured from the start of its transaction.
+-- $1 start ID (exclusive), $2 count limit, $3 schema.
+-- Index: events_pkey. Reads at most $2 + 1 live rows, but passes once over any unvacuumed dead rows before them, of
+-- which there can be millions.
+-- Locks: AccessShareLock.
 WITH capped AS MATERIALIZED (
   SELECT id, created_at FROM {schema}.events WHERE id > $1 ORDER BY id LIMIT $2 + 1
 )

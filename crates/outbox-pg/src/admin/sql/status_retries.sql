@@ -1,6 +1,6 @@
--- Caller: status. Counts up to $1 + 1 retry rows: all, retrying events, blocked events and blocked aggregates. As in the
--- lists, a row counts only while its event exists.
--- Index: events_pkey for each row; retries is empty in the steady state. Locks: AccessShareLock.
+-- Called by: status::status and status::retries. Counts up to $1 + 1 retry rows: the total, retrying events, blocked
+-- events and blocked aggregates. As in the listings, a row counts only while its event exists.
+-- Index: events_pkey for each row; retries is normally empty. Locks: AccessShareLock.
 SELECT count(*), count(*) FILTER (WHERE NOT blocked), count(*) FILTER (WHERE blocked),
        count(DISTINCT (aggregate_type, aggregate_id)) FILTER (WHERE blocked)
   FROM (SELECT blocked, aggregate_type, aggregate_id FROM {schema}.retries AS r

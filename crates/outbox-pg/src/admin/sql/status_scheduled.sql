@@ -1,2 +1,3 @@
--- Caller: status. Events for later, counted up to $1. Reads at most $1 + 1 rows.
+-- Called by: status::status. Counts up to $1 + 1 scheduled events.
+-- Index: none. Locks: AccessShareLock.
 SELECT count(*) FROM (SELECT FROM {schema}.scheduled LIMIT $1 + 1) AS capped

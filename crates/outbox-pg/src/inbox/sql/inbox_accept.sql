@@ -1,4 +1,5 @@
--- Caller: Inbox::accept, in the consumer's transaction. $1 consumer, $2 event id. One row: the first; none: a copy.
--- Index: the primary key. Waits for a transaction that has just accepted the same event. Without a conflict target, which
--- would need SELECT: INSERT is the only right.
+-- Called by: Inbox::accept, in the consumer's transaction. Inserts one row for a first delivery and none for a
+-- duplicate. ON CONFLICT has no target, because a target would require the SELECT privilege in addition to INSERT.
+-- $1 consumer, $2 event ID.
+-- Index: the primary key. Locks: the new row; waits for any open transaction that has inserted the same key.
 INSERT INTO {schema}.processed_events (consumer, event_id) VALUES ($1, $2) ON CONFLICT DO NOTHING

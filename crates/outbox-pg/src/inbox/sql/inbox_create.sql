@@ -1,5 +1,6 @@
--- Caller: Inbox::create, when the table is not there; and people, by way of Inbox::sql. Locks: none on other tables.
--- The primary key is what makes an effect happen once. The index is for clean-up; it grows at its end only.
+-- Called by: Inbox::create, if the table is missing, and Inbox::sql. Creates the inbox table. The primary key detects
+-- duplicates. The index on processed_at serves purging, and inserts only append to it.
+-- Locks: none on existing tables.
 CREATE TABLE {schema}.processed_events (
   consumer     text NOT NULL CHECK (octet_length(consumer) BETWEEN 1 AND 255),
   event_id     uuid NOT NULL,

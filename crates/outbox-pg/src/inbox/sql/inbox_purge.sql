@@ -1,6 +1,7 @@
--- Caller: Inbox::purge. $1 retention in microseconds, $2 the most rows. Returns by its count how many went.
--- Index: processed_events_processed_at. Locks: the rows, which nobody else needs. The array is made once, whatever the
--- plan: LIMIT inside IN (...) may be run again for each row.
+-- Called by: Inbox::purge. Deletes one batch of expired entries. ARRAY(...) is evaluated exactly once, whereas a LIMIT
+-- inside IN (...) could be re-evaluated for each row.
+-- $1 retention in microseconds, $2 maximum rows.
+-- Index: processed_events_processed_at. Locks: the deleted rows, which consumers do not normally touch.
 DELETE FROM {schema}.processed_events
  WHERE ctid = ANY (ARRAY(SELECT ctid FROM {schema}.processed_events
                           WHERE processed_at < now() - $1::bigint * interval '1 microsecond'

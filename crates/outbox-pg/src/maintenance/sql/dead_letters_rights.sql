@@ -1,5 +1,7 @@
--- Caller: retention::missing_rights_to_dead_letters. $1 schema. The statement without which this role can't delete old dead
--- letters: a relay's role may not unless somebody wants it to. Who locks rows needs an UPDATE. Catalog only.
+-- Called by: retention::missing_rights_to_dead_letters. Returns the GRANT that this role needs to delete expired dead
+-- letters, if it lacks those privileges. The relay role does not have them by default. UPDATE is needed to lock rows.
+-- $1 schema.
+-- Index: catalogs only. Locks: none.
 SELECT format('GRANT SELECT (id, event_id, aggregate_type, aggregate_id, event_type, reason_kind, died_at), '
               'UPDATE (died_at), DELETE ON %s TO %I;', c.oid::regclass, current_user)
   FROM pg_namespace AS n

@@ -1,4 +1,5 @@
--- Called by: Retention. $1 whether partitions are months. Makes the next partition that is missing; whether there is more.
--- Index: none. Locks: ShareUpdateExclusiveLock on history, AccessExclusiveLock on its default partition, for 0.1 s at most
--- if they are not free.
+-- Called by: Retention. Creates the next missing history partition and returns whether more may be missing.
+-- $1 whether partitions span months instead of days.
+-- Index: none. Locks: ShareUpdateExclusiveLock on history and AccessExclusiveLock on its default partition, with a
+-- lock_timeout of 100 ms.
 SELECT {schema}.extend_history($1)

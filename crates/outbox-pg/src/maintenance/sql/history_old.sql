@@ -1,6 +1,7 @@
--- Called by: retention::count. $1 a time in microseconds, $2 most rows. How many events purge_history would remove up to that
--- time: those of a partition that only began before it stay.
--- Index: none. Locks: AccessShareLock on history and the partitions that are old.
+-- Called by: retention::count. Counts the events that purge_history would delete. A partition that spans the cutoff is
+-- kept, so its events are not counted.
+-- $1 cutoff in microseconds since the Unix epoch, $2 count limit.
+-- Index: none. Locks: AccessShareLock on history and its expired partitions.
 WITH past AS MATERIALIZED (
   SELECT least(timestamptz 'epoch' + $1::bigint * interval '1 microsecond', now()) AS ends_at
 )

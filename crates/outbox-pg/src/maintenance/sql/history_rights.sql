@@ -1,5 +1,6 @@
--- Caller: retention::missing_rights. $1 schema. The statements without which this role can neither make nor drop partitions.
--- Catalog only.
+-- Called by: retention::missing_rights. Returns the GRANT and ALTER statements that are needed before this role can
+-- create and drop history partitions. $1 schema.
+-- Index: catalogs only. Locks: none.
 SELECT CASE WHEN has_function_privilege(p.oid, 'EXECUTE')
             THEN format('ALTER FUNCTION %s OWNER TO %I;', p.oid::regprocedure, pg_get_userbyid(h.relowner))
             ELSE format('GRANT EXECUTE ON FUNCTION %s TO %I;', p.oid::regprocedure, current_user) END

@@ -1,4 +1,4 @@
--- Called by: Retention, first in each transaction. $1 the schema's name. Whether it is this relay's turn: one at a time
--- makes and drops partitions, and no other waits for it.
--- Index: none. Locks: an advisory key until the end of the transaction.
+-- Called by: Retention, first in each history transaction. Tries to take the maintenance lock, so that only one relay
+-- creates or drops partitions and the others do not wait. Returns whether it succeeded. $1 schema.
+-- Index: none. Locks: a transaction-level advisory lock.
 SELECT pg_try_advisory_xact_lock(hashtextextended('outbox history ' || $1, 0))

@@ -1,4 +1,5 @@
--- Called by: Sampler, before its questions. In a transaction, so that a pooler hands on a clean session.
+-- Called by: Sampler. Begins the transaction of one sample. The settings are LOCAL, so they do not leak to other
+-- clients of a pooler.
 -- Index: none. Locks: none.
 BEGIN ISOLATION LEVEL READ COMMITTED READ ONLY;
 SET LOCAL statement_timeout = '2s';

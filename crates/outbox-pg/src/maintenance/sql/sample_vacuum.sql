@@ -1,8 +1,8 @@
--- Called by: Sampler. The age, in transactions, of the oldest snapshot that keeps vacuum from removing rows of this
--- database: of sessions, replication slots and prepared transactions; 0 when there is none. Then how many rows of events
--- were deleted and not yet vacuumed, by the server's own counters.
--- Index: none; reads the sessions. Locks: none.
--- The relation is found by its row type: a name in a literal would have to be quoted twice.
+-- Called by: Sampler. Returns the age, in transactions, of the oldest xmin that holds back vacuum in this database, or
+-- 0. Sessions, replication slots and prepared transactions count. The second column is the number of dead rows in
+-- events, from the statistics. The table is identified by its row type, because its name in a string literal would need
+-- a second level of quoting.
+-- Index: none; reads system views. Locks: none.
 SELECT coalesce(max(greatest(held.age, 0)), 0)::bigint,
        pg_stat_get_dead_tuples((SELECT t.typrelid FROM pg_type AS t WHERE t.oid = pg_typeof(NULL::{schema}.events)))
   FROM (SELECT age(backend_xmin) AS age FROM pg_stat_activity

@@ -1,7 +1,7 @@
--- Called by: Sampler. Who holds RowExclusiveLock on events, at most $1 of them, and how long ago, in microseconds, its
--- transaction began, as far as this role may know: of other roles' sessions only with pg_read_all_stats.
--- Index: none; reads the lock table and the sessions. Locks: none.
--- The relation is found by its row type: a name in a literal would have to be quoted twice.
+-- Called by: Sampler. Lists up to $1 transactions that hold RowExclusiveLock on events, with their age in microseconds.
+-- The age of another role's session is visible only with pg_read_all_stats. The table is identified by its row type,
+-- because its name in a string literal would need a second level of quoting.
+-- Index: none; reads system views. Locks: none.
 SELECT l.virtualtransaction::text,
        greatest(extract(epoch FROM clock_timestamp() - coalesce(a.xact_start, p.prepared)) * 1000000, 0)::bigint
   FROM pg_locks AS l

@@ -1,3 +1,3 @@
--- Caller: migrate::remove_doorbell, migrate::no_doorbell_sql. Producers ring no more; relays poll.
--- Locks: ACCESS EXCLUSIVE on events, for a moment, awaited up to lock_timeout.
+-- Called by: migrate::remove_doorbell and migrate::no_doorbell_sql. Drops the doorbell trigger, so that relays poll.
+-- Index: none. Locks: AccessExclusiveLock on events, held briefly; waits up to lock_timeout.
 DROP TRIGGER IF EXISTS outbox_doorbell ON {schema}.events;

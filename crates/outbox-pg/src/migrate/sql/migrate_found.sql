@@ -1,4 +1,6 @@
--- Caller: migrate, status. What is there already. $1 = schema. Reads the catalog by name, without locks.
+-- Called by: migrate::up, migrate::down and migrate::status. Returns whether schema $1 and its _sqlx_migrations table
+-- exist.
+-- Index: catalogs only. Locks: none.
 SELECT EXISTS (SELECT FROM pg_namespace WHERE nspname = $1),
        EXISTS (SELECT FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace
                 WHERE n.nspname = $1 AND c.relname = '_sqlx_migrations')

@@ -1,6 +1,7 @@
--- Caller: migrate, after a lock was not to be had. $1 = schema. The oldest transactions that use its tables or its lock for
--- migrations, in words. How long and in which state only as far as this role may know of others' sessions.
--- Index: none; reads the lock table and the sessions. Locks: none.
+-- Called by: migrate, after a lock timeout. Describes, for the error message, the three oldest transactions that hold a
+-- lock on a table of schema $1 or its migration lock. Age and state appear only for sessions that this role can
+-- inspect.
+-- Index: none; reads system views. Locks: none.
 SELECT coalesce('process ' || l.pid, 'prepared transaction ' || p.gid)
        || coalesce(' of user ' || coalesce(a.usename, p.owner), '')
        || coalesce(' (' || nullif(concat_ws(', ', nullif(a.application_name, ''), a.state), '') || ')', '')

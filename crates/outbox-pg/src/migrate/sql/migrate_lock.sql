@@ -1,3 +1,4 @@
--- Caller: migrate. Lets one runner at a time work on a schema; ends with the transaction, so that no pooler and no
--- failure can leave it behind. $1 = schema. Locks: one advisory lock per schema, awaited up to lock_timeout.
+-- Called by: migrate and Inbox::create. Serializes migration runs on schema $1. The lock ends with the transaction, so
+-- neither a pooler nor a failure can leave it held.
+-- Index: none. Locks: a transaction-level advisory lock; waits up to lock_timeout.
 SELECT pg_advisory_xact_lock(hashtextextended('outbox migrate ' || $1, 0))

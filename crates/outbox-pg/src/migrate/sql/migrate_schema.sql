@@ -1,2 +1,4 @@
--- Caller: migrate, when the schema is not there: IF NOT EXISTS would ask for the right to create one even if it is.
+-- Called by: migrate::up and Inbox::create, only if the schema is missing. IF NOT EXISTS is avoided because it requires
+-- the CREATE privilege even if the schema exists.
+-- Index: none. Locks: none on existing tables.
 CREATE SCHEMA {schema}

@@ -1,4 +1,6 @@
--- Caller: migrate. The bookkeeping, laid out as sqlx has it, so that its command line can read and continue it.
+-- Called by: migrate::up and migrate::sql. Creates the migration table in the layout of sqlx, so that the sqlx CLI can
+-- read and extend it.
+-- Index: none. Locks: none on existing tables.
 CREATE TABLE {schema}._sqlx_migrations (
   version        bigint PRIMARY KEY,
   description    text NOT NULL,

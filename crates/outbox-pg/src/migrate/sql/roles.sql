@@ -1,5 +1,5 @@
--- Caller: migrate::roles_sql; for an administrator to read and run. May be run again at any time.
--- {producer} and so on: the roles' names. {roles}: what they begin with.
+-- Called by: migrate::roles_sql. An idempotent script for an administrator to review and run.
+-- {producer}, {relay}, {operator}, {reader} and {migrator} are the role names, and {roles} is their common prefix.
 
 -- Five group roles; grant them to login roles: GRANT {producer} TO my_service;
 -- Roles are cluster-wide, so their names start with the schema name.

@@ -1,9 +1,11 @@
--- Called by: Outbox::enqueued and Outbox::pending, in tests of services. $1 whether only events of the open transaction are
--- wanted, $2 most rows.
--- Index: events_pkey, from the beginning; with $1 it goes through the whole table. Locks: AccessShareLock.
+-- Called by: Outbox::enqueued and Outbox::pending, in application tests. Lists undelivered events in order.
+-- $1 whether to return only the current transaction's events, $2 maximum rows.
 --
--- A row that is visible although the transaction that wrote it is in progress is our own, savepoints included: each has an id
--- of its own, above that of its transaction. xmin has the lower half of such an id; the rest is the transaction's.
+-- A visible row whose inserting transaction is still in progress must belong to this transaction or one of its
+-- subtransactions. Subtransaction IDs are higher than the top-level ID. xmin holds only the low 32 bits, so the full ID
+-- is reconstructed from its distance to the top-level ID.
+--
+-- Index: events_pkey from the start; with $1, the whole table is scanned. Locks: AccessShareLock.
 SELECT e.id, e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes, e.content_type,
        e.headers, e.created_at, e.bucket, 0::bigint AS key, NULL::int AS attempts
   FROM {schema}.events AS e,

@@ -1,5 +1,6 @@
--- Called by: events::snapshot. One snapshot, so that an event that moves between tables is found exactly once. The planner
--- settings keep each chunk a range scan on one CPU, also when the statistics are stale. {limit_ms}: statement timeout.
+-- Called by: events::snapshot. Begins a transaction with a single snapshot, so that an event that moves between tables
+-- is found exactly once. The planner settings keep each chunk a range scan on one CPU, even with stale statistics.
+-- {limit_ms} is the statement timeout.
 -- Index: none. Locks: none.
 BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY;
 SET LOCAL statement_timeout = '{limit_ms}ms';

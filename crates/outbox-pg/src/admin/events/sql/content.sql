@@ -1,5 +1,6 @@
--- Called by: events::content. Parameters as in search.sql, for one position; $2 is the length to truncate to.
--- Index: see the source. Locks: AccessShareLock.
+-- Called by: events::content. Returns one event's truncated headers and payload, its size and whether it was truncated.
+-- Parameters as in search.sql, except that $2 is the length to truncate to.
+-- Index: see the from_*.sql file in {source}. Locks: AccessShareLock.
 SELECT left(headers::text, $2::int), left(payload::text, $2::int), substring(payload_bytes FOR $2::int), content_type,
        coalesce(octet_length(payload::text), octet_length(payload_bytes), 0),
        coalesce(substr(headers::text, $2::int + 1, 1) <> '' OR substr(payload::text, $2::int + 1, 1) <> ''

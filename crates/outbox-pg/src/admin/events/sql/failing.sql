@@ -1,5 +1,6 @@
--- Called by: events::failing. $1 aggregate ids, $2 maximum rows. The columns of search.sql, oldest first.
--- Index: retries_pkey (all of it; it is empty in the steady state), events_pkey. Locks: AccessShareLock.
+-- Called by: events::failing. Lists retrying and blocked events, oldest first, with the columns of search.sql.
+-- $1 aggregate IDs, $2 maximum rows.
+-- Index: retries_pkey (a full scan, but the table is normally empty), events_pkey. Locks: AccessShareLock.
 SELECT r.id AS position, CASE WHEN r.blocked THEN 'blocked' ELSE 'retrying' END AS state, r.id, r.event_id,
        r.aggregate_type, r.aggregate_id, e.event_type, r.bucket, r.attempts, r.last_error_kind AS kind,
        r.last_error AS error, (extract(epoch FROM e.created_at) * 1000000)::bigint AS created_at,

@@ -1,5 +1,6 @@
--- Called by: search.sql and content.sql. Failing events come from from_retries.sql instead. OFFSET 0 forces one index
--- lookup per matching event, whatever the statistics.
+-- Called by: search.sql and content.sql, as a subquery. Returns the pending events with IDs from $11 up to, but
+-- excluding, $1. Failing events come from from_retries.sql instead. OFFSET 0 forces one index lookup per matching
+-- event, regardless of the statistics.
 -- Index: events_pkey, retries_pkey. Locks: AccessShareLock.
 SELECT e.*, e.id AS position, 'pending' AS state, 0 AS attempts, NULL::text AS kind, NULL::text AS error,
        e.created_at AS changed_at, NULL::timestamptz AS due_at

@@ -1,4 +1,5 @@
--- Called by: search.sql and content.sql.
+-- Called by: search.sql and content.sql, as a subquery. Returns the scheduled events with IDs from $11 up to, but
+-- excluding, $1.
 -- Index: scheduled_pkey or scheduled_event_id. Locks: AccessShareLock.
 SELECT s.*, s.id AS position, 'scheduled' AS state, NULL::smallint AS bucket, 0 AS attempts, NULL::text AS kind,
        NULL::text AS error, s.created_at AS changed_at

@@ -1,6 +1,8 @@
--- Called by: events::search. $1 the qualified history table. Its partitions, newest first and the default one last, with
--- their size in pages and their bounds in microseconds. Readers may lack EXECUTE on history_partitions().
--- Index: catalog only. Locks: AccessShareLock.
+-- Called by: events::search. Lists the history partitions, newest first and the default partition last, with their size
+-- in pages and their bounds in microseconds. It reads the catalog because readers may lack EXECUTE on
+-- history_partitions().
+-- $1 the qualified name of the history table.
+-- Index: catalogs only. Locks: AccessShareLock.
 SELECT c.oid::bigint, coalesce(pg_relation_size(c.oid), 0) / current_setting('block_size')::bigint,
        (extract(epoch FROM b.bounds[1]::timestamptz) * 1000000)::bigint,
        (extract(epoch FROM b.bounds[2]::timestamptz) * 1000000)::bigint

@@ -1,2 +1,3 @@
--- Called by: events::search. $1 a qualified table. Index: catalog only. Locks: none.
+-- Called by: events::search. Returns whether this role can read the table with qualified name $1.
+-- Index: catalogs only. Locks: none.
 SELECT has_table_privilege($1::text, 'SELECT')

@@ -1,7 +1,7 @@
--- Called by: events::search, once per chunk. {source} is one of the from_*.sql files, which share one column list and
--- return the positions from $11 (inclusive) to $1 (exclusive). $2 maximum rows, $3 to $10 the selector, $12 state,
--- $13 the history partition.
--- Index: see the source. Locks: AccessShareLock.
+-- Called by: events::search, once per chunk. Returns the matching events in the chunk, newest first. {source} is one of
+-- the from_*.sql files, which share one column list and return the positions from $11 (inclusive) to $1 (exclusive).
+-- $2 maximum rows, $3 to $10 the selector, $12 state, $13 the history partition.
+-- Index: see the from_*.sql file. Locks: AccessShareLock.
 SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, bucket, attempts, kind, error,
        CASE WHEN isfinite(created_at) THEN (extract(epoch FROM created_at) * 1000000)::bigint END AS created_at,
        CASE WHEN isfinite(changed_at) THEN (extract(epoch FROM changed_at) * 1000000)::bigint END AS changed_at,

@@ -1,6 +1,6 @@
--- Called by: events::discard, after undelivered_select.sql. $1 ids, $2 event ids. Returns the number deleted, which
--- excludes events that a relay has settled in between.
--- Index: retries_pkey, events_pkey. Locks: rows of retries, then of events, in the same order as relays.
+-- Called by: events::discard, after undelivered_select.sql. Deletes events and their retry rows.
+-- $1 row IDs, $2 event IDs. Returns the number deleted, which excludes events that a relay has settled in the meantime.
+-- Index: retries_pkey, events_pkey. Locks: rows of retries, then rows of events, in the same order as relays.
 WITH retry_rows AS (
   DELETE FROM {schema}.retries
    WHERE id = ANY ($1::bigint[])
