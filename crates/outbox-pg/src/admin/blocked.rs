@@ -1,8 +1,8 @@
-//! Blocked events. With `on_dead = "block"`, a permanently failed event holds up its aggregate until an operator retries or
-//! skips it.
+//! Blocked events. With `on_dead = "block"`, a permanently failed event holds up its aggregate until an operator
+//! retries or skips it.
 //!
-//! A running relay notices changes within its poll interval, or within a second if that interval is longer or many events
-//! wait.
+//! A running relay notices changes within its poll interval, or within a second if that interval is longer or many
+//! events wait.
 
 use std::time::Duration;
 
@@ -70,7 +70,7 @@ pub async fn retry(
     after: i64,
 ) -> Result<Changed, sqlx::Error> {
     let change = include_str!("sql/blocked_retry.sql");
-    blocked("blocked retry", change).make(conn, schema, selector, operator, after).await
+    blocked("blocked retry", change).apply(conn, schema, selector, operator, after).await
 }
 
 /// Moves blocked events with ids above `after` to the dead letters, unblocking their aggregates. Writes an audit
@@ -86,13 +86,13 @@ pub async fn skip(
     after: i64,
 ) -> Result<Changed, sqlx::Error> {
     let change = include_str!("sql/blocked_skip.sql");
-    blocked("blocked skip", change).make(conn, schema, selector, operator, after).await
+    blocked("blocked skip", change).apply(conn, schema, selector, operator, after).await
 }
 
 const fn blocked(action: &'static str, change: &'static str) -> Change {
     Change {
         action,
-        choose: include_str!("sql/blocked_lock.sql"),
+        select: include_str!("sql/blocked_lock.sql"),
         last_id: None,
         change,
         option: None,

@@ -141,8 +141,8 @@ impl fmt::Display for Finding {
 /// # Errors
 /// Returns the database error.
 pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let conn = &mut *looking;
+    let mut tx = session::looking(conn).await?;
+    let conn = &mut *tx;
     let server = sqlx::query_as(include_str!("sql/check_server.sql")).persistent(false);
     let (version, in_recovery, read_only, synchronous_commit, fsync, role, database, encoding): ServerRow =
         server.fetch_one(&mut *conn).await?;
@@ -165,12 +165,12 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let mut data_problems = Vec::new();
     if table.is_some() && !in_recovery {
         data_problems = sequence::problems(conn, schema).await?;
-        if sequence::holds(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await? {
+        if sequence::is_true(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await? {
             data_problems
                 .push(format!("{}.config_in_force is empty, so no relay can start: run `migrate up`", schema.quoted()));
         }
     }
-    looking.commit().await?;
+    tx.commit().await?;
     Ok(Facts {
         data_problems,
         server_major: u32::try_from(version / 10_000).unwrap_or(0),
@@ -196,9 +196,9 @@ pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) 
     let mark = fastrand::i64(..);
     let mut marking = one.begin().await?;
     sqlx::query(include_str!("sql/check_mark.sql")).persistent(false).bind(mark).execute(&mut *marking).await?;
-    let looking = sqlx::query_scalar(include_str!("sql/check_marked.sql")).persistent(false).bind(mark);
+    let query = sqlx::query_scalar(include_str!("sql/check_marked.sql")).persistent(false).bind(mark);
     let mut other = session::looking(other).await?;
-    let is_marked = looking.fetch_one(&mut *other).await?;
+    let is_marked = query.fetch_one(&mut *other).await?;
     other.commit().await?;
     marking.rollback().await?;
     Ok(is_marked)

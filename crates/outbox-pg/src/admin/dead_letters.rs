@@ -128,10 +128,10 @@ pub async fn show(
     event_id: EventId,
 ) -> Result<Vec<(DeadLetter, Body)>, sqlx::Error> {
     let sql = schema.sql(include_str!("sql/dead_letters_show.sql"));
-    let asking = sqlx::query(AssertSqlSafe(sql)).persistent(false).bind(event_id.as_uuid());
-    let mut looking = session::looking(conn).await?;
-    let rows: Vec<PgRow> = asking.fetch_all(&mut *looking).await?;
-    looking.commit().await?;
+    let query = sqlx::query(AssertSqlSafe(sql)).persistent(false).bind(event_id.as_uuid());
+    let mut tx = session::looking(conn).await?;
+    let rows: Vec<PgRow> = query.fetch_all(&mut *tx).await?;
+    tx.commit().await?;
     rows.iter().map(|row| Ok((DeadLetter::from_row(LetterRow::from_row(row)?), Body::from_row(row)?))).collect()
 }
 
@@ -161,13 +161,13 @@ pub async fn redrive(
 ) -> Result<Changed, sqlx::Error> {
     let change = Change {
         action: "dead-letters redrive",
-        choose: include_str!("sql/dead_letters_lock.sql"),
+        select: include_str!("sql/dead_letters_lock.sql"),
         last_id: None,
         change: include_str!("sql/dead_letters_redrive.sql"),
         option: Some(redriven == Redriven::NewId),
         most: most.clamp(1, MAX_CHANGED),
     };
-    change.make(conn, schema, selector, operator, after).await
+    change.apply(conn, schema, selector, operator, after).await
 }
 
 /// Permanently deletes up to [`MAX_CHANGED`] dead letters with ids above `after`. Writes an audit record.
@@ -184,7 +184,7 @@ pub async fn discard(
     let change = Change {
         action: "dead-letters discard",
         // Retention runs as the relay, which cannot read error texts.
-        choose: match selector.error {
+        select: match selector.error {
             None => include_str!("sql/dead_letters_discard_lock.sql"),
             Some(_) => include_str!("sql/dead_letters_lock.sql"),
         },
@@ -193,7 +193,7 @@ pub async fn discard(
         option: None,
         most: MAX_CHANGED,
     };
-    change.make(conn, schema, selector, operator, after).await
+    change.apply(conn, schema, selector, operator, after).await
 }
 
 impl DeadLetter {

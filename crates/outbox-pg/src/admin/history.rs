@@ -10,7 +10,7 @@ use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::admin::dead_letters::Redriven;
-use crate::admin::operator::{self, Operator, Selector, fitting};
+use crate::admin::operator::{self, Operator, Selector, batch_len};
 
 /// The maximum events moved per transaction.
 pub const MAX_CHANGED: usize = 1_000;
@@ -24,13 +24,13 @@ pub struct Published {
     /// The event id.
     pub event_id: EventId,
     /// The `ctid` within its partition.
-    place: String,
+    ctid: String,
     /// The body size.
     bytes: i64,
 }
 
-/// Finds up to `most` published events with ids above `after`, plus any that share the last id, in id order. `since` and
-/// `before` select by publication time. Scans all partitions in that range, with `limit` as the timeout.
+/// Finds up to `most` published events with ids above `after`, plus any that share the last id, in id order. `since`
+/// and `before` select by publication time. Scans all partitions in that range, with `limit` as the timeout.
 ///
 /// # Errors
 /// Returns the database error. Drop the connection afterwards.
@@ -42,17 +42,17 @@ pub async fn find(
     most: u32,
     limit: Duration,
 ) -> Result<Vec<Published>, sqlx::Error> {
-    let mut looking = operator::begin_looking(conn, limit).await?;
-    looking.execute(sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/history_wait.sql"))))).await?;
+    let mut tx = operator::begin_looking(conn, limit).await?;
+    tx.execute(sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/history_wait.sql"))))).await?;
     let sql = include_str!("sql/history_find.sql");
-    let found = selector.page(&mut looking, schema, sql, after, most, Published::from_row).await?;
-    looking.commit().await?;
+    let found = selector.page(&mut tx, schema, sql, after, most, Published::from_row).await?;
+    tx.commit().await?;
     Ok(found)
 }
 
 impl Published {
-    fn from_row((id, event_id, place, bytes): (i64, Uuid, String, i64)) -> Self {
-        Self { id, event_id: EventId::from_uuid(event_id), place, bytes }
+    fn from_row((id, event_id, ctid, bytes): (i64, Uuid, String, i64)) -> Self {
+        Self { id, event_id: EventId::from_uuid(event_id), ctid, bytes }
     }
 }
 
@@ -71,16 +71,15 @@ pub async fn replay(
     redriven: Redriven,
     found: &[Published],
 ) -> Result<Option<usize>, sqlx::Error> {
-    let fit = fitting(found.iter().take(MAX_CHANGED).map(|event| (event.id, event.bytes)));
+    let fit = batch_len(found.iter().take(MAX_CHANGED).map(|event| (event.id, event.bytes)));
     let found = found.iter().take(fit);
     let (ids, event_ids): (Vec<i64>, Vec<Uuid>) =
         found.clone().map(|event| (event.id, event.event_id.as_uuid())).unzip();
-    let places: Vec<&str> = found.map(|event| event.place.as_str()).collect();
+    let ctids: Vec<&str> = found.map(|event| event.ctid.as_str()).collect();
     let mut transaction = operator::begin(conn, schema).await?;
-    let moving =
-        sqlx::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/history_replay.sql")))).persistent(false);
-    let moving = moving.bind(ids).bind(event_ids).bind(redriven == Redriven::NewId).bind(places);
-    let moved: i64 = moving.fetch_one(&mut *transaction).await?;
+    let query = sqlx::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/history_replay.sql")))).persistent(false);
+    let query = query.bind(ids).bind(event_ids).bind(redriven == Redriven::NewId).bind(ctids);
+    let moved: i64 = query.fetch_one(&mut *transaction).await?;
     let moved = moved.unsigned_abs();
     if moved < fit as u64 {
         transaction.rollback().await?;

@@ -25,7 +25,7 @@ const STATEMENT_LIMIT: Duration = Duration::from_secs(20);
 const MAX_BYTES: i64 = 16 * 1024 * 1024;
 
 /// The maximum attempts after deadlocks and serialization failures.
-const TRIES: usize = 5;
+const MAX_ATTEMPTS: usize = 5;
 
 /// Selects the events that match all conditions. The default matches every event.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
@@ -117,7 +117,7 @@ pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
 #[doc(alias = "begin_read_only")]
 pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
     // A timeout of zero would disable the limit.
-    let begin = include_str!("sql/operator_look.sql").replace("{limit_ms}", &limit.as_millis().max(1).to_string());
+    let begin = include_str!("sql/operator_read_only.sql").replace("{limit_ms}", &limit.as_millis().max(1).to_string());
     conn.begin_with(AssertSqlSafe(begin)).await
 }
 
@@ -221,8 +221,8 @@ pub(crate) struct Change {
     /// The action recorded in `audit`.
     pub(crate) action: &'static str,
     /// The statement that selects and locks the events. It returns their row ids, event ids and sizes.
-    pub(crate) choose: &'static str,
-    /// The parameter $11 of `choose`, if it has one: the highest id to scan.
+    pub(crate) select: &'static str,
+    /// The parameter $11 of `select`, if it has one: the highest id to scan.
     pub(crate) last_id: Option<i64>,
     /// The statement that changes the events and returns their count.
     pub(crate) change: &'static str,
@@ -233,7 +233,7 @@ pub(crate) struct Change {
 }
 
 impl Change {
-    pub(crate) async fn make(
+    pub(crate) async fn apply(
         &self,
         conn: &mut PgConnection,
         schema: &SchemaName,
@@ -241,16 +241,18 @@ impl Change {
         operator: &Operator,
         after: i64,
     ) -> Result<Changed, sqlx::Error> {
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
-            match self.once(conn, schema, selector, operator, after).await {
-                Err(error) if tries < TRIES && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => tries += 1,
-                made => return made,
+            match self.try_apply(conn, schema, selector, operator, after).await {
+                Err(error) if attempts < MAX_ATTEMPTS && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => {
+                    attempts += 1;
+                }
+                result => return result,
             }
         }
     }
 
-    async fn once(
+    async fn try_apply(
         &self,
         conn: &mut PgConnection,
         schema: &SchemaName,
@@ -263,16 +265,17 @@ impl Change {
         if let Some(last_id) = self.last_id {
             arguments.add(last_id).map_err(sqlx::Error::Encode)?;
         }
-        let mut chosen: Vec<(i64, Uuid, i64)> = sqlx::query_as_with(AssertSqlSafe(schema.sql(self.choose)), arguments)
-            .persistent(false)
-            .fetch_all(&mut *transaction)
-            .await?;
-        let (found, fit) = (chosen.len(), fitting(chosen.iter().map(|(id, _, bytes)| (*id, *bytes))));
+        let mut selected: Vec<(i64, Uuid, i64)> =
+            sqlx::query_as_with(AssertSqlSafe(schema.sql(self.select)), arguments)
+                .persistent(false)
+                .fetch_all(&mut *transaction)
+                .await?;
+        let (found, fit) = (selected.len(), batch_len(selected.iter().map(|(id, _, bytes)| (*id, *bytes))));
         let is_more = fit < found || u32::try_from(found).is_ok_and(|rows| rows >= self.most);
-        chosen.truncate(fit);
-        let next = chosen.last().filter(|_| is_more).map(|(id, ..)| *id);
+        selected.truncate(fit);
+        let next = selected.last().filter(|_| is_more).map(|(id, ..)| *id);
         let (ids, event_ids): (Vec<i64>, Vec<Uuid>) =
-            chosen.into_iter().map(|(id, event_id, _)| (id, event_id)).unzip();
+            selected.into_iter().map(|(id, event_id, _)| (id, event_id)).unzip();
         let change = sqlx::query_scalar(AssertSqlSafe(schema.sql(self.change))).persistent(false);
         let change = change.bind(ids).bind(event_ids);
         let change = if let Some(option) = self.option { change.bind(option) } else { change };
@@ -288,14 +291,14 @@ impl Change {
 
 /// Returns how many of these `(row id, size)` pairs fit within [`MAX_BYTES`]. Rows with the same id are never split,
 /// because the next page starts after that id.
-pub(crate) fn fitting(chosen: impl Iterator<Item = (i64, i64)>) -> usize {
+pub(crate) fn batch_len(selected: impl Iterator<Item = (i64, i64)>) -> usize {
     let (mut bytes_before, mut last) = (0_i64, None);
     let fits = |(id, bytes): &(i64, i64)| {
         let fits = bytes_before < MAX_BYTES || last == Some(*id);
         (bytes_before, last) = (bytes_before.saturating_add(*bytes), Some(*id));
         fits
     };
-    chosen.take_while(fits).count()
+    selected.take_while(fits).count()
 }
 
 /// Begins the transaction of a change and waits for the advisory lock that serializes operator changes.
@@ -306,8 +309,8 @@ pub(crate) async fn begin<'c>(
     let begin = Begin::new(schema).sql(STATEMENT_LIMIT);
     let mut transaction = conn.begin_with(AssertSqlSafe(begin)).await?;
     // The lock has its own statement, so that the next statement's snapshot includes the previous operator's changes.
-    let turn = sqlx::query(include_str!("sql/operator_turn.sql")).persistent(false).bind(schema.as_str());
-    transaction.execute(turn).await?;
+    let lock = sqlx::query(include_str!("sql/operator_lock.sql")).persistent(false).bind(schema.as_str());
+    transaction.execute(lock).await?;
     Ok(transaction)
 }
 
@@ -356,8 +359,8 @@ mod tests {
 
     #[test]
     fn batch_respects_the_byte_limit_without_splitting_equal_ids() {
-        let check = |chosen: &[(i64, i64)], expected| {
-            assert_eq!(fitting(chosen.iter().copied()), expected, "{chosen:?}");
+        let check = |selected: &[(i64, i64)], expected| {
+            assert_eq!(batch_len(selected.iter().copied()), expected, "{selected:?}");
         };
         check(&[], 0);
         check(&[(1, i64::MAX), (2, i64::MAX)], 1);

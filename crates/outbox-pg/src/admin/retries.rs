@@ -69,13 +69,13 @@ pub async fn retry_now(
 ) -> Result<Changed, sqlx::Error> {
     let change = Change {
         action: "retries now",
-        choose: include_str!("sql/retries_lock.sql"),
+        select: include_str!("sql/retries_lock.sql"),
         last_id: None,
         change: include_str!("sql/retries_now.sql"),
         option: None,
         most: MAX_CHANGED,
     };
-    change.make(conn, schema, selector, operator, after).await
+    change.apply(conn, schema, selector, operator, after).await
 }
 
 impl Waiting {

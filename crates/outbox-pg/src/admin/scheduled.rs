@@ -60,13 +60,13 @@ pub async fn cancel(
 ) -> Result<Changed, sqlx::Error> {
     let change = Change {
         action: "scheduled cancel",
-        choose: include_str!("sql/scheduled_lock.sql"),
+        select: include_str!("sql/scheduled_lock.sql"),
         last_id: None,
         change: include_str!("sql/scheduled_cancel.sql"),
         option: None,
         most: MAX_CHANGED,
     };
-    change.make(conn, schema, selector, operator, after).await
+    change.apply(conn, schema, selector, operator, after).await
 }
 
 impl Scheduled {

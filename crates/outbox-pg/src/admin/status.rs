@@ -125,10 +125,10 @@ pub enum StatusError {
 /// # Errors
 /// Returns [`StatusError`] if the schema is not an up-to-date outbox, a privilege is missing or a query fails.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Status, StatusError> {
-    let mut looking = session::looking(conn).await?;
-    let conn = &mut *looking;
-    let asked = migrate::status(conn, schema).await;
-    let migrations = asked.map_err(|error| denied(error, schema, "_sqlx_migrations"))?;
+    let mut tx = session::looking(conn).await?;
+    let conn = &mut *tx;
+    let result = migrate::status(conn, schema).await;
+    let migrations = result.map_err(|error| denied(error, schema, "_sqlx_migrations"))?;
     if migrations.is_foreign() {
         return Err(StatusError::Foreign(MigrateError::Foreign { schema: schema.quoted().to_owned() }));
     }
@@ -141,7 +141,7 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     let scheduled = scheduled(conn, schema).await.map_err(|error| denied(error, schema, "scheduled"))?;
     let [retries, blocked, _] = retry_counts(conn, schema).await.map_err(|error| denied(error, schema, "retries"))?;
     let dead_letters = dead_letters(conn, schema).await.map_err(|error| denied(error, schema, "dead_letters"))?;
-    looking.commit().await?;
+    tx.commit().await?;
     Ok(Status { migrations, owners, in_force, pending, scheduled, retries, blocked, dead_letters })
 }
 

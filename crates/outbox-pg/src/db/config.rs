@@ -12,7 +12,7 @@ use crate::db::connect::Connector;
 use crate::db::password::PasswordSource;
 use crate::db::session::{PER_ROUTE, SHARED};
 
-/// The valid range of [`PgConfig::max_connections`]. One route needs three (see [`least_connections`]). A relay cannot
+/// The valid range of [`PgConfig::max_connections`]. One route needs three (see [`min_connections`]). A relay cannot
 /// use more than 100, and would only take connection slots from other clients.
 const MAX_CONNECTIONS: RangeInclusive<u32> = 3..=100;
 
@@ -20,14 +20,14 @@ const MAX_CONNECTIONS: RangeInclusive<u32> = 3..=100;
 ///
 /// Each route needs one for its lease, and two so that reads and settles do not block each other. The reader of
 /// unrouted events needs one more, unless the routes match every event.
-pub(crate) fn least_connections(routes: &Routes) -> u32 {
+pub(crate) fn min_connections(routes: &Routes) -> u32 {
     let each = u32::try_from(routes.len()).unwrap_or(u32::MAX).saturating_mul(PER_ROUTE);
     each.saturating_add(u32::from(!routes.match_all()))
 }
 
 /// The default for [`PgConfig::max_connections`]: the minimum plus two that all routes share, so 5 for one route.
 pub(crate) fn default_connections(routes: &Routes) -> u32 {
-    least_connections(routes).saturating_add(SHARED)
+    min_connections(routes).saturating_add(SHARED)
 }
 
 /// PostgreSQL connection settings.
@@ -40,8 +40,10 @@ pub(crate) fn default_connections(routes: &Routes) -> u32 {
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct PgConfig {
-    /// A libpq connection string: `postgres://user:password@host1:port,host2:port/database?sslmode=…` or `host=… user=…`.
-    /// Of several hosts, the first writable one is used. Missing parts come from the `PG…` variables and the password file.
+    /// A libpq connection string: `postgres://user:password@host1:port,host2:port/database?sslmode=…` or `host=…
+    /// user=…`.
+    /// Of several hosts, the first writable one is used. Missing parts come from the `PG…` variables and the password
+    /// file.
     /// Hidden in `Debug` and in errors. No default.
     pub url: String,
     /// Replaces `url`, and is called on every connect so that credentials can be rotated. Default `None`.
@@ -120,13 +122,14 @@ impl PgConfig {
     /// # Errors
     /// Returns a [`ConfigError`] stating the required number.
     pub fn check_routes(&self, routes: &Routes) -> Result<(), ConfigError> {
-        let (least, count) = (least_connections(routes), routes.len());
-        let too_few = self.max_connections.filter(|connections| *connections < least);
-        let left_over = if routes.match_all() { "" } else { ", one for unrouted events" };
+        let (minimum, count) = (min_connections(routes), routes.len());
+        let too_few = self.max_connections.filter(|connections| *connections < minimum);
+        let unrouted = if routes.match_all() { "" } else { ", one for unrouted events" };
         too_few.map_or(Ok(()), |connections| {
             let plural = if count == 1 { "route" } else { "routes" };
-            let problem =
-                format!("must be at least {least} for {count} {plural} (three for each{left_over}), got {connections}");
+            let problem = format!(
+                "must be at least {minimum} for {count} {plural} (three for each{unrouted}), got {connections}"
+            );
             Err(ConfigError::new("max_connections", problem))
         })
     }
@@ -281,8 +284,9 @@ mod tests {
         assert!(problem("geheim").contains("`…`") && problem("geheim@h=1").contains("`…`"));
         let bare = PgConfig::new("postgres://u:a?geheim=b@h/a").connect_options().unwrap_err();
         assert!(bare.problem.contains("`…`") && !bare.problem.contains("geheim"), "{bare}");
-        for fits in ["", "sslmode=disable&host=/run", "options[search_path]=x&options=-c%20a=b", "user=a&password=b&"] {
-            PgConfig::new(format!("postgres://h/a?{fits}")).connect_options().unwrap();
+        for valid in ["", "sslmode=disable&host=/run", "options[search_path]=x&options=-c%20a=b", "user=a&password=b&"]
+        {
+            PgConfig::new(format!("postgres://h/a?{valid}")).connect_options().unwrap();
         }
         let stray = PgConfig::new("postgres://u:geheim%zz@h/a").connect_options().unwrap_err();
         assert!(stray.problem.starts_with("has a `%`") && !stray.problem.contains("geheim"), "{stray}");
@@ -298,7 +302,7 @@ mod tests {
         let one = Routes::everything("a");
         let some = Routes::new([("a", filter("x")), ("b", filter("y"))]).unwrap();
         let all = Routes::new([("a", filter("x")), ("b", outbox_core::Filter::default())]).unwrap();
-        let counts = [&one, &all, &some].map(|routes| (least_connections(routes), default_connections(routes)));
+        let counts = [&one, &all, &some].map(|routes| (min_connections(routes), default_connections(routes)));
         assert_eq!(counts, [(3, 5), (6, 8), (7, 9)]);
         let config = PgConfig::new("postgres://h/a");
         config.check_routes(&some).unwrap();

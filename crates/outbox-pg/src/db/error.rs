@@ -8,15 +8,15 @@ use sqlx::postgres::PgDatabaseError;
 
 /// A driver error whose `Debug` output equals its `Display` output. The server's detail field can contain a whole row,
 /// including its payload ("Failing row contains …"), and must not be logged.
-pub(crate) struct Refusal(pub(crate) sqlx::Error);
+pub(crate) struct RedactedError(pub(crate) sqlx::Error);
 
-impl fmt::Debug for Refusal {
+impl fmt::Debug for RedactedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RedactedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             // The driver would append a line number in PostgreSQL's source code.
@@ -26,7 +26,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl Error for Refusal {
+impl Error for RedactedError {
     /// A server error has no source, because `Display` already includes its message.
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match &self.0 {
@@ -37,9 +37,9 @@ impl Error for Refusal {
 }
 
 /// Classifies a driver error and adds the name of the failed operation.
-pub(crate) fn store_error(doing: &str, error: sqlx::Error) -> StoreError {
+pub(crate) fn store_error(operation: &str, error: sqlx::Error) -> StoreError {
     let (kind, remedy) = match &error {
-        sqlx::Error::Database(refusal) => classify(refusal.code().as_deref().unwrap_or_default()),
+        sqlx::Error::Database(cause) => classify(cause.code().as_deref().unwrap_or_default()),
         sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed => {
             (StoreErrorKind::Unavailable, "")
         }
@@ -49,15 +49,15 @@ pub(crate) fn store_error(doing: &str, error: sqlx::Error) -> StoreError {
         _ => (StoreErrorKind::Failed, ""),
     };
     let detail = match remedy {
-        "" => format!("{doing} failed"),
-        remedy => format!("{doing} failed ({remedy})"),
+        "" => format!("{operation} failed"),
+        remedy => format!("{operation} failed ({remedy})"),
     };
-    StoreError::new(kind, detail).with_source(Refusal(error))
+    StoreError::new(kind, detail).with_source(RedactedError(error))
 }
 
 /// Returns the cause of `error` if the server reported it.
 pub(crate) fn server_error(error: &StoreError) -> Option<&sqlx::Error> {
-    error.cause_as::<Refusal>().map(|cause| &cause.0).filter(|cause| cause.as_database_error().is_some())
+    error.cause_as::<RedactedError>().map(|cause| &cause.0).filter(|cause| cause.as_database_error().is_some())
 }
 
 /// Whether the error was raised inside a function, such as a trigger.

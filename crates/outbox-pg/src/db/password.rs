@@ -115,7 +115,8 @@ impl PasswordSource {
             return entry.result.clone();
         }
         let (future, login) = ((self.shared.callback)(login.clone()), login.clone());
-        // A task finishes the call even if this caller's deadline is shorter, so that the next attempt finds the result.
+        // A task finishes the call even if this caller's deadline is shorter, so that the next attempt finds the
+        // result.
         let task = tokio::spawn(async move {
             let result = timeout(TIMEOUT, future).await;
             let result = result.unwrap_or_else(|_| Err(format!("timed out after {TIMEOUT:?}")));

@@ -60,8 +60,8 @@ pub(crate) fn place(row: &PgRow) -> Result<Place, sqlx::Error> {
 /// Decodes a row of one of the read statements. The row must not be [`Place::Beyond`].
 pub(crate) fn claimed(row: &PgRow) -> Result<Claimed, sqlx::Error> {
     let mut defects = Vec::new();
-    let mut text = |place: usize, name: &str| -> Result<Option<String>, sqlx::Error> {
-        let Some(bytes) = raw(row, place)? else { return Ok(None) };
+    let mut text = |index: usize, name: &str| -> Result<Option<String>, sqlx::Error> {
+        let Some(bytes) = raw(row, index)? else { return Ok(None) };
         Ok(Some(String::from_utf8(bytes).unwrap_or_else(|error| {
             defects.push(format!("{name} is not valid UTF-8"));
             String::from_utf8_lossy(error.as_bytes()).into_owned()
@@ -114,11 +114,11 @@ fn defect_reason(header: &str) -> String {
 }
 
 /// Decodes an event's retry state from four consecutive columns: `attempts`, `crashes`, `blocked` and `due_in`.
-pub(crate) fn retrying(row: &PgRow, place: usize) -> Result<Option<Retrying>, sqlx::Error> {
-    let Some(attempts) = row.try_get::<Option<i32>, _>(place)? else { return Ok(None) };
-    let crashes: i32 = row.try_get(place + 1)?;
-    let blocked = row.try_get(place + 2)?;
-    let due_in: Option<f64> = row.try_get(place + 3)?;
+pub(crate) fn retrying(row: &PgRow, first: usize) -> Result<Option<Retrying>, sqlx::Error> {
+    let Some(attempts) = row.try_get::<Option<i32>, _>(first)? else { return Ok(None) };
+    let crashes: i32 = row.try_get(first + 1)?;
+    let blocked = row.try_get(first + 2)?;
+    let due_in: Option<f64> = row.try_get(first + 3)?;
     let due_in = match due_in {
         Some(seconds) if seconds > 0.0 => Duration::try_from_secs_f64(seconds).unwrap_or(MAX_DUE_IN).min(MAX_DUE_IN),
         _ => Duration::ZERO,

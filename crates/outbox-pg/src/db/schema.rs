@@ -117,25 +117,27 @@ impl SchemaName {
 
 /// Replaces placeholders with trusted SQL fragments in a statement that already contains the schema name. Quoted
 /// identifiers are skipped, because a schema name can look like a placeholder.
-pub(crate) fn filled(statement: &str, places: &[(impl AsRef<str>, &str)]) -> String {
+pub(crate) fn filled(statement: &str, replacements: &[(impl AsRef<str>, &str)]) -> String {
     // Values can be long, so each is copied once and never scanned for placeholders.
-    let mut text = String::with_capacity(statement.len() + places.iter().map(|(_, value)| value.len()).sum::<usize>());
+    let mut text =
+        String::with_capacity(statement.len() + replacements.iter().map(|(_, value)| value.len()).sum::<usize>());
     for (at, part) in statement.split('"').enumerate() {
         if at > 0 {
             text.push('"');
         }
         let mut rest = part;
         let next = |rest: &str| {
-            let found =
-                places.iter().filter_map(|(place, value)| Some((rest.find(place.as_ref())?, place.as_ref(), *value)));
+            let found = replacements.iter().filter_map(|(placeholder, value)| {
+                Some((rest.find(placeholder.as_ref())?, placeholder.as_ref(), *value))
+            });
             found.min_by_key(|(at, ..)| *at)
         };
         while at % 2 == 0
-            && let Some((before, place, value)) = next(rest)
+            && let Some((before, placeholder, value)) = next(rest)
         {
             text.push_str(&rest[..before]);
             text.push_str(value);
-            rest = &rest[before + place.len()..];
+            rest = &rest[before + placeholder.len()..];
         }
         text.push_str(rest);
     }
@@ -146,8 +148,8 @@ pub(crate) fn filled(statement: &str, places: &[(impl AsRef<str>, &str)]) -> Str
 pub(crate) fn array_literal(ids: &[impl fmt::Display]) -> String {
     let mut list = String::with_capacity(4 + ids.len() * 37); // a UUID and a comma
     list.push_str("'{");
-    for (place, id) in ids.iter().enumerate() {
-        let comma = if place > 0 { "," } else { "" };
+    for (index, id) in ids.iter().enumerate() {
+        let comma = if index > 0 { "," } else { "" };
         let _ = write!(list, "{comma}{id}"); // writing to a String cannot fail
     }
     list.push_str("}'");
@@ -227,13 +229,13 @@ mod tests {
 
     #[test]
     fn placeholders_inside_quoted_identifiers_are_not_replaced() {
-        let places = [("$1", "'{7}'"), ("{most}", "5")];
+        let replacements = [("$1", "'{7}'"), ("{most}", "5")];
         for name in ["$1", "a\"$1", "{most}\"\"$1"] {
             let schema = SchemaName::new(name).unwrap();
             let statement = schema.sql("SELECT $1 FROM {schema}.events, {schema}.retries LIMIT {most}");
             let quoted = schema.quoted();
             let expected = format!("SELECT '{{7}}' FROM {quoted}.events, {quoted}.retries LIMIT 5");
-            assert_eq!(filled(&statement, &places), expected);
+            assert_eq!(filled(&statement, &replacements), expected);
         }
     }
 

@@ -11,7 +11,7 @@ pub(crate) async fn problems(conn: &mut PgConnection, schema: &SchemaName) -> Re
     let mut problems = Vec::new();
     for table in ["events", "scheduled", "audit"] {
         let sql = filled(&schema.sql(include_str!("sql/check_sequence.sql")), &[("{table}", table)]);
-        if holds(conn, &sql).await? {
+        if is_true(conn, &sql).await? {
             problems.push(problem(schema, table));
         }
     }
@@ -19,7 +19,7 @@ pub(crate) async fn problems(conn: &mut PgConnection, schema: &SchemaName) -> Re
 }
 
 /// Evaluates a condition. It is false if a table or a privilege is missing, which other checks report.
-pub(crate) async fn holds(conn: &mut PgConnection, sql: &str) -> Result<bool, sqlx::Error> {
+pub(crate) async fn is_true(conn: &mut PgConnection, sql: &str) -> Result<bool, sqlx::Error> {
     let mut savepoint = session::looking(conn).await?;
     let result = sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(&mut *savepoint).await;
     savepoint.rollback().await?;

@@ -25,17 +25,17 @@ pub(crate) const OPEN_DEADLINE: Duration = Duration::from_secs(15);
 
 /// A connection that has been idle for this long is pinged before use. The server (`idle_session_timeout`), a pooler or
 /// a firewall may have closed it, which must not be reported as an outage.
-const FRESH: Duration = Duration::from_secs(1);
+const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
 
 /// The timeout for pinging an idle connection.
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Connections reserved for one route's reads, settles and write-backs, so that a stalled route cannot starve another.
 /// With only one, reads and settles would block each other.
-const OWN: u32 = 2;
+const WORK_PER_ROUTE: u32 = 2;
 
-/// All connections reserved for one route: [`OWN`] plus one for its lease.
-pub(crate) const PER_ROUTE: u32 = OWN + 1;
+/// All connections reserved for one route: [`WORK_PER_ROUTE`] plus one for its lease.
+pub(crate) const PER_ROUTE: u32 = WORK_PER_ROUTE + 1;
 
 /// The default number of connections that all routes share. They let a busy route poll retry state and write back
 /// failures while it reads and settles.
@@ -55,8 +55,8 @@ pub(crate) struct Pool {
 #[derive(Debug)]
 struct Idle {
     connection: PgConnection,
-    made: Instant,
-    since: Instant,
+    connected_at: Instant,
+    idle_since: Instant,
     plans: Option<i32>,
 }
 
@@ -74,18 +74,20 @@ impl Pool {
     /// Closes all idle connections gracefully.
     pub(crate) async fn close(&self) {
         let idle = std::mem::take(&mut *self.lock());
-        for rested in idle {
+        for entry in idle {
             // If the Terminate message is not delivered, the server still detects the closed socket.
-            if let Err(error) = rested.connection.close().await {
+            if let Err(error) = entry.connection.close().await {
                 tracing::debug!(%error, "a database connection did not close cleanly");
             }
         }
     }
 
     /// Takes the most recently used idle connection. Returns `None` if there is none or it fails its ping.
-    async fn rested(&self) -> Option<Idle> {
+    async fn take_idle(&self) -> Option<Idle> {
         let mut last = self.lock().pop()?;
-        if last.since.elapsed() < FRESH || matches!(timeout(PING_TIMEOUT, last.connection.ping()).await, Ok(Ok(()))) {
+        if last.idle_since.elapsed() < PING_AFTER_IDLE
+            || matches!(timeout(PING_TIMEOUT, last.connection.ping()).await, Ok(Ok(())))
+        {
             return Some(last);
         }
         // The other connections have been idle even longer, so they are probably closed too.
@@ -161,7 +163,7 @@ impl From<StoreError> for CallError {
 impl Sessions {
     /// Creates the quota of a route.
     pub(crate) fn of_route(pool: &Arc<Pool>) -> Arc<Self> {
-        Self::with(pool, OWN)
+        Self::with(pool, WORK_PER_ROUTE)
     }
 
     /// Creates the quota of the reader of unrouted events, which has one reserved connection.
@@ -174,18 +176,18 @@ impl Sessions {
         Arc::new(Self { pool: Arc::clone(pool), own, ownership: Semaphore::new(1) })
     }
 
-    /// Runs a call with a deadline and classifies its errors. `doing` names the call in error messages.
+    /// Runs a call with a deadline and classifies its errors. `operation` names the call in error messages.
     pub(crate) async fn within<T>(
         &self,
-        doing: &'static str,
+        operation: &'static str,
         deadline: Duration,
         call: impl Future<Output = Result<T, CallError>>,
     ) -> Result<T, StoreError> {
         let error = match timeout(deadline, call).await {
             Ok(Ok(value)) => return Ok(value),
-            Ok(Err(CallError::Sql(error))) => store_error(doing, error),
+            Ok(Err(CallError::Sql(error))) => store_error(operation, error),
             Ok(Err(CallError::Store(error))) => error,
-            Err(_) => unavailable(format!("{doing}: no response from the database within {deadline:?}")),
+            Err(_) => unavailable(format!("{operation}: no response from the database within {deadline:?}")),
         };
         if error.kind() == StoreErrorKind::Unavailable {
             // The idle connections lead to the same server, so they are probably broken too.
@@ -215,15 +217,15 @@ impl Sessions {
             },
         };
         let permit = permit.map_err(closed)?;
-        let (connection, made, plans) = match self.pool.rested().await {
-            Some(Idle { connection, made, plans, .. }) => (connection, made, plans),
+        let (connection, connected_at, plans) = match self.pool.take_idle().await {
+            Some(Idle { connection, connected_at, plans, .. }) => (connection, connected_at, plans),
             None => {
                 let connected = timeout(CONNECT_DEADLINE, self.connect()).await;
-                let late = |_| unavailable(format!("no connection to the database within {CONNECT_DEADLINE:?}"));
-                (connected.map_err(late)??, Instant::now(), None)
+                let timed_out = |_| unavailable(format!("no connection to the database within {CONNECT_DEADLINE:?}"));
+                (connected.map_err(timed_out)??, Instant::now(), None)
             }
         };
-        Ok(Session { connection, made, plans, sessions: self, _permit: permit })
+        Ok(Session { connection, connected_at, plans, sessions: self, _permit: permit })
     }
 
     /// Opens a connection and rejects it if the server is a replica.
@@ -231,9 +233,9 @@ impl Sessions {
     /// An address can briefly lead to a replica, where even reads are unsafe because its snapshot may lack committed
     /// events. One check per connection is enough, since a primary cannot become a replica without ending its sessions.
     async fn connect(&self) -> Result<PgConnection, CallError> {
-        let wrong = |error| store_error("connecting to the database", error);
+        let failed = |error| store_error("connecting to the database", error);
         let mut connection = self.pool.connector.connect().await?;
-        let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/is_replica.sql"))).await.map_err(wrong)?;
+        let row = connection.fetch_one(sqlx::raw_sql(include_str!("sql/is_replica.sql"))).await.map_err(failed)?;
         if row.try_get(0)? { Err(replica().into()) } else { Ok(connection) }
     }
 }
@@ -243,7 +245,7 @@ impl Sessions {
 pub(crate) struct Session<'a> {
     connection: PgConnection,
     /// When the connection was established. Never earlier than the actual time.
-    made: Instant,
+    connected_at: Instant,
     /// The process ID of the backend that holds this connection's prepared statements.
     plans: Option<i32>,
     sessions: &'a Sessions,
@@ -277,14 +279,14 @@ impl Session<'_> {
 
     /// Returns the connection to the pool. The caller must not leave a transaction open.
     pub(crate) fn keep(self) {
-        let Self { connection, made, plans, sessions, .. } = self;
-        sessions.pool.lock().push(Idle { connection, made, since: Instant::now(), plans });
+        let Self { connection, connected_at, plans, sessions, .. } = self;
+        sessions.pool.lock().push(Idle { connection, connected_at, idle_since: Instant::now(), plans });
     }
 
     /// Whether the connection was established by `moment`. If it still works, the server has not crashed since then,
     /// because a crash ends all sessions.
     pub(crate) fn is_older_than(&self, moment: Instant) -> bool {
-        self.made <= moment
+        self.connected_at <= moment
     }
 
     /// Returns the process ID of the backend that holds this connection's prepared statements, if any.
@@ -312,7 +314,11 @@ impl Session<'_> {
 /// Begins a transaction, or a savepoint inside an open one. The driver sends parse and bind separately; outside a
 /// transaction, a pooler could route them to different sessions.
 pub(crate) async fn looking(conn: &mut PgConnection) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
-    if conn.is_in_transaction() { conn.begin().await } else { conn.begin_with(include_str!("sql/look.sql")).await }
+    if conn.is_in_transaction() {
+        conn.begin().await
+    } else {
+        conn.begin_with(include_str!("sql/begin_query.sql")).await
+    }
 }
 
 /// Runs one query as an unnamed statement inside [`looking`], which makes it safe behind a pooler.

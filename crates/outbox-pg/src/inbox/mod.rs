@@ -41,13 +41,13 @@ pub const MIN_RETENTION: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The maximum rows that one statement of [`Inbox::purge`] deletes, which takes tens of milliseconds.
-const PURGED_AT_ONCE: u32 = 10_000;
+const PURGE_BATCH: u32 = 10_000;
 
 /// Retention is capped at 1,000 years, so that the cutoff stays within PostgreSQL's timestamp range.
 const MAX_RETENTION_MICROS: i64 = 1000 * 365 * 24 * 60 * 60 * 1_000_000;
 
 /// How long [`Inbox::create`] waits for concurrent calls.
-const WAIT_FOR_OTHERS: &str = "60s";
+const CREATE_LOCK_TIMEOUT: &str = "60s";
 
 /// Whether an event is a duplicate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -156,7 +156,7 @@ impl Inbox {
         // lock.
         let mut tx = conn.begin_with(include_str!("../migrate/sql/migrate_begin.sql")).await?;
         let settings = sqlx::query(include_str!("../migrate/sql/migrate_settings.sql")).persistent(false);
-        settings.bind(format!("{}, pg_temp", self.schema.quoted())).bind(WAIT_FOR_OTHERS).execute(&mut *tx).await?;
+        settings.bind(format!("{}, pg_temp", self.schema.quoted())).bind(CREATE_LOCK_TIMEOUT).execute(&mut *tx).await?;
         let lock = sqlx::query(include_str!("../migrate/sql/migrate_lock.sql")).persistent(false);
         lock.bind(self.schema.as_str()).execute(&mut *tx).await?;
         let found = sqlx::query_as(include_str!("sql/inbox_found.sql")).persistent(false).bind(self.schema.as_str());
@@ -234,12 +234,12 @@ impl Inbox {
         let mut purged = 0;
         loop {
             let query = sqlx::query(AssertSqlSafe(Arc::clone(&self.purge))).persistent(self.named);
-            let query = query.bind(micros).bind(i64::from(PURGED_AT_ONCE));
+            let query = query.bind(micros).bind(i64::from(PURGE_BATCH));
             let mut tx = conn.begin().await?;
             let done = query.execute(&mut *tx).await.map_err(|error| self.error(error))?.rows_affected();
             tx.commit().await?;
             purged += done;
-            if done < u64::from(PURGED_AT_ONCE) {
+            if done < u64::from(PURGE_BATCH) {
                 return Ok(purged);
             }
         }

@@ -53,7 +53,8 @@ pub enum Partition {
 
 /// Deletes expired history and dead letters. Several relays can run it; a lock serializes them.
 ///
-/// Enable history with [`PgStore::with_history`](crate::PgStore::with_history). Rows in the default partition expire too.
+/// Enable history with [`PgStore::with_history`](crate::PgStore::with_history). Rows in the default partition expire
+/// too.
 #[derive(Debug)]
 pub struct Retention {
     connector: Connector,
@@ -281,14 +282,14 @@ impl Retention {
     /// Begins a transaction and returns whether it got the maintenance lock.
     async fn try_lock(&self, conn: &mut PgConnection, limit: Duration) -> Result<bool, sqlx::Error> {
         conn.execute(sqlx::raw_sql(AssertSqlSafe(self.begin.sql(limit)))).await?;
-        let turn = sqlx::query_scalar(include_str!("sql/history_turn.sql")).persistent(false);
-        turn.bind(self.schema.as_str()).fetch_one(conn).await
+        let lock = sqlx::query_scalar(include_str!("sql/history_lock.sql")).persistent(false);
+        lock.bind(self.schema.as_str()).fetch_one(conn).await
     }
 }
 
 async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, Failure> {
     match timeout(limit + NETWORK_MARGIN, call).await {
-        Ok(Ok(answer)) => Ok(answer),
+        Ok(Ok(value)) => Ok(value),
         Ok(Err(sqlx::Error::Database(error))) => Err(Failure::Rejected(error.message().to_owned())),
         Ok(Err(error)) => Err(Failure::Unavailable(error.to_string())),
         Err(_) => Err(Failure::Unavailable(format!("no response within {limit:?}"))),
@@ -304,8 +305,8 @@ async fn remove(
     // PostgreSQL page numbers are 32-bit.
     let page = page.clamp(0, u32::MAX.into());
     let sql = schema.sql(include_str!("sql/history_purge.sql"));
-    let removing = sqlx::query_as(AssertSqlSafe(sql)).persistent(false).bind(micros(before)).bind(page);
-    let (partition, events, next): (Option<String>, i64, Option<i64>) = removing.fetch_one(conn).await?;
+    let query = sqlx::query_as(AssertSqlSafe(sql)).persistent(false).bind(micros(before)).bind(page);
+    let (partition, events, next): (Option<String>, i64, Option<i64>) = query.fetch_one(conn).await?;
     Ok(Purged { partition, events: events.unsigned_abs(), next })
 }
 
@@ -337,7 +338,7 @@ pub async fn purge(
 /// # Errors
 /// Returns the database error.
 pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemTime) -> Result<Count, sqlx::Error> {
-    let sql = schema.sql(include_str!("sql/history_old.sql"));
+    let sql = schema.sql(include_str!("sql/history_count_expired.sql"));
     let query = sqlx::query(AssertSqlSafe(sql)).bind(micros(before)).bind(COUNT_LIMIT.cast_signed() + 1);
     session::fetch_one(conn, query).await.map(|(rows,)| capped(rows))
 }

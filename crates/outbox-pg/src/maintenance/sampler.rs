@@ -26,7 +26,7 @@ const ROUND_DEADLINE: Duration = Duration::from_secs(12);
 
 /// Every fourth sample counts pending events from ID zero. The others start at the previous first pending ID, to skip
 /// dead rows that are not yet vacuumed. A late commit below that ID is therefore counted within a minute.
-const FROM_ZERO_EACH: u32 = 4;
+const FULL_COUNT_EVERY: u32 = 4;
 
 /// The maximum number of writing transactions that one sample inspects.
 const MAX_WRITERS: i64 = 1_000;
@@ -64,7 +64,7 @@ pub struct Sampler {
     /// All events that were pending in the previous sample have IDs above this one.
     above: i64,
     writers: Writers,
-    told: Option<String>,
+    logged_error: Option<String>,
 }
 
 /// A handle to the latest sample. Cheap to clone; never queries the database.
@@ -96,7 +96,7 @@ impl Sampler {
             rounds: 0,
             above: 0,
             writers: Writers::default(),
-            told: None,
+            logged_error: None,
         })
     }
 
@@ -137,11 +137,11 @@ impl Sampler {
     }
 
     /// Reuses the previous connection if it responds to a ping. The server or a pooler may have closed it while idle.
-    async fn connect(&self, rested: Option<PgConnection>) -> Result<PgConnection, String> {
-        if let Some(mut rested) = rested
-            && matches!(timeout(PING_TIMEOUT, rested.ping()).await, Ok(Ok(())))
+    async fn connect(&self, idle: Option<PgConnection>) -> Result<PgConnection, String> {
+        if let Some(mut idle) = idle
+            && matches!(timeout(PING_TIMEOUT, idle.ping()).await, Ok(Ok(())))
         {
-            return Ok(rested);
+            return Ok(idle);
         }
         self.connector.connect().await.map_err(|error| error.to_string())
     }
@@ -149,47 +149,47 @@ impl Sampler {
     /// Takes one sample in a single transaction. Each query has its own savepoint, so that a failed one does not abort
     /// the others.
     async fn round(&mut self, conn: &mut PgConnection, figures: &mut Figures) -> Result<(), sqlx::Error> {
-        let above = if self.rounds.is_multiple_of(FROM_ZERO_EACH) { 0 } else { self.above };
+        let above = if self.rounds.is_multiple_of(FULL_COUNT_EVERY) { 0 } else { self.above };
         self.rounds = self.rounds.wrapping_add(1);
-        let mut refused = None;
+        let mut first_error = None;
 
-        let mut asking = conn.begin_with(include_str!("sql/sample_begin.sql")).await?;
-        figures.pending = answer(status::pending(&mut asking, &self.schema, above).await, &mut refused)?;
+        let mut tx = conn.begin_with(include_str!("sql/sample_begin.sql")).await?;
+        figures.pending = tolerate(status::pending(&mut tx, &self.schema, above).await, &mut first_error)?;
         if let Some(Pending { first: Some(first), .. }) = figures.pending {
             self.above = first.saturating_sub(1);
         }
-        figures.retries = answer(status::retries(&mut asking, &self.schema).await, &mut refused)?;
-        figures.dead_letters = answer(status::dead_letters(&mut asking, &self.schema).await, &mut refused)?;
-        let writers = answer(writers(&mut asking, &self.schema).await, &mut refused)?;
+        figures.retries = tolerate(status::retries(&mut tx, &self.schema).await, &mut first_error)?;
+        figures.dead_letters = tolerate(status::dead_letters(&mut tx, &self.schema).await, &mut first_error)?;
+        let writers = tolerate(writers(&mut tx, &self.schema).await, &mut first_error)?;
         figures.oldest_writer_age = writers.map(|writers| self.writers.oldest(writers, Instant::now()));
-        let vacuum = answer(vacuum(&mut asking, &self.schema).await, &mut refused)?;
+        let vacuum = tolerate(vacuum(&mut tx, &self.schema).await, &mut first_error)?;
         (figures.oldest_xmin_age, figures.dead_rows) = vacuum.unzip();
         #[cfg(feature = "wal")]
-        if answer(may_read_capture(&mut asking, &self.schema).await, &mut refused)? == Some(true) {
-            match crate::wal::status(&mut asking, &self.schema).await {
+        if tolerate(may_read_capture(&mut tx, &self.schema).await, &mut first_error)? == Some(true) {
+            match crate::wal::status(&mut tx, &self.schema).await {
                 Ok(status) => figures.capture = Some(status),
-                Err(error) => refused = refused.or_else(|| Some(error.to_string())),
+                Err(error) => first_error = first_error.or_else(|| Some(error.to_string())),
             }
         }
-        asking.rollback().await?;
+        tx.rollback().await?;
 
-        if refused != self.told {
-            if let Some(error) = &refused {
+        if first_error != self.logged_error {
+            if let Some(error) = &first_error {
                 tracing::warn!(error, "metrics query failed; some gauges are omitted");
             }
-            self.told = refused;
+            self.logged_error = first_error;
         }
         Ok(())
     }
 }
 
 /// Turns a server error into a missing value and records the first such error. Any other error ends the sample.
-fn answer<T>(asked: Result<T, sqlx::Error>, refused: &mut Option<String>) -> Result<Option<T>, sqlx::Error> {
-    match asked {
-        Ok(answer) => Ok(Some(answer)),
+fn tolerate<T>(result: Result<T, sqlx::Error>, first_error: &mut Option<String>) -> Result<Option<T>, sqlx::Error> {
+    match result {
+        Ok(value) => Ok(Some(value)),
         // `RowNotFound` means that the table has no row in `pg_class`, so it does not exist.
         Err(error @ (sqlx::Error::Database(_) | sqlx::Error::RowNotFound)) => {
-            refused.get_or_insert_with(|| error.to_string());
+            first_error.get_or_insert_with(|| error.to_string());
             Ok(None)
         }
         Err(error) => Err(error),
@@ -234,8 +234,8 @@ impl Writers {
         let mut seen = HashMap::with_capacity(writers.len());
         for (transaction, micros) in writers {
             let since = self.seen.get(&transaction).copied().unwrap_or(now);
-            let told = Duration::from_micros(micros.and_then(|micros| u64::try_from(micros).ok()).unwrap_or(0));
-            oldest = oldest.max(told).max(now.saturating_duration_since(since));
+            let reported = Duration::from_micros(micros.and_then(|micros| u64::try_from(micros).ok()).unwrap_or(0));
+            oldest = oldest.max(reported).max(now.saturating_duration_since(since));
             seen.insert(transaction, since);
         }
         self.seen = seen;

@@ -22,15 +22,15 @@ use crate::db::session;
 use crate::db::sqlstate::LOCK_TIMEOUT;
 
 /// How long to wait for a concurrent migration run. Migrations take far less than this.
-const WAIT_FOR_RUNNERS: Duration = Duration::from_secs(60);
+const RUN_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The total time that a run may wait for table locks. It is short because producers queue behind a waiting lock
 /// request, but exceeds the default `deadlock_timeout` of 1 s, after which PostgreSQL cancels a blocking autovacuum.
-const WAIT_FOR_TABLES: Duration = Duration::from_secs(2);
+const TABLE_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The minimum `lock_timeout` of a migration, so that a briefly held lock does not fail a run that has used up
-/// [`WAIT_FOR_TABLES`].
-const WAIT_AT_LEAST: Duration = Duration::from_millis(100);
+/// [`TABLE_LOCK_TIMEOUT`].
+const MIN_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 const BEGIN: &str = include_str!("sql/migrate_begin.sql");
 const LOCK: &str = include_str!("sql/migrate_lock.sql");
@@ -41,7 +41,7 @@ const CREATE_SCHEMA: &str = include_str!("sql/migrate_schema.sql");
 const CREATE_TABLE: &str = include_str!("sql/migrate_table.sql");
 const APPLIED: &str = include_str!("sql/migrate_applied.sql");
 const RECORD: &str = include_str!("sql/migrate_record.sql");
-const FORGET: &str = include_str!("sql/migrate_forget.sql");
+const DELETE_RECORD: &str = include_str!("sql/migrate_delete_record.sql");
 const DOORBELL_READY: &str = include_str!("../doorbell/sql/doorbell_ready.sql");
 const DOORBELL_ON: &str = include_str!("sql/doorbell_on.sql");
 const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
@@ -178,10 +178,10 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
     let applied = applied(&mut tx, schema).await?;
     verify(&applied, schema)?;
     let existing = if has_schema && applied.is_empty() { restore::existing_steps(&mut tx, schema).await? } else { &[] };
-    let (mut done, begun) = (Vec::new(), Instant::now());
+    let (mut done, started) = (Vec::new(), Instant::now());
     for step in STEPS.iter().filter(|step| !applied.contains_key(&step.version)) {
         let version = step.version;
-        wait_at_most(&mut tx, schema, left(begun)).await?;
+        apply_settings(&mut tx, schema, remaining_wait(started)).await?;
         if existing.iter().all(|existing| existing.version != version) {
             let ran = sqlx::raw_sql(step.up).execute(&mut *tx).await;
             ran.map_err(|source| MigrateError::Step { version, source })?;
@@ -211,18 +211,18 @@ pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> 
 
 async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
     let mut tx = begin(conn, schema).await?;
-    let (mut done, begun) = (Vec::new(), Instant::now());
+    let (mut done, started) = (Vec::new(), Instant::now());
     if found(&mut tx, schema).await?.1 {
         let applied = applied(&mut tx, schema).await?;
         verify(&applied, schema)?;
         let above = |step: &&Step| step.version > target && applied.contains_key(&step.version);
         for step in STEPS.iter().rev().filter(above) {
             let version = step.version;
-            wait_at_most(&mut tx, schema, left(begun)).await?;
+            apply_settings(&mut tx, schema, remaining_wait(started)).await?;
             let ran = sqlx::raw_sql(step.down).execute(&mut *tx).await;
             ran.map_err(|source| MigrateError::Step { version, source })?;
-            let forget = sqlx::query(AssertSqlSafe(schema.sql(FORGET))).persistent(false);
-            forget.bind(version).execute(&mut *tx).await?;
+            let delete = sqlx::query(AssertSqlSafe(schema.sql(DELETE_RECORD))).persistent(false);
+            delete.bind(version).execute(&mut *tx).await?;
             done.push(version);
         }
     }
@@ -260,7 +260,7 @@ async fn set_doorbell(conn: &mut PgConnection, schema: &SchemaName, wanted: bool
     let mut tx = begin(conn, schema).await?;
     let ready = sqlx::query_as(DOORBELL_READY).persistent(false).bind(schema.as_str());
     let ready: Option<(i64, bool)> = ready.fetch_optional(&mut *tx).await?;
-    let change = ready.is_some_and(|(_, rings)| rings != wanted);
+    let change = ready.is_some_and(|(_, enabled)| enabled != wanted);
     if change {
         let sql = schema.sql(if wanted { DOORBELL_ON } else { DOORBELL_OFF });
         sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut *tx).await?;
@@ -280,10 +280,10 @@ pub fn no_doorbell_sql(schema: &SchemaName) -> String {
 /// # Errors
 /// Returns the database error, for example if the role cannot read `_sqlx_migrations`.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<MigrationStatus, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let (_, has_table) = found(&mut looking, schema).await?;
-    let rows = if has_table { applied(&mut looking, schema).await? } else { Applied::new() };
-    looking.commit().await?;
+    let mut tx = session::looking(conn).await?;
+    let (_, has_table) = found(&mut tx, schema).await?;
+    let rows = if has_table { applied(&mut tx, schema).await? } else { Applied::new() };
+    tx.commit().await?;
     let finished: Vec<i64> = rows.iter().filter(|(_, row)| row.success).map(|(version, _)| *version).collect();
     let known = |version: &i64| STEPS.iter().any(|step| step.version == *version);
     Ok(MigrationStatus {
@@ -312,21 +312,21 @@ async fn begin<'c>(conn: &'c mut PgConnection, schema: &SchemaName) -> Result<Tr
         sqlx::Error::InvalidSavePointStatement => MigrateError::InTransaction,
         other => MigrateError::Database(other),
     })?;
-    wait_at_most(&mut tx, schema, WAIT_FOR_RUNNERS).await?;
+    apply_settings(&mut tx, schema, RUN_LOCK_TIMEOUT).await?;
     sqlx::query(LOCK).persistent(false).bind(schema.as_str()).execute(&mut *tx).await?;
-    wait_at_most(&mut tx, schema, WAIT_FOR_TABLES).await?;
+    apply_settings(&mut tx, schema, TABLE_LOCK_TIMEOUT).await?;
     Ok(tx)
 }
 
 /// Applies the migration settings for the rest of the transaction, with `wait` as the `lock_timeout`.
-async fn wait_at_most(conn: &mut PgConnection, schema: &SchemaName, wait: Duration) -> Result<(), sqlx::Error> {
+async fn apply_settings(conn: &mut PgConnection, schema: &SchemaName, wait: Duration) -> Result<(), sqlx::Error> {
     let settings = sqlx::query(SETTINGS).persistent(false).bind(search_path(schema));
     settings.bind(format!("{}ms", wait.as_millis())).execute(conn).await.map(drop)
 }
 
-/// Returns the remaining lock wait budget of a run whose migrations started at `begun`.
-fn left(begun: Instant) -> Duration {
-    WAIT_FOR_TABLES.saturating_sub(begun.elapsed()).max(WAIT_AT_LEAST)
+/// Returns how much of the lock wait budget is left for a run that began migrating at `started`.
+fn remaining_wait(started: Instant) -> Duration {
+    TABLE_LOCK_TIMEOUT.saturating_sub(started.elapsed()).max(MIN_LOCK_TIMEOUT)
 }
 
 /// Ends the transaction of a failed run, and adds the blocking transactions to a lock timeout error.
@@ -336,8 +336,8 @@ async fn finish<T>(
     done: Result<T, MigrateError>,
 ) -> Result<T, MigrateError> {
     if done.is_err() {
-        // Dropping a transaction only queues its ROLLBACK. Send it now, or an idle caller keeps the migration lock until
-        // the server ends the session. If this fails too, the original error is the one to report.
+        // Dropping a transaction only queues its ROLLBACK. Send it now, or an idle caller keeps the migration lock
+        // until the server ends the session. If this fails too, the original error is the one to report.
         let _ = conn.ping().await;
     }
     let source = match done {

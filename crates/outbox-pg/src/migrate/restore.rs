@@ -4,14 +4,15 @@ use std::collections::BTreeSet;
 
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 
-use super::{CREATE_SCHEMA, MigrateError, WAIT_FOR_TABLES, wait_at_most};
+use super::{CREATE_SCHEMA, MigrateError, TABLE_LOCK_TIMEOUT, apply_settings};
 use crate::SchemaName;
 use crate::db::sqlstate;
 use crate::migrate::steps::{STEPS, Step};
 
 /// Returns the migrations whose objects the schema already has.
 ///
-/// The reference is built by running the migrations in a scratch schema that is rolled back, so it cannot go out of date.
+/// The reference is built by running the migrations in a scratch schema that is rolled back, so it cannot go out of
+/// date.
 /// Additional objects in the schema are allowed.
 pub(super) async fn existing_steps(
     conn: &mut PgConnection,
@@ -28,7 +29,7 @@ pub(super) async fn existing_steps(
     let created = sqlx::raw_sql(AssertSqlSafe(scratch.sql(CREATE_SCHEMA))).execute(&mut *savepoint).await;
     created
         .map_err(|error| unverified(format!("verification needs the CREATE privilege on the database ({error})")))?;
-    wait_at_most(&mut savepoint, &scratch, WAIT_FOR_TABLES).await?;
+    apply_settings(&mut savepoint, &scratch, TABLE_LOCK_TIMEOUT).await?;
     let mut versions = Vec::new();
     for step in STEPS {
         sqlx::raw_sql(step.up).execute(&mut *savepoint).await?;

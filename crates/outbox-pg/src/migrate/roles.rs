@@ -31,13 +31,13 @@ impl Role {
     /// A schema name longer than 54 bytes is shortened to 37 bytes plus a hash.
     #[must_use]
     pub fn of(self, schema: &SchemaName) -> String {
-        let name = format!("{}_{}", stem(schema.as_str()), self.duty());
+        let name = format!("{}_{}", prefix(schema.as_str()), self.suffix());
         let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase())
             && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
         if is_plain { name } else { quoted(&name) }
     }
 
-    const fn duty(self) -> &'static str {
+    const fn suffix(self) -> &'static str {
         match self {
             Self::Producer => "producer",
             Self::Relay => "relay",
@@ -50,15 +50,16 @@ impl Role {
 
 /// Renders the script that creates the roles and grants their privileges.
 pub(crate) fn sql(schema: &SchemaName) -> String {
-    let mut places = vec![("{roles}".to_owned(), quoted(&stem(schema.as_str())))];
-    places.extend(Role::ALL.map(|role| (format!("{{{}}}", role.duty()), role.of(schema))));
-    let places: Vec<(&str, &str)> = places.iter().map(|(place, value)| (&**place, &**value)).collect();
-    filled(&schema.sql(include_str!("sql/roles.sql")), &places).trim_start().to_owned()
+    let mut replacements = vec![("{roles}".to_owned(), quoted(&prefix(schema.as_str())))];
+    replacements.extend(Role::ALL.map(|role| (format!("{{{}}}", role.suffix()), role.of(schema))));
+    let replacements: Vec<(&str, &str)> =
+        replacements.iter().map(|(placeholder, value)| (&**placeholder, &**value)).collect();
+    filled(&schema.sql(include_str!("sql/roles.sql")), &replacements).trim_start().to_owned()
 }
 
 /// Returns the prefix of a schema's role names. A long schema name is shortened with a hash, because PostgreSQL's
 /// silent truncation would give the same roles to schemas with a common prefix.
-fn stem(schema: &str) -> Cow<'_, str> {
+fn prefix(schema: &str) -> Cow<'_, str> {
     if schema == "pg" {
         // PostgreSQL reserves role names that start with `pg_`.
         return Cow::Borrowed("outbox_pg");

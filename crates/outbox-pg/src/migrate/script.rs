@@ -2,7 +2,7 @@
 
 use std::fmt::Write as _;
 
-use super::{CREATE_TABLE, WAIT_FOR_TABLES, search_path};
+use super::{CREATE_TABLE, TABLE_LOCK_TIMEOUT, search_path};
 use crate::SchemaName;
 use crate::migrate::steps::{STEPS, Step};
 
@@ -68,7 +68,7 @@ fn install(schema: &SchemaName, transaction: Transaction) -> String {
 
 fn upgrade(schema: &SchemaName, version: i64, transaction: Transaction) -> Option<String> {
     let applied = STEPS.iter().position(|step| step.version == version)?;
-    let (set, path, wait) = (transaction.set(), search_path(schema), WAIT_FOR_TABLES.as_millis());
+    let (set, path, wait) = (transaction.set(), search_path(schema), TABLE_LOCK_TIMEOUT.as_millis());
     let preamble = format!("{set} search_path TO {path};\n{set} lock_timeout TO '{wait}ms';\n");
     Some(transaction.enclose(schema, &(preamble + &migrations(&STEPS[applied + 1..]))))
 }

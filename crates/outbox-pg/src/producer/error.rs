@@ -9,8 +9,8 @@ use crate::{Role, SchemaName};
 
 /// An error from writing or cancelling an event.
 ///
-/// Neither `Debug` nor `Display` shows the event. The [`source`](std::error::Error::source) is the driver's error, whose
-/// own `Debug` can include the payload.
+/// Neither `Debug` nor `Display` shows the event. The [`source`](std::error::Error::source) is the driver's error,
+/// whose own `Debug` can include the payload.
 #[derive(Error)]
 #[non_exhaustive]
 pub enum EnqueueError {

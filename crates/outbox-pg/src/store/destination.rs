@@ -23,7 +23,7 @@ impl Destination {
     }
 
     /// Logs a warning when another live relay starts to report a different destination.
-    pub(crate) fn compared(&self, route: &str, differs: bool) {
+    pub(crate) fn report_mismatch(&self, route: &str, differs: bool) {
         if !self.differs.swap(differs, Ordering::Relaxed) && differs {
             tracing::warn!(
                 route,

@@ -11,7 +11,7 @@ pub(crate) const SET_LOCK_TIMEOUT: &str = include_str!("sql/lock_timeout.sql");
 
 /// Locks the given rows of `retries` and `events` without waiting. Returns the IDs of the rows that other sessions have
 /// locked. `sql` is `locked.sql`.
-pub(crate) async fn lock_others(
+pub(crate) async fn lock_available(
     connection: &mut PgConnection,
     sql: &str,
     (retried, retried_event_ids): (Vec<i64>, Vec<Uuid>),

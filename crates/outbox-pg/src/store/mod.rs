@@ -34,12 +34,12 @@ use uuid::Uuid;
 
 use self::destination::Destination;
 use self::liveness::CrashDetector;
-use self::ownership::{Newcomer, OwnershipSql};
+use self::ownership::{JoiningRelay, OwnershipSql};
 use self::pauses::Pauses;
 use self::promote::PromoteSql;
 use self::settle::{History, SettleSql};
 use self::write_back::WriteBackSql;
-use crate::db::config::{PgConfig, default_connections, least_connections};
+use crate::db::config::{PgConfig, default_connections, min_connections};
 use crate::db::session::{Begin, Pool, Sessions};
 use crate::reader::lane::PgLane;
 use crate::reader::matching::Matching;
@@ -65,7 +65,7 @@ pub struct PgStore {
     routes: Mutex<HashMap<String, (Arc<Sessions>, Uuid)>>,
     /// The connection quota of the reader of unrouted events.
     unrouted: Arc<Sessions>,
-    is_shared_out: AtomicBool,
+    connections_allocated: AtomicBool,
     relay_name: String,
     destinations: HashMap<String, Destination>,
     pauses: Pauses,
@@ -92,7 +92,7 @@ impl PgStore {
             pool,
             config: config.clone(),
             routes: Mutex::default(),
-            is_shared_out: AtomicBool::new(false),
+            connections_allocated: AtomicBool::new(false),
             relay_name: relay_name.into(),
             destinations: HashMap::new(),
             pauses: Pauses::default(),
@@ -159,12 +159,12 @@ impl PgStore {
 
     /// Checks that `max_connections` is enough for these routes. The first successful call also makes the unreserved
     /// connections available to all routes.
-    fn share_out(&self, routes: &Routes) -> Result<(), StoreError> {
-        let wrong = |error: ConfigError| StoreError::new(StoreErrorKind::Unprepared, error.to_string());
-        self.config.check_routes(routes).map_err(wrong)?;
-        if !self.is_shared_out.swap(true, Ordering::Relaxed) {
-            let most = self.config.max_connections.unwrap_or_else(|| default_connections(routes));
-            self.pool.share(most.saturating_sub(least_connections(routes)));
+    fn allocate_connections(&self, routes: &Routes) -> Result<(), StoreError> {
+        let invalid = |error: ConfigError| StoreError::new(StoreErrorKind::Unprepared, error.to_string());
+        self.config.check_routes(routes).map_err(invalid)?;
+        if !self.connections_allocated.swap(true, Ordering::Relaxed) {
+            let maximum = self.config.max_connections.unwrap_or_else(|| default_connections(routes));
+            self.pool.share(maximum.saturating_sub(min_connections(routes)));
         }
         Ok(())
     }
@@ -199,11 +199,11 @@ impl PgStore {
 #[async_trait]
 impl Store for PgStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
-        self.share_out(route.routes())?;
+        self.allocate_connections(route.routes())?;
         let (sessions, standby) = self.route(route.name());
-        let newcomer =
-            Newcomer { name: &self.relay_name, standby, pauses: &self.pauses, detector: self.detector.as_ref() };
-        ownership::acquire(&sessions, &self.ownership, newcomer, route, lease).await
+        let relay =
+            JoiningRelay { name: &self.relay_name, standby, pauses: &self.pauses, detector: self.detector.as_ref() };
+        ownership::acquire(&sessions, &self.ownership, relay, route, lease).await
     }
 
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {

@@ -41,22 +41,22 @@ const DEADLINE: Duration = Duration::from_secs(5);
 
 /// Acquisitions serialize on this row. Without it, relays with different routes could claim the same events.
 // tidy: this text is a fix shown to the operator, not an executed statement
-const NO_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be decided; give it \
-                      back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
+const MISSING_CONFIG_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be \
+    decided; give it back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
 
 #[derive(Debug)]
 pub(crate) struct OwnershipSql {
     begin: Begin,
     expire: Arc<str>,
-    make: Arc<str>,
-    in_force: Arc<str>,
-    others_at_work: Arc<str>,
-    put_in_force: Arc<str>,
+    create_buckets: Arc<str>,
+    lock_config: Arc<str>,
+    other_config_active: Arc<str>,
+    activate_config: Arc<str>,
     has_buckets: Arc<str>,
     stand_by: Arc<str>,
     register: Arc<str>,
     lock_relay: Arc<str>,
-    standing: Arc<str>,
+    count_members: Arc<str>,
     take: Arc<str>,
     renew: Arc<str>,
     give_back: Arc<str>,
@@ -69,15 +69,15 @@ impl OwnershipSql {
         Self {
             begin: Begin::new(schema),
             expire: schema.sql(include_str!("sql/expire_relays.sql")),
-            make: schema.sql(include_str!("sql/make_buckets.sql")),
-            in_force: schema.sql(include_str!("sql/lock_ownership.sql")),
-            others_at_work: schema.sql(include_str!("sql/others_at_work.sql")),
-            put_in_force: schema.sql(include_str!("sql/put_in_force.sql")),
+            create_buckets: schema.sql(include_str!("sql/create_buckets.sql")),
+            lock_config: schema.sql(include_str!("sql/lock_config.sql")),
+            other_config_active: schema.sql(include_str!("sql/other_config_active.sql")),
+            activate_config: schema.sql(include_str!("sql/activate_config.sql")),
             has_buckets: schema.sql(include_str!("sql/has_buckets.sql")),
             stand_by: schema.sql(include_str!("sql/stand_by.sql")),
             register: schema.sql(include_str!("sql/register_relay.sql")),
             lock_relay: schema.sql(include_str!("sql/lock_relay.sql")),
-            standing: schema.sql(include_str!("sql/standing.sql")),
+            count_members: schema.sql(include_str!("sql/count_members.sql")),
             take: schema.sql(include_str!("sql/take_buckets.sql")),
             renew: schema.sql(include_str!("sql/renew.sql")),
             give_back: schema.sql(include_str!("sql/give_back.sql")),
@@ -89,7 +89,7 @@ impl OwnershipSql {
 
 /// A relay that wants to join a route.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Newcomer<'a> {
+pub(crate) struct JoiningRelay<'a> {
     /// The relay's name, for display only.
     pub(crate) name: &'a str,
     /// The ID of the relay's row while it is on standby. It gets a new ID when it becomes a member.
@@ -101,17 +101,23 @@ pub(crate) struct Newcomer<'a> {
     pub(super) detector: Option<&'a CrashDetector>,
 }
 
-impl Newcomer<'_> {
+impl JoiningRelay<'_> {
     /// Binds $1 to $6, which `register_relay.sql` and `stand_by.sql` have in common.
-    fn row(self, sql: &str, id: Uuid, joining: &Ownership, fingerprint: &str) -> Query<'static, Postgres, PgArguments> {
+    fn row(
+        self,
+        sql: &str,
+        id: Uuid,
+        ownership: &Ownership,
+        fingerprint: &str,
+    ) -> Query<'static, Postgres, PgArguments> {
         sqlx::query(AssertSqlSafe(sql))
             .persistent(false)
             .bind(id)
             .bind(self.name)
-            .bind(joining.lease.as_secs_f64())
+            .bind(ownership.lease.as_secs_f64())
             .bind(env!("CARGO_PKG_VERSION"))
             .bind(fingerprint)
-            .bind(joining.route())
+            .bind(ownership.route())
     }
 }
 
@@ -119,11 +125,11 @@ impl Newcomer<'_> {
 pub(crate) async fn acquire(
     sessions: &Sessions,
     sql: &OwnershipSql,
-    newcomer: Newcomer<'_>,
+    relay: JoiningRelay<'_>,
     selection: &Selection,
     lease: Duration,
 ) -> Result<Acquisition, StoreError> {
-    let joining = Ownership {
+    let ownership = Ownership {
         selection: selection.clone(),
         owner: Uuid::new_v4(),
         lease,
@@ -133,7 +139,7 @@ pub(crate) async fn acquire(
     // Connecting has a separate deadline, so that a slow step such as a DNS timeout does not count against the call. No
     // lease can expire yet.
     let opened = sessions.within("joining the route", OPEN_DEADLINE, sessions.open_for(Purpose::Ownership)).await?;
-    sessions.within("joining the route", DEADLINE, take(opened, sql, joining, Some(newcomer))).await
+    sessions.within("joining the route", DEADLINE, take(opened, sql, ownership, Some(relay))).await
 }
 
 /// Acquires free buckets until an existing member has its share.
@@ -151,40 +157,40 @@ pub(crate) async fn take_more(
 }
 
 /// Deletes expired leases in one transaction, then acquires free buckets in a second one under the `config_in_force`
-/// lock. `joins` is set if the relay is not a member yet.
+/// lock. `joining` is set if the relay is not a member yet.
 async fn take(
     mut session: Session<'_>,
     sql: &OwnershipSql,
     mut ownership: Ownership,
-    joins: Option<Newcomer<'_>>,
+    joining: Option<JoiningRelay<'_>>,
 ) -> Result<Acquisition, CallError> {
     let (route, owner) = (ownership.route().to_owned(), ownership.owner);
     session.begin(&sql.begin, DEADLINE).await?;
-    if let Some(detector) = joins.and_then(|newcomer| newcomer.detector) {
+    if let Some(detector) = joining.and_then(|relay| relay.detector) {
         detector.check(&mut session, &sql.begin, DEADLINE).await?;
     }
     session.connection().execute(sqlx::query(AssertSqlSafe(&*sql.expire)).persistent(false)).await?;
     session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
     session.begin(&sql.begin, DEADLINE).await?;
     let connection = session.connection();
-    let fingerprint = match put_in_force(connection, sql, ownership.selection.routes()).await? {
-        InForce::Ours(fingerprint) => fingerprint,
-        InForce::Others { in_force, ours } => {
-            if let Some(newcomer) = joins {
+    let fingerprint = match activate_config(connection, sql, ownership.selection.routes()).await? {
+        ActiveConfig::Ours(fingerprint) => fingerprint,
+        ActiveConfig::Others { in_force, ours } => {
+            if let Some(relay) = joining {
                 let routes = ownership.selection.routes();
                 let difference = in_force.as_ref().map(|in_force| routes.difference(in_force));
                 let condition = Condition { difference, ..Condition::default() };
-                let stand_by = newcomer.row(&sql.stand_by, newcomer.standby, &ownership, &ours);
+                let stand_by = relay.row(&sql.stand_by, relay.standby, &ownership, &ours);
                 connection.execute(stand_by.bind(condition.to_json())).await?;
             }
             session.commit().await?;
             return Ok(Acquisition::OtherRoutes { in_force });
         }
     };
-    if let Some(newcomer) = joins {
-        make_buckets(connection, sql, &route).await?;
-        let register = newcomer.row(&sql.register, owner, &ownership, &fingerprint);
-        newcomer.pauses.set(&route, connection.fetch_one(register.bind(newcomer.standby)).await?.try_get(0)?);
+    if let Some(relay) = joining {
+        ensure_buckets(connection, sql, &route).await?;
+        let register = relay.row(&sql.register, owner, &ownership, &fingerprint);
+        relay.pauses.set(&route, connection.fetch_one(register.bind(relay.standby)).await?.try_get(0)?);
     } else {
         let lock = sqlx::query_scalar(AssertSqlSafe(&*sql.lock_relay)).persistent(false).bind(owner);
         let is_member: Option<bool> = lock.fetch_optional(&mut *connection).await?;
@@ -193,15 +199,18 @@ async fn take(
             return Ok(Acquisition::Lost);
         }
     }
-    let (sharing, before): (i64, Option<i64>) =
-        sqlx::query_as(AssertSqlSafe(&*sql.standing)).persistent(false).bind(owner).fetch_one(&mut *connection).await?;
+    let (sharing, before): (i64, Option<i64>) = sqlx::query_as(AssertSqlSafe(&*sql.count_members))
+        .persistent(false)
+        .bind(owner)
+        .fetch_one(&mut *connection)
+        .await?;
     let owned = ownership.tokens.len();
     let missing = fair_share(count(sharing), before.map(count), owned).saturating_sub(owned);
     let taken: Vec<(i16, i64, i32)> = sqlx::query_as(AssertSqlSafe(&*sql.take))
         .persistent(false)
         .bind(&route)
         .bind(owner)
-        .bind(numbers(&ownership))
+        .bind(bucket_numbers(&ownership))
         .bind(i64::try_from(missing).unwrap_or(0))
         .fetch_all(&mut *connection)
         .await?;
@@ -219,11 +228,11 @@ async fn take(
 
 /// Creates the route's 64 bucket rows if they are missing. The caller holds the `config_in_force` lock, so no other
 /// relay creates them concurrently.
-async fn make_buckets(connection: &mut PgConnection, sql: &OwnershipSql, route: &str) -> Result<(), CallError> {
-    let made = sqlx::query_scalar(AssertSqlSafe(&*sql.has_buckets)).persistent(false).bind(route);
-    let made: bool = made.fetch_one(&mut *connection).await?;
-    if !made {
-        connection.execute(sqlx::query(AssertSqlSafe(&*sql.make)).persistent(false).bind(route)).await?;
+async fn ensure_buckets(connection: &mut PgConnection, sql: &OwnershipSql, route: &str) -> Result<(), CallError> {
+    let exist = sqlx::query_scalar(AssertSqlSafe(&*sql.has_buckets)).persistent(false).bind(route);
+    let exist: bool = exist.fetch_one(&mut *connection).await?;
+    if !exist {
+        connection.execute(sqlx::query(AssertSqlSafe(&*sql.create_buckets)).persistent(false).bind(route)).await?;
     }
     Ok(())
 }
@@ -233,12 +242,12 @@ fn count(rows: i64) -> usize {
 }
 
 /// Returns the owned bucket numbers for binding as `smallint[]`.
-fn numbers(ownership: &Ownership) -> Vec<i16> {
+fn bucket_numbers(ownership: &Ownership) -> Vec<i16> {
     ownership.tokens.keys().filter_map(|bucket| i16::try_from(*bucket).ok()).collect()
 }
 
 /// The result of trying to activate this relay's route configuration.
-enum InForce {
+enum ActiveConfig {
     /// This relay's routes are active, with this fingerprint. They stay active until the transaction ends, and
     /// afterwards as long as a relay with these routes owns a bucket.
     Ours(String),
@@ -252,35 +261,38 @@ enum InForce {
 }
 
 /// Locks `config_in_force` and activates `routes`, unless a relay with different routes owns a bucket.
-async fn put_in_force(
+async fn activate_config(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
     routes: &Routes,
-) -> Result<InForce, CallError> {
-    let unwritable = |error: serde_json::Error| StoreError::new(StoreErrorKind::Failed, error.to_string());
-    let text = serde_json::to_string(routes).map_err(unwritable)?;
-    let in_force: Option<(Option<String>, Option<String>, String)> = sqlx::query_as(AssertSqlSafe(&*sql.in_force))
+) -> Result<ActiveConfig, CallError> {
+    let serialization_failed = |error: serde_json::Error| StoreError::new(StoreErrorKind::Failed, error.to_string());
+    let text = serde_json::to_string(routes).map_err(serialization_failed)?;
+    let in_force: Option<(Option<String>, Option<String>, String)> = sqlx::query_as(AssertSqlSafe(&*sql.lock_config))
         .persistent(false)
         .bind(&text)
         .fetch_optional(&mut *connection)
         .await?;
-    let Some((in_force, their_text, ours)) = in_force else {
-        return Err(StoreError::new(StoreErrorKind::Unprepared, NO_ROW).into());
+    let Some((in_force, active_json, ours)) = in_force else {
+        return Err(StoreError::new(StoreErrorKind::Unprepared, MISSING_CONFIG_ROW).into());
     };
     // Check even if the fingerprints already match: the row may have been changed while other relays still own buckets.
-    let others: bool = sqlx::query_scalar(AssertSqlSafe(&*sql.others_at_work))
+    let others: bool = sqlx::query_scalar(AssertSqlSafe(&*sql.other_config_active))
         .persistent(false)
         .bind(&ours)
         .fetch_one(&mut *connection)
         .await?;
     if others {
-        return Ok(InForce::Others { in_force: their_text.and_then(|text| serde_json::from_str(&text).ok()), ours });
+        return Ok(ActiveConfig::Others {
+            in_force: active_json.and_then(|text| serde_json::from_str(&text).ok()),
+            ours,
+        });
     }
     if in_force.as_deref() != Some(&ours) {
-        let put = sqlx::query(AssertSqlSafe(&*sql.put_in_force)).persistent(false).bind(&ours).bind(&text);
+        let put = sqlx::query(AssertSqlSafe(&*sql.activate_config)).persistent(false).bind(&ours).bind(&text);
         connection.execute(put).await?;
     }
-    Ok(InForce::Ours(ours))
+    Ok(ActiveConfig::Ours(ours))
 }
 
 pub(super) async fn renew(
@@ -314,7 +326,7 @@ pub(super) async fn renew(
             .persistent(false)
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
-            .bind(numbers(ownership))
+            .bind(bucket_numbers(ownership))
             .bind(condition)
             .bind(destination.map(|destination| &destination.digest))
             .fetch_optional(session.connection())
@@ -323,7 +335,7 @@ pub(super) async fn renew(
         let standing = standing.map(|(relays, sharing, before, free, differs, paused)| {
             pauses.set(ownership.route(), paused);
             if let Some(destination) = destination {
-                destination.compared(ownership.route(), differs);
+                destination.report_mismatch(ownership.route(), differs);
             }
             let share = fair_share(count(sharing), before.map(count), ownership.tokens.len());
             Standing { relays: count(relays), share, free: count(free) }
@@ -350,7 +362,7 @@ pub(crate) async fn give_back(
             .persistent(false)
             .bind(part.route())
             .bind(part.owner)
-            .bind(numbers(&part))
+            .bind(bucket_numbers(&part))
             .bind(part.tokens.values().copied().collect::<Vec<i64>>());
         session.connection().execute(give_back).await?;
         session.commit().await
@@ -376,7 +388,7 @@ pub(crate) async fn forget_deaths(
     ownership: &Ownership,
     buckets: Buckets,
 ) -> Result<(), StoreError> {
-    let outlived = ownership.only(buckets);
+    let survived = ownership.only(buckets);
     let forget = async {
         let mut session = sessions.open_for(Purpose::Work).await?;
         session.begin(&sql.begin, DEADLINE).await?;
@@ -384,7 +396,7 @@ pub(crate) async fn forget_deaths(
             .persistent(false)
             .bind(ownership.route())
             .bind(ownership.owner)
-            .bind(numbers(&outlived));
+            .bind(bucket_numbers(&survived));
         session.connection().execute(forget).await?;
         session.commit().await
     };

@@ -15,7 +15,7 @@ use crate::db::error::server_error;
 use crate::db::schema::{SchemaName, array_literal, filled};
 use crate::db::session::{Begin, Sessions};
 use crate::db::sqlstate;
-use crate::store::locked::{SET_LOCK_TIMEOUT, lock_others};
+use crate::store::locked::{SET_LOCK_TIMEOUT, lock_available};
 
 /// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
@@ -33,7 +33,7 @@ pub(crate) struct SettleSql {
     begin: Begin,
     /// Whether the previous settle failed, possibly by waiting for a lock on `history`. The next one then locks the
     /// event rows first and copies with a short `lock_timeout`, so that such a lock is attributed to `history`.
-    in_doubt: AtomicBool,
+    last_failed: AtomicBool,
     settle: Arc<str>,
     settle_range: Arc<str>,
     settle_retried: Arc<str>,
@@ -47,7 +47,7 @@ impl SettleSql {
         Self {
             deadline: DEADLINE,
             begin: Begin::new(schema),
-            in_doubt: AtomicBool::new(false),
+            last_failed: AtomicBool::new(false),
             settle: schema.sql(include_str!("sql/settle.sql")),
             settle_range: schema.sql(include_str!("sql/settle_range.sql")),
             settle_retried: schema.sql(include_str!("sql/settle_retried.sql")),
@@ -62,20 +62,23 @@ impl SettleSql {
         let (retried_ids, retried_event_ids) = retried(confirmed);
         let kept = history == History::Kept;
         if retried_ids.is_empty()
-            && let Some((lowest, highest)) = close_together(confirmed)
+            && let Some((lowest, highest)) = dense_range(confirmed)
         {
             let statement = if kept { &self.settle_history_range } else { &self.settle_range };
-            return with_values(statement, &[places(confirmed, lowest), lowest.to_string(), highest.to_string()]);
+            return inline_parameters(
+                statement,
+                &[event_id_slots(confirmed, lowest), lowest.to_string(), highest.to_string()],
+            );
         }
         let (ids, event_ids) = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
         let mut values = vec![array_literal(&ids), array_literal(&event_ids)];
         let statement = match (kept, retried_ids.is_empty()) {
             (true, _) => &self.settle_history,
             (false, false) => &self.settle_retried,
-            (false, true) => return with_values(&self.settle, &values),
+            (false, true) => return inline_parameters(&self.settle, &values),
         };
         values.extend([array_literal(&retried_ids), array_literal(&retried_event_ids)]);
-        with_values(statement, &values)
+        inline_parameters(statement, &values)
     }
 }
 
@@ -89,18 +92,18 @@ pub(crate) async fn settle(
     if confirmed.is_empty() {
         return Ok(Vec::new());
     }
-    let copies_in_doubt = history == History::Kept && sql.in_doubt.load(Ordering::Relaxed);
+    let history_suspect = history == History::Kept && sql.last_failed.load(Ordering::Relaxed);
     // Do not wait again for a row that the previous call found locked.
-    let waits = !copies_in_doubt && !confirmed.iter().any(|event| event.locked);
-    let (begun, mut copying) = (Instant::now(), history == History::Kept);
+    let waits = !history_suspect && !confirmed.iter().any(|event| event.locked);
+    let (started, mut copying) = (Instant::now(), history == History::Kept);
     let work = async {
         let mut session = sessions.open().await?;
-        let mut undo = "";
+        let mut rollback = "";
         if waits {
             let (begin, delete) = (sql.begin.sql(sql.deadline), sql.delete(confirmed, history));
             let message = format!("{begin};\n{SET_LOCK_TIMEOUT};\n{delete};\nCOMMIT");
             match session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await {
-                Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => undo = "ROLLBACK;\n",
+                Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => rollback = "ROLLBACK;\n",
                 done => {
                     done?;
                     session.keep();
@@ -111,21 +114,21 @@ pub(crate) async fn settle(
         // This attempt has no `lock_timeout`, so it waits for a table-level lock. Such a lock blocks all events and
         // must not be attributed to individual ones.
         copying = false;
-        let begin = format!("{undo}{}", sql.begin.sql(sql.deadline.saturating_sub(begun.elapsed())));
+        let begin = format!("{rollback}{}", sql.begin.sql(sql.deadline.saturating_sub(started.elapsed())));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
         let events = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
-        let locked = lock_others(session.connection(), &sql.locked, retried(confirmed), events).await?;
+        let locked = lock_available(session.connection(), &sql.locked, retried(confirmed), events).await?;
         copying = history == History::Kept;
         let free: Vec<Confirmed> = confirmed.iter().filter(|event| !locked.contains(&event.id)).copied().collect();
-        let lock_timeout = if copies_in_doubt { SET_LOCK_TIMEOUT } else { "" };
+        let lock_timeout = if history_suspect { SET_LOCK_TIMEOUT } else { "" };
         let message = format!("{lock_timeout};\n{};\nCOMMIT", sql.delete(&free, history));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await?;
         session.keep();
         Ok(locked.into_iter().collect())
     };
     let settled = sessions.within("settling confirmed events", sql.deadline, work).await;
-    sql.in_doubt.store(settled.is_err(), Ordering::Relaxed);
-    settled.map_err(|error| if copying { of_history(error) } else { error })
+    sql.last_failed.store(settled.is_err(), Ordering::Relaxed);
+    settled.map_err(|error| if copying { history_error(error) } else { error })
 }
 
 /// Returns the row IDs and event IDs of the events that may have a row in `retries`.
@@ -135,13 +138,14 @@ fn retried(confirmed: &[Confirmed]) -> (Vec<i64>, Vec<Uuid>) {
 
 /// Inlines the parameters, so that the statement can be sent in one message with its BEGIN and COMMIT. Use this only
 /// for row IDs and event IDs; other values must be bound.
-fn with_values(statement: &str, values: &[String]) -> String {
-    let places: Vec<_> = values.iter().zip(1..).map(|(value, number)| (format!("${number}"), value.as_str())).collect();
-    filled(statement, &places)
+fn inline_parameters(statement: &str, values: &[String]) -> String {
+    let parameters: Vec<_> =
+        values.iter().zip(1..).map(|(value, number)| (format!("${number}"), value.as_str())).collect();
+    filled(statement, &parameters)
 }
 
 /// Attributes a server error to the history copy, so that the caller can try the delete without it.
-fn of_history(error: StoreError) -> StoreError {
+fn history_error(error: StoreError) -> StoreError {
     if server_error(&error).is_none_or(|cause| sqlstate::UNRELATED_TO_STATEMENT.matches(cause)) {
         return error;
     }
@@ -149,21 +153,21 @@ fn of_history(error: StoreError) -> StoreError {
 }
 
 /// Returns the lowest and highest ID if the events make up at least half of that range.
-fn close_together(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
+fn dense_range(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
     let ids = || confirmed.iter().map(|event| event.id);
     let (lowest, highest) = (ids().min()?, ids().max()?);
-    let most = i64::try_from(confirmed.len()).ok()?.saturating_mul(2);
-    (highest.checked_sub(lowest)? < most).then_some((lowest, highest))
+    let max_span = i64::try_from(confirmed.len()).ok()?.saturating_mul(2);
+    (highest.checked_sub(lowest)? < max_span).then_some((lowest, highest))
 }
 
 /// Encodes the event IDs as a `bytea` literal with 16 bytes per row ID, starting at `lowest`. Gaps are filled with a
 /// newly generated UUID, which matches no event.
-fn places(confirmed: &[Confirmed], lowest: i64) -> String {
-    let place = |id: i64| id.checked_sub(lowest).and_then(|place| usize::try_from(place).ok()).unwrap_or(usize::MAX);
-    let count = confirmed.iter().map(|event| place(event.id).saturating_add(1)).max().unwrap_or(0);
+fn event_id_slots(confirmed: &[Confirmed], lowest: i64) -> String {
+    let slot = |id: i64| id.checked_sub(lowest).and_then(|slot| usize::try_from(slot).ok()).unwrap_or(usize::MAX);
+    let count = confirmed.iter().map(|event| slot(event.id).saturating_add(1)).max().unwrap_or(0);
     let mut event_ids = vec![Uuid::now_v7(); count];
     for event in confirmed {
-        if let Some(at) = event_ids.get_mut(place(event.id)) {
+        if let Some(at) = event_ids.get_mut(slot(event.id)) {
             *at = event.event_id.as_uuid();
         }
     }

@@ -16,7 +16,7 @@ use crate::db::error::server_error;
 use crate::db::schema::SchemaName;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::{row, sqlstate};
-use crate::store::locked::{SET_LOCK_TIMEOUT, lock_others};
+use crate::store::locked::{SET_LOCK_TIMEOUT, lock_available};
 use crate::store::settle::{DEADLINE, pairs};
 
 /// The limit that CHECK constraints put on the `last_error` and `reason` columns.
@@ -29,9 +29,9 @@ pub(crate) struct WriteBackSql {
     locked: Arc<str>,
     fence: Arc<str>,
     retry: Arc<str>,
-    acquit: Arc<str>,
+    reset_crashes: Arc<str>,
     retry_gone: Arc<str>,
-    bury: Arc<str>,
+    dead_letter: Arc<str>,
     retry_states: Arc<str>,
 }
 
@@ -43,9 +43,9 @@ impl WriteBackSql {
             locked: schema.sql(include_str!("sql/locked.sql")),
             fence: schema.sql(include_str!("sql/fence.sql")),
             retry: schema.sql(include_str!("sql/retry.sql")),
-            acquit: schema.sql(include_str!("sql/acquit.sql")),
+            reset_crashes: schema.sql(include_str!("sql/acquit.sql")),
             retry_gone: schema.sql(include_str!("sql/retry_gone.sql")),
-            bury: schema.sql(include_str!("sql/bury.sql")),
+            dead_letter: schema.sql(include_str!("sql/bury.sql")),
             retry_states: schema.sql(include_str!("sql/retry_states.sql")),
         }
     }
@@ -60,16 +60,16 @@ pub(crate) async fn write_back(
     if changes.is_empty() {
         return Ok(Vec::new());
     }
-    let Written { ours, there, locked } = match write(sessions, sql, ownership, changes).await {
+    let Written { owned, existing, locked } = match write(sessions, sql, ownership, changes).await {
         Err(error) if server_error(&error).is_some_and(|cause| sqlstate::REJECTED_TEXT.matches(cause)) => {
             // Error messages are the only external text here. A database encoding other than UTF-8 may lack their
             // characters or need more bytes for them. That must not prevent the write-back, so retry in ASCII.
-            let in_ascii: Vec<WriteBack> = changes.iter().map(in_ascii).collect();
-            write(sessions, sql, ownership, &in_ascii).await?
+            let escaped: Vec<WriteBack> = changes.iter().map(with_ascii_error).collect();
+            write(sessions, sql, ownership, &escaped).await?
         }
         written => written?,
     };
-    let status = |change: &WriteBack| match (ours.contains(&change.bucket), there.contains(&change.id)) {
+    let status = |change: &WriteBack| match (owned.contains(&change.bucket), existing.contains(&change.id)) {
         (false, _) => WriteBackStatus::Fenced,
         (true, _) if locked.contains(&change.id) => WriteBackStatus::Locked,
         (true, true) => WriteBackStatus::Done,
@@ -81,9 +81,9 @@ pub(crate) async fn write_back(
 /// The outcome of a write-back transaction.
 struct Written {
     /// The buckets whose fencing tokens are still current.
-    ours: HashSet<u16>,
+    owned: HashSet<u16>,
     /// The IDs of the events that still existed.
-    there: HashSet<i64>,
+    existing: HashSet<i64>,
     /// The IDs of the events whose rows another session has locked.
     locked: HashSet<i64>,
 }
@@ -94,17 +94,17 @@ async fn write(
     ownership: &Ownership,
     changes: &[WriteBack],
 ) -> Result<Written, StoreError> {
-    let begun = Instant::now();
+    let started = Instant::now();
     let work = async {
         let mut session = sessions.open().await?;
         let connection = session.connection();
         let begin = format!("{};\n{SET_LOCK_TIMEOUT}", sql.begin.sql(sql.deadline));
         connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
-        let written = match write_all(connection, sql, ownership, changes, Locked::WaitedFor).await {
+        let written = match write_all(connection, sql, ownership, changes, OnLock::Wait).await {
             Err(CallError::Sql(error)) if sqlstate::LOCK_TIMEOUT.matches(&error) => {
-                let begin = format!("ROLLBACK;\n{}", sql.begin.sql(sql.deadline.saturating_sub(begun.elapsed())));
+                let begin = format!("ROLLBACK;\n{}", sql.begin.sql(sql.deadline.saturating_sub(started.elapsed())));
                 connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
-                write_all(connection, sql, ownership, changes, Locked::LeftOut).await?
+                write_all(connection, sql, ownership, changes, OnLock::Skip).await?
             }
             written => written?,
         };
@@ -116,9 +116,9 @@ async fn write(
 
 /// How to handle rows that another session has locked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Locked {
-    WaitedFor,
-    LeftOut,
+enum OnLock {
+    Wait,
+    Skip,
 }
 
 async fn write_all(
@@ -126,33 +126,32 @@ async fn write_all(
     sql: &WriteBackSql,
     ownership: &Ownership,
     changes: &[WriteBack],
-    handling: Locked,
+    handling: OnLock,
 ) -> Result<Written, CallError> {
-    let ours = fence(connection, sql, ownership, changes).await?;
-    let behind: Vec<&WriteBack> = changes.iter().filter(|change| ours.contains(&change.bucket)).collect();
+    let owned = fence(connection, sql, ownership, changes).await?;
+    let allowed: Vec<&WriteBack> = changes.iter().filter(|change| owned.contains(&change.bucket)).collect();
     let locked = match handling {
-        Locked::WaitedFor => HashSet::new(),
-        Locked::LeftOut => {
-            let all = pairs(behind.iter().map(|change| (change.id, change.event_id)));
-            let dead = behind.iter().filter(|change| change.change == Change::Dead);
+        OnLock::Wait => HashSet::new(),
+        OnLock::Skip => {
+            let all = pairs(allowed.iter().map(|change| (change.id, change.event_id)));
+            let dead = allowed.iter().filter(|change| change.change == Change::Dead);
             let dead = pairs(dead.map(|change| (change.id, change.event_id)));
-            lock_others(connection, &sql.locked, all, dead).await?
+            lock_available(connection, &sql.locked, all, dead).await?
         }
     };
-    let free = behind.into_iter().filter(|change| !locked.contains(&change.id));
+    let free = allowed.into_iter().filter(|change| !locked.contains(&change.id));
     // Dead letters come last, because the lock order is `retries` before `events`.
-    let (dead, there_still): (Vec<&WriteBack>, Vec<&WriteBack>) =
-        free.partition(|change| change.change == Change::Dead);
-    let (acquitted, retries): (Vec<&WriteBack>, Vec<&WriteBack>) =
-        there_still.into_iter().partition(|change| change.change == Change::Acquit);
-    let mut there = retry(connection, sql, &retries).await?;
-    there.extend(acquit(connection, sql, &acquitted).await?);
-    there.extend(bury(connection, sql, &dead).await?);
-    Ok(Written { ours, there, locked })
+    let (dead, remaining): (Vec<&WriteBack>, Vec<&WriteBack>) = free.partition(|change| change.change == Change::Dead);
+    let (survived, retries): (Vec<&WriteBack>, Vec<&WriteBack>) =
+        remaining.into_iter().partition(|change| change.change == Change::Acquit);
+    let mut existing = retry(connection, sql, &retries).await?;
+    existing.extend(reset_crashes(connection, sql, &survived).await?);
+    existing.extend(dead_letter(connection, sql, &dead).await?);
+    Ok(Written { owned, existing, locked })
 }
 
 /// Returns the change with non-ASCII characters in its error escaped, as in `\u{2026}`.
-fn in_ascii(change: &WriteBack) -> WriteBack {
+fn with_ascii_error(change: &WriteBack) -> WriteBack {
     let mut error = String::with_capacity(change.error.len());
     for character in change.error.chars() {
         if character.is_ascii() {
@@ -173,19 +172,19 @@ async fn fence(
     ownership: &Ownership,
     changes: &[WriteBack],
 ) -> Result<HashSet<u16>, CallError> {
-    let concerned: Buckets = changes.iter().map(|change| change.bucket).collect();
+    let affected: Buckets = changes.iter().map(|change| change.bucket).collect();
     // A bucket that this relay does not own has no token, so its changes are reported as fenced.
-    let tokens = ownership.tokens.iter().filter(|(bucket, _)| concerned.contains(**bucket));
+    let tokens = ownership.tokens.iter().filter(|(bucket, _)| affected.contains(**bucket));
     let (buckets, tokens): (Vec<i16>, Vec<i64>) =
         tokens.filter_map(|(bucket, token)| Some((i16::try_from(*bucket).ok()?, *token))).unzip();
-    let ours: Vec<i16> = sqlx::query_scalar(AssertSqlSafe(&*sql.fence))
+    let owned: Vec<i16> = sqlx::query_scalar(AssertSqlSafe(&*sql.fence))
         .persistent(false)
         .bind(ownership.route())
         .bind(buckets)
         .bind(tokens)
         .fetch_all(connection)
         .await?;
-    Ok(ours.into_iter().filter_map(|bucket| u16::try_from(bucket).ok()).collect())
+    Ok(owned.into_iter().filter_map(|bucket| u16::try_from(bucket).ok()).collect())
 }
 
 async fn retry(
@@ -204,7 +203,7 @@ async fn retry(
             Change::Acquit | Change::Block | Change::Dead => 0.0,
         })
         .collect();
-    let there: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.retry))
+    let existing: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.retry))
         .persistent(false)
         .bind(&ids)
         .bind(&event_ids)
@@ -216,10 +215,10 @@ async fn retry(
         .bind(changes.iter().map(|change| change.change == Change::Block).collect::<Vec<_>>())
         .fetch_all(&mut *connection)
         .await?;
-    forget_gone(connection, sql, &ids, &event_ids, there).await
+    delete_orphaned_retries(connection, sql, &ids, &event_ids, existing).await
 }
 
-async fn acquit(
+async fn reset_crashes(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     changes: &[&WriteBack],
@@ -228,34 +227,34 @@ async fn acquit(
         return Ok(HashSet::new());
     }
     let (ids, event_ids) = pairs(changes.iter().map(|change| (change.id, change.event_id)));
-    let there: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.acquit))
+    let existing: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.reset_crashes))
         .persistent(false)
         .bind(&ids)
         .bind(&event_ids)
         .fetch_all(&mut *connection)
         .await?;
-    forget_gone(connection, sql, &ids, &event_ids, there).await
+    delete_orphaned_retries(connection, sql, &ids, &event_ids, existing).await
 }
 
 /// Deletes the retry rows of events that no longer exist. Returns the IDs of the events that do.
-async fn forget_gone(
+async fn delete_orphaned_retries(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     ids: &[i64],
     event_ids: &[Uuid],
-    there: Vec<i64>,
+    existing: Vec<i64>,
 ) -> Result<HashSet<i64>, CallError> {
-    let there: HashSet<i64> = there.into_iter().collect();
-    if there.len() < ids.len() {
-        let gone = ids.iter().zip(event_ids).filter(|(id, _)| !there.contains(id));
+    let existing: HashSet<i64> = existing.into_iter().collect();
+    if existing.len() < ids.len() {
+        let gone = ids.iter().zip(event_ids).filter(|(id, _)| !existing.contains(id));
         let (ids, event_ids): (Vec<i64>, Vec<Uuid>) = gone.map(|(id, event_id)| (*id, *event_id)).unzip();
         let delete = sqlx::query(AssertSqlSafe(&*sql.retry_gone)).persistent(false).bind(ids).bind(event_ids);
         connection.execute(delete).await?;
     }
-    Ok(there)
+    Ok(existing)
 }
 
-async fn bury(
+async fn dead_letter(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     changes: &[&WriteBack],
@@ -264,7 +263,7 @@ async fn bury(
         return Ok(HashSet::new());
     }
     let (ids, event_ids) = pairs(changes.iter().map(|change| (change.id, change.event_id)));
-    let moved: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.bury))
+    let moved: Vec<i64> = sqlx::query_scalar(AssertSqlSafe(&*sql.dead_letter))
         .persistent(false)
         .bind(ids)
         .bind(event_ids)

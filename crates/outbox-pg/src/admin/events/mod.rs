@@ -1,8 +1,8 @@
 //! Finds events in any state, and discards undelivered ones.
 //!
-//! The backlog and the history have no index on event or aggregate ids, because it would slow down every write. A search
-//! therefore scans them in chunks, newest first, until its page is full or its time is up, and returns a [`Cursor`] to
-//! continue from. Call the search functions inside a [`snapshot`].
+//! The backlog and the history have no index on event or aggregate ids, because it would slow down every write. A
+//! search therefore scans them in chunks, newest first, until its page is full or its time is up, and returns a
+//! [`Cursor`] to continue from. Call the search functions inside a [`snapshot`].
 
 mod chunk;
 mod cursor;

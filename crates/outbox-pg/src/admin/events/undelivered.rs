@@ -13,7 +13,7 @@ const MAX_CHANGED: u32 = 10_000;
 /// The rows scanned per page. No index supports the filters, so an unbounded scan could reach the statement timeout.
 const MAX_SCANNED: i64 = 100_000;
 
-const CHOOSE: &str = include_str!("sql/undelivered_select.sql");
+const SELECT_PAGE: &str = include_str!("sql/undelivered_select.sql");
 
 /// Counts one page of the events with ids above `after` that [`discard`] would delete.
 ///
@@ -28,17 +28,17 @@ pub async fn count_undelivered(
     let end = page_end(conn, schema, after).await?;
     let mut arguments = selector.arguments(after, MAX_CHANGED)?;
     arguments.add(end.unwrap_or(i64::MAX)).map_err(sqlx::Error::Encode)?;
-    let query = sqlx::query_with(AssertSqlSafe(schema.sql(CHOOSE)), arguments);
+    let query = sqlx::query_with(AssertSqlSafe(schema.sql(SELECT_PAGE)), arguments);
     let rows: Vec<(i64, Uuid, i64)> = session::fetch_all(conn, query).await?;
     let next = rows.get(MAX_CHANGED as usize - 1).map(|(id, ..)| *id);
     Ok(Changed::new(rows.len() as u64, next.or(end)))
 }
 
-/// Deletes one page of undelivered events with ids above `after`, whether pending, unrouted, retrying or blocked. Writes
-/// an audit record. Continue while [`Changed::next`] is set, even after a page without matches.
+/// Deletes one page of undelivered events with ids above `after`, whether pending, unrouted, retrying or blocked.
+/// Writes an audit record. Continue while [`Changed::next`] is set, even after a page without matches.
 ///
-/// `since` and `before` select by creation time. A selector with an error or error kind matches nothing. A running route
-/// that is not paused may still publish events that it has already read.
+/// `since` and `before` select by creation time. A selector with an error or error kind matches nothing. A running
+/// route that is not paused may still publish events that it has already read.
 ///
 /// # Errors
 /// Returns the database error. Nothing was changed, unless the connection was lost during commit.
@@ -52,13 +52,13 @@ pub async fn discard(
     let end = page_end(conn, schema, after).await?;
     let change = Change {
         action: "events discard",
-        choose: CHOOSE,
+        select: SELECT_PAGE,
         last_id: Some(end.unwrap_or(i64::MAX)),
         change: include_str!("sql/undelivered_discard.sql"),
         option: None,
         most: MAX_CHANGED,
     };
-    let changed = change.make(conn, schema, selector, operator, after).await?;
+    let changed = change.apply(conn, schema, selector, operator, after).await?;
     Ok(Changed::new(changed.affected, changed.next.or(end)))
 }
 

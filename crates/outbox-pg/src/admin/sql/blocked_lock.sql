@@ -1,4 +1,4 @@
--- Called by: blocked::retry and blocked::skip, after operator_turn.sql. Locks the selected blocked events and returns
+-- Called by: blocked::retry and blocked::skip, after operator_lock.sql. Locks the selected blocked events and returns
 -- their stored sizes. READ COMMITTED rechecks a row that a relay changes concurrently, and omits it if it is no longer
 -- blocked.
 -- $1 to $10 as in blocked_list.sql.

@@ -1,4 +1,4 @@
--- Called by: dead_letters::discard, after operator_turn.sql. Like dead_letters_lock.sql, but returns zero sizes,
+-- Called by: dead_letters::discard, after operator_lock.sql. Like dead_letters_lock.sql, but returns zero sizes,
 -- because retention runs as the relay role, which cannot read payloads.
 -- $1 to $9 as in dead_letters_list.sql.
 -- Index: dead_letters_pkey from $1 on, or dead_letters_event_id. Locks: the selected rows, FOR UPDATE, in ID order.

@@ -1,4 +1,4 @@
--- Called by: history::replay, after operator_turn.sql. Moves published events back to events, where they get new row
+-- Called by: history::replay, after operator_lock.sql. Moves published events back to events, where they get new row
 -- IDs in their original order. Both IDs are rechecked, because a row may have been moved or purged and its ctid reused.
 -- $1 row IDs, $2 event IDs, $3 whether to assign new event IDs, $4 ctids from history_find.sql. Returns the number
 -- moved.

@@ -1,4 +1,4 @@
--- Called by: scheduled::cancel, after operator_turn.sql. Locks the selected scheduled events and returns their stored
+-- Called by: scheduled::cancel, after operator_lock.sql. Locks the selected scheduled events and returns their stored
 -- sizes. If a relay is promoting one of them, the statement waits for it and omits that event.
 -- $1 to $10 as in scheduled_list.sql.
 -- Index: scheduled_pkey from $1 on, or scheduled_event_id. Locks: the selected rows, FOR UPDATE, in ID order.

@@ -1,6 +1,7 @@
 //! The syntax of libpq connection strings: URLs and `keyword=value` lists.
 //!
-//! The sqlx parser rejects host lists and empty hosts, and the tokio-postgres parser rejects the certificate parameters.
+//! The sqlx parser rejects host lists and empty hosts, and the tokio-postgres parser rejects the certificate
+//! parameters.
 //! <https://www.postgresql.org/docs/current/libpq-connect.html#LIBPQ-CONNSTRING>
 
 use outbox_core::wire::percent_decode;

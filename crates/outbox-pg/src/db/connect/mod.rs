@@ -147,8 +147,8 @@ async fn open(mut host: PgConnectOptions, needs_writable: bool) -> Result<Connec
     let mut connection = match first {
         Err(handshake) if tls::may_fall_back(&handshake, host.get_ssl_mode()) => {
             host = host.ssl_mode(PgSslMode::Disable);
-            let doing = format!("TLS failed ({handshake}), and connecting without TLS");
-            Box::pin(host.connect()).await.map_err(|error| store_error(&doing, error))?
+            let operation = format!("TLS failed ({handshake}), and connecting without TLS");
+            Box::pin(host.connect()).await.map_err(|error| store_error(&operation, error))?
         }
         other => other.map_err(failed)?,
     };

@@ -11,13 +11,13 @@ async fn transactions_override_the_idle_in_transaction_timeout_of_the_role() {
     let Some(database) = test_database_or_skip("impatient_role") else { return };
     let url = format!("{}?options[idle_in_transaction_session_timeout]=10ms", database.url);
     let mut conn = PgConnection::connect(&url).await.unwrap();
-    let patience = async |conn: &mut PgConnection| -> String {
+    let idle_timeout = async |conn: &mut PgConnection| -> String {
         sqlx::query_scalar("SELECT current_setting('idle_in_transaction_session_timeout')")
             .fetch_one(conn)
             .await
             .unwrap()
     };
-    assert_eq!(patience(&mut looking(&mut conn).await.unwrap()).await, "15s");
-    assert_eq!(patience(&mut operator::begin_looking(&mut conn, MAX_IDLE).await.unwrap()).await, "15s");
-    assert_eq!(patience(&mut conn).await, "10ms", "the override must end with the transaction");
+    assert_eq!(idle_timeout(&mut looking(&mut conn).await.unwrap()).await, "15s");
+    assert_eq!(idle_timeout(&mut operator::begin_looking(&mut conn, MAX_IDLE).await.unwrap()).await, "15s");
+    assert_eq!(idle_timeout(&mut conn).await, "10ms", "the override must end with the transaction");
 }

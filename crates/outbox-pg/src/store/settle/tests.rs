@@ -10,7 +10,7 @@ use super::*;
 use crate::db::config::PgConfig;
 use crate::db::session::Pool;
 use crate::migrate;
-use crate::store::ownership::{self, Newcomer, OwnershipSql};
+use crate::store::ownership::{self, JoiningRelay, OwnershipSql};
 use crate::store::pauses::Pauses;
 use crate::store::write_back::{WriteBackSql, retry_states};
 
@@ -35,15 +35,15 @@ fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
 
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
     let route = Selection::everything("orders");
-    let newcomer = Newcomer { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default(), detector: None };
-    ownership::acquire(sessions, sql, newcomer, &route, lease).await.unwrap().owned().unwrap()
+    let relay = JoiningRelay { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default(), detector: None };
+    ownership::acquire(sessions, sql, relay, &route, lease).await.unwrap().owned().unwrap()
 }
 
 async fn waiting(conn: &mut PgConnection) -> i64 {
     sqlx::query_scalar(WAITING).fetch_one(conn).await.unwrap()
 }
 
-async fn no_one_waits(conn: &mut PgConnection) {
+async fn await_no_lock_waiters(conn: &mut PgConnection) {
     let end = tokio::time::Instant::now() + Duration::from_secs(20);
     while waiting(conn).await > 0 {
         assert!(tokio::time::Instant::now() < end, "a backend still waits for the lock");
@@ -57,29 +57,29 @@ async fn timed_out_calls_do_not_accumulate_waiting_backends() {
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: SHORT, ..SettleSql::new(&SchemaName::default()) };
-    let mut looking = WriteBackSql::new(&SchemaName::default());
-    looking.deadline = SHORT;
+    let mut write_back_sql = WriteBackSql::new(&SchemaName::default());
+    write_back_sql.deadline = SHORT;
     let event_id = EventId::from_uuid(Uuid::now_v7());
     let (plain, retried) = (
         [Confirmed { id: 1, event_id, retried: false, locked: false }],
         [Confirmed { id: 1, event_id, retried: true, locked: false }],
     );
     conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let mut most = 0;
+    let mut max_waiting = 0;
     for _ in 0..8 {
-        let given_up = settle(&sessions, &sql, &plain, History::Off).await.unwrap_err();
-        assert_eq!(given_up.kind(), StoreErrorKind::Unavailable, "{given_up}");
+        let timed_out = settle(&sessions, &sql, &plain, History::Off).await.unwrap_err();
+        assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable, "{timed_out}");
         settle(&sessions, &sql, &retried, History::Off).await.unwrap_err();
-        retry_states(&sessions, &looking, &[(1, event_id)]).await.unwrap_err();
-        most = most.max(waiting(&mut watch).await);
+        retry_states(&sessions, &write_back_sql, &[(1, event_id)]).await.unwrap_err();
+        max_waiting = max_waiting.max(waiting(&mut watch).await);
     }
     // `statement_timeout` ends each call on the server at about the time that the client times out.
-    assert!(most <= 3, "{most} backends wait after 24 calls");
+    assert!(max_waiting <= 3, "{max_waiting} backends wait after 24 calls");
     conn.execute("COMMIT").await.unwrap();
     sql.deadline = DEADLINE;
     settle(&sessions, &sql, &plain, History::Off).await.unwrap();
-    assert!(!sql.in_doubt.load(Ordering::Relaxed));
-    no_one_waits(&mut watch).await;
+    assert!(!sql.last_failed.load(Ordering::Relaxed));
+    await_no_lock_waiters(&mut watch).await;
 }
 
 #[tokio::test]
@@ -91,14 +91,14 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
     let lease = Duration::from_secs(12);
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let given_up = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
+    let timed_out = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
         .await
         .unwrap_err();
-    assert_eq!(given_up.kind(), StoreErrorKind::Unavailable);
+    assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable);
     // The client and the server both enforce a third of the lease; either may report first.
-    let cause = format!("{given_up:?}");
+    let cause = format!("{timed_out:?}");
     assert!(cause.contains("within 4s") || cause.contains("canceling statement"), "{cause}");
-    no_one_waits(&mut watch).await;
+    await_no_lock_waiters(&mut watch).await;
     conn.execute("ROLLBACK").await.unwrap();
 }
 
@@ -155,8 +155,8 @@ async fn locked_history_table_fails_only_settles_that_copy() {
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.history IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
-        let refused = settle(&sessions, &sql, &event, History::Kept).await.unwrap_err();
-        assert_eq!(refused.kind(), expected, "{refused}");
+        let error = settle(&sessions, &sql, &event, History::Kept).await.unwrap_err();
+        assert_eq!(error.kind(), expected, "{error}");
         // Only the first call is expected to time out.
         sql.deadline = DEADLINE;
     }
@@ -170,7 +170,7 @@ fn dense_ids_are_settled_as_a_range() {
     let confirmed = |id| Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
     let check = |ids: &[i64], expected| {
         let events: Vec<_> = ids.iter().copied().map(confirmed).collect();
-        assert_eq!(close_together(&events), expected, "{ids:?}");
+        assert_eq!(dense_range(&events), expected, "{ids:?}");
     };
     check(&[], None);
     check(&[7], Some((7, 7)));
@@ -192,13 +192,13 @@ async fn range_settle_deletes_only_acknowledged_events() {
                       SELECT CASE n WHEN 3 THEN $1 ELSE gen_random_uuid() END, 'a', 'b', 'c', '1'
                         FROM generate_series(1, 6) AS n RETURNING id, event_id";
         let events: Vec<(i64, Uuid)> = sqlx::query_as(insert).bind(nil).fetch_all(&mut conn).await.unwrap();
-        let confirmed = |place: usize, event_id| Confirmed {
-            id: events[place].0,
+        let confirmed = |index: usize, event_id| Confirmed {
+            id: events[index].0,
             event_id: EventId::from_uuid(event_id),
             retried: false,
             locked: false,
         };
-        let own = |place: usize| confirmed(place, events[place].1);
+        let own = |index: usize| confirmed(index, events[index].1);
         let gone = [own(5), own(0), confirmed(3, Uuid::now_v7()), own(1)];
         assert!(settle(&sessions, &sql, &gone, history).await.unwrap().is_empty());
         let left = "DELETE FROM outbox.events RETURNING id";
@@ -223,11 +223,11 @@ async fn locked_events_table_is_reported_as_unavailable() {
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for history in [History::Kept, History::Kept, History::Off] {
-        let refused = settle(&sessions, &sql, &event, history).await.unwrap_err();
-        assert_eq!(refused.kind(), StoreErrorKind::Unavailable, "{refused}");
+        let error = settle(&sessions, &sql, &event, history).await.unwrap_err();
+        assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
     }
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
-    no_one_waits(&mut watch).await;
+    await_no_lock_waiters(&mut watch).await;
     let sql = SettleSql::new(&SchemaName::default());
     let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept), async {
         let end = tokio::time::Instant::now() + Duration::from_secs(10);

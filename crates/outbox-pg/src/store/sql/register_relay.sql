@@ -1,4 +1,4 @@
--- Called by: Store::acquire, after lock_ownership.sql. Creates this relay's lease on a route and deletes its standby
+-- Called by: Store::acquire, after lock_config.sql. Creates this relay's lease on a route and deletes its standby
 -- row, if any. Returns whether the route is paused.
 -- $1 owner ID, $2 relay name, $3 lease in seconds, $4 version, $5 fingerprint of its routes, $6 route, $7 standby ID.
 -- Index: relays_pkey. Locks: the new row and the standby row.

@@ -5,7 +5,7 @@
 --
 -- Result columns:
 -- 1. The number of live relays on the route.
--- 2. The number of active members, counted as in standing.sql.
+-- 2. The number of active members, counted as in count_members.sql.
 -- 3. The number of active members older than this relay, or NULL while this relay is new.
 -- 4. The number of buckets that this relay could acquire, selected as in take_buckets.sql.
 -- 5. Whether a live relay has a different destination.

@@ -1,4 +1,4 @@
--- Called by: Store::acquire and Store::take_more, after lock_ownership.sql has serialized acquisitions. Acquires free
+-- Called by: Store::acquire and Store::take_more, after lock_config.sql has serialized acquisitions. Acquires free
 -- buckets and increments their fencing tokens. Returns each bucket with its token and crash count.
 -- $1 route, $2 owner, $3 the buckets that the relay knows it owns, $4 the maximum number to acquire.
 --

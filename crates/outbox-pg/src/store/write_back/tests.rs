@@ -13,7 +13,7 @@ fn non_ascii_error_text_is_escaped_and_truncated() {
             error: error.to_owned(),
             change: Change::Dead,
         };
-        assert_eq!(in_ascii(&change).error, expected);
+        assert_eq!(with_ascii_error(&change).error, expected);
     };
     check("plain", "plain");
     check("zażółć …", "za\\u{17c}\\u{f3}\\u{142}\\u{107} \\u{2026}");

@@ -1,4 +1,4 @@
--- Called by: Store::acquire and Store::take_more, after lock_ownership.sql and others_at_work.sql. Makes this relay's
+-- Called by: Store::acquire and Store::take_more, after lock_config.sql and other_config_active.sql. Makes this relay's
 -- routes the active configuration.
 -- $1 fingerprint, $2 routes as JSON.
 -- Index: none (one row). Locks: the config_in_force row, already locked.

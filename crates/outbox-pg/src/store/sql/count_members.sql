@@ -1,4 +1,4 @@
--- Called by: Store::acquire and Store::take_more, after lock_ownership.sql. Counts the active members that have this
+-- Called by: Store::acquire and Store::take_more, after lock_config.sql. Counts the active members that have this
 -- relay's route and fingerprint. The second column counts those older than this relay, and is NULL while this relay is
 -- new.
 -- $1 owner ID.
