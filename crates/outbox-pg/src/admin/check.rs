@@ -9,7 +9,7 @@ use crate::SchemaName;
 use crate::db::{sequence, session};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 
-/// The server versions that are supported, by major number.
+/// The supported major versions of PostgreSQL.
 const SERVER_VERSIONS: std::ops::RangeInclusive<u32> = 14..=18;
 
 /// The database settings and schema state that [`Facts::findings`] evaluates.
@@ -30,15 +30,16 @@ pub struct Facts {
     pub fsync: bool,
     /// The current role, quoted where needed.
     pub role: String,
-    /// The database.
+    /// The database name.
     pub database: String,
-    /// The schema, quoted.
+    /// The quoted schema name.
     pub schema: String,
     /// The migration status, or `None` if the role cannot read it.
     pub migrations: Option<MigrationStatus>,
     /// The table properties, or `None` if the tables do not exist.
     pub table: Option<TableFacts>,
     /// Privileges that a relay needs and this role lacks.
+    #[doc(alias = "missing_privileges")]
     pub missing_rights: Vec<MissingRight>,
     /// Problems with the data that prevent ordered delivery, each with its fix.
     pub data_problems: Vec<String>,
@@ -96,6 +97,7 @@ impl TableFacts {
 /// A privilege that a relay needs and the role lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "MissingPrivilege")]
 pub struct MissingRight {
     /// The privilege, for example `SELECT`.
     pub right: String,
@@ -110,7 +112,7 @@ pub struct MissingRight {
 pub enum Severity {
     /// A relay can run, with weaker guarantees.
     Warning,
-    /// A relay can't or must not run.
+    /// A relay cannot or must not run.
     Error,
 }
 
@@ -139,8 +141,8 @@ impl fmt::Display for Finding {
 /// # Errors
 /// Returns the database error.
 pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let conn = &mut *looking;
+    let mut tx = session::looking(conn).await?;
+    let conn = &mut *tx;
     let server = sqlx::query_as(include_str!("sql/check_server.sql")).persistent(false);
     let (version, in_recovery, read_only, synchronous_commit, fsync, role, database, encoding): ServerRow =
         server.fetch_one(&mut *conn).await?;
@@ -155,19 +157,20 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
         MissingRight { right, object, grant }
     };
     let missing_rights: Vec<MissingRight> = rights.into_iter().map(missing).collect();
-    // Only a role that may read the bookkeeping is asked for it: a refusal would fail the caller's transaction.
+    // Read `_sqlx_migrations` only with the required privileges, because a permission error would abort the
+    // transaction.
     let hidden = |right: &MissingRight| right.right == "USAGE" || right.object.ends_with("._sqlx_migrations");
     let visible = !missing_rights.iter().any(hidden);
     let migrations = if visible { Some(migrate::status(conn, schema).await?) } else { None };
     let mut data_problems = Vec::new();
     if table.is_some() && !in_recovery {
         data_problems = sequence::problems(conn, schema).await?;
-        if sequence::holds(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await? {
+        if sequence::is_true(conn, &schema.sql(include_str!("sql/check_config_row.sql"))).await? {
             data_problems
                 .push(format!("{}.config_in_force is empty, so no relay can start: run `migrate up`", schema.quoted()));
         }
     }
-    looking.commit().await?;
+    tx.commit().await?;
     Ok(Facts {
         data_problems,
         server_major: u32::try_from(version / 10_000).unwrap_or(0),
@@ -193,9 +196,9 @@ pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) 
     let mark = fastrand::i64(..);
     let mut marking = one.begin().await?;
     sqlx::query(include_str!("sql/check_mark.sql")).persistent(false).bind(mark).execute(&mut *marking).await?;
-    let looking = sqlx::query_scalar(include_str!("sql/check_marked.sql")).persistent(false).bind(mark);
+    let query = sqlx::query_scalar(include_str!("sql/check_marked.sql")).persistent(false).bind(mark);
     let mut other = session::looking(other).await?;
-    let is_marked = looking.fetch_one(&mut *other).await?;
+    let is_marked = query.fetch_one(&mut *other).await?;
     other.commit().await?;
     marking.rollback().await?;
     Ok(is_marked)
@@ -244,7 +247,7 @@ impl Facts {
         if let Some(table) = &self.table {
             self.table_findings(table, &mut add);
         }
-        // Before its migrations a table is not missed.
+        // Report missing tables only if all migrations are applied; otherwise the pending migrations explain them.
         if self.migrations.as_ref().is_some_and(MigrationStatus::is_current) {
             let events = ["events".to_owned()];
             for name in self.table.as_ref().map_or(&events[..], |table| &table.missing) {

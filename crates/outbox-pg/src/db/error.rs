@@ -6,17 +6,17 @@ use std::fmt;
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::PgDatabaseError;
 
-/// A driver's error that shows no more in `Debug` than in `Display`: its details can hold rows, and with them payloads
-/// ("Failing row contains …").
-pub(crate) struct Refusal(pub(crate) sqlx::Error);
+/// A driver error whose `Debug` output equals its `Display` output. The server's detail field can contain a whole row,
+/// including its payload ("Failing row contains …"), and must not be logged.
+pub(crate) struct RedactedError(pub(crate) sqlx::Error);
 
-impl fmt::Debug for Refusal {
+impl fmt::Debug for RedactedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(&self.0, f)
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for RedactedError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             // The driver would append a line number in PostgreSQL's source code.
@@ -26,7 +26,7 @@ impl fmt::Display for Refusal {
     }
 }
 
-impl Error for Refusal {
+impl Error for RedactedError {
     /// A server error has no source, because `Display` already includes its message.
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match &self.0 {
@@ -36,10 +36,10 @@ impl Error for Refusal {
     }
 }
 
-/// Wraps a driver's error.
-pub(crate) fn store_error(doing: &str, error: sqlx::Error) -> StoreError {
+/// Classifies a driver error and adds the name of the failed operation.
+pub(crate) fn store_error(operation: &str, error: sqlx::Error) -> StoreError {
     let (kind, remedy) = match &error {
-        sqlx::Error::Database(refusal) => classify(refusal.code().as_deref().unwrap_or_default()),
+        sqlx::Error::Database(cause) => classify(cause.code().as_deref().unwrap_or_default()),
         sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::Protocol(_) | sqlx::Error::WorkerCrashed => {
             (StoreErrorKind::Unavailable, "")
         }
@@ -49,15 +49,15 @@ pub(crate) fn store_error(doing: &str, error: sqlx::Error) -> StoreError {
         _ => (StoreErrorKind::Failed, ""),
     };
     let detail = match remedy {
-        "" => format!("{doing} failed"),
-        remedy => format!("{doing} failed ({remedy})"),
+        "" => format!("{operation} failed"),
+        remedy => format!("{operation} failed ({remedy})"),
     };
-    StoreError::new(kind, detail).with_source(Refusal(error))
+    StoreError::new(kind, detail).with_source(RedactedError(error))
 }
 
 /// Returns the cause of `error` if the server reported it.
 pub(crate) fn server_error(error: &StoreError) -> Option<&sqlx::Error> {
-    error.cause_as::<Refusal>().map(|cause| &cause.0).filter(|cause| cause.as_database_error().is_some())
+    error.cause_as::<RedactedError>().map(|cause| &cause.0).filter(|cause| cause.as_database_error().is_some())
 }
 
 /// Whether the error was raised inside a function, such as a trigger.
@@ -88,7 +88,8 @@ pub(crate) fn classify(state: &str) -> (StoreErrorKind, &'static str) {
         ),
         "57014" => (StoreErrorKind::Unavailable, "a statement_timeout or a cancel ended the statement"),
         _ if state.starts_with("28") => (StoreErrorKind::Unprepared, "check the user and password of database.url"),
-        // Connection, resources, operator intervention, deadlock, serialization, lock timeout.
+        // SQLSTATE classes: connection exception, insufficient resources, operator intervention, system error,
+        // transaction rollback (such as a deadlock) and object not in prerequisite state (such as a lock timeout).
         _ if ["08", "53", "57", "58", "40", "55"].iter().any(|class| state.starts_with(class)) => {
             (StoreErrorKind::Unavailable, "")
         }
@@ -101,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn states_have_a_kind() {
+    fn sqlstates_map_to_error_kinds() {
         let check = |state: &str, kind| assert_eq!(classify(state).0, kind, "{state}");
         check("57P01", StoreErrorKind::Unavailable); // admin_shutdown
         check("57P03", StoreErrorKind::Unavailable); // cannot_connect_now

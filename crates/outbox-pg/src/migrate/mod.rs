@@ -21,15 +21,16 @@ use crate::SchemaName;
 use crate::db::session;
 use crate::db::sqlstate::LOCK_TIMEOUT;
 
-/// How long a runner waits for other runners: far longer than a migration takes.
-const WAIT_FOR_RUNNERS: Duration = Duration::from_secs(60);
+/// How long to wait for a concurrent migration run. Migrations take far less than this.
+const RUN_LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a run waits for tables, all its steps together. Producers queue up behind it, so it gives up soon; but not
-/// before PostgreSQL has taken an autovacuum out of its way, after its `deadlock_timeout` of a second.
-const WAIT_FOR_TABLES: Duration = Duration::from_secs(2);
+/// The total time that a run may wait for table locks. It is short because producers queue behind a waiting lock
+/// request, but exceeds the default `deadlock_timeout` of 1 s, after which PostgreSQL cancels a blocking autovacuum.
+const TABLE_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What a step may wait though others have used up the time: a lock that is held for a moment is no reason to give up.
-const WAIT_AT_LEAST: Duration = Duration::from_millis(100);
+/// The minimum `lock_timeout` of a migration, so that a briefly held lock does not fail a run that has used up
+/// [`TABLE_LOCK_TIMEOUT`].
+const MIN_LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 const BEGIN: &str = include_str!("sql/migrate_begin.sql");
 const LOCK: &str = include_str!("sql/migrate_lock.sql");
@@ -40,12 +41,12 @@ const CREATE_SCHEMA: &str = include_str!("sql/migrate_schema.sql");
 const CREATE_TABLE: &str = include_str!("sql/migrate_table.sql");
 const APPLIED: &str = include_str!("sql/migrate_applied.sql");
 const RECORD: &str = include_str!("sql/migrate_record.sql");
-const FORGET: &str = include_str!("sql/migrate_forget.sql");
+const DELETE_RECORD: &str = include_str!("sql/migrate_delete_record.sql");
 const DOORBELL_READY: &str = include_str!("../doorbell/sql/doorbell_ready.sql");
 const DOORBELL_ON: &str = include_str!("sql/doorbell_on.sql");
 const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
 
-/// Which migrations a schema has.
+/// The applied and pending migrations of a schema.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MigrationStatus {
@@ -78,7 +79,7 @@ pub enum MigrateError {
     /// The schema is newer than this release.
     #[error("the schema has unknown migration {version}: use a newer release")]
     Unknown {
-        /// The version.
+        /// The migration's version.
         version: i64,
     },
     /// Another program keeps its own migrations in this schema.
@@ -87,30 +88,30 @@ pub enum MigrateError {
          outbox (database.schema)"
     )]
     Foreign {
-        /// The schema, quoted.
+        /// The quoted schema name.
         schema: String,
     },
     /// An applied migration has a different checksum than in this release.
     #[error("migration {version} was applied with a different checksum")]
     Changed {
-        /// The version.
+        /// The migration's version.
         version: i64,
     },
     /// Another tool began this migration and did not finish it.
     #[error("migration {version} was left unfinished by another tool: fix it and the table _sqlx_migrations")]
     Unfinished {
-        /// The version.
+        /// The migration's version.
         version: i64,
     },
-    /// The connection is inside a transaction of the caller.
+    /// The connection is already in a transaction.
     #[error("the connection is already inside a transaction")]
     InTransaction,
-    /// The schema is not there and could not be created.
+    /// The schema does not exist and could not be created.
     #[error(
         "schema \"{schema}\" could not be created; let an administrator create it, or grant CREATE on the database"
     )]
     CreateSchema {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The database error.
         #[source]
@@ -128,7 +129,7 @@ pub enum MigrateError {
     /// A migration failed.
     #[error("migration {version} failed")]
     Step {
-        /// The version.
+        /// The migration's version.
         version: i64,
         /// The database error.
         #[source]
@@ -140,7 +141,7 @@ pub enum MigrateError {
     /// The schema has outbox tables but no migration records, and does not match a known version.
     #[error("schema {schema} has no migration records and cannot be verified: {reason}")]
     Unverified {
-        /// The schema, quoted.
+        /// The quoted schema name.
         schema: String,
         /// The first difference, with the remedy.
         reason: String,
@@ -149,13 +150,13 @@ pub enum MigrateError {
 
 /// Applies all pending migrations, creating the schema if it is missing. Returns the versions that it applied.
 ///
-/// If the tables exist without their bookkeeping rows, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the schema
-/// and restores the rows.
+/// If the tables exist without their migration records, as after `pg_dump --schema-only` or `TRUNCATE`, verifies the
+/// schema and restores the records.
 ///
 /// Idempotent. The connection must not be in a transaction. Producers are blocked for about two seconds at most.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
 /// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
@@ -177,10 +178,10 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
     let applied = applied(&mut tx, schema).await?;
     verify(&applied, schema)?;
     let existing = if has_schema && applied.is_empty() { restore::existing_steps(&mut tx, schema).await? } else { &[] };
-    let (mut done, begun) = (Vec::new(), Instant::now());
+    let (mut done, started) = (Vec::new(), Instant::now());
     for step in STEPS.iter().filter(|step| !applied.contains_key(&step.version)) {
         let version = step.version;
-        wait_at_most(&mut tx, schema, left(begun)).await?;
+        apply_settings(&mut tx, schema, remaining_wait(started)).await?;
         if existing.iter().all(|existing| existing.version != version) {
             let ran = sqlx::raw_sql(step.up).execute(&mut *tx).await;
             ran.map_err(|source| MigrateError::Step { version, source })?;
@@ -196,13 +197,13 @@ async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>,
 
 /// Reverts all migrations above `target` (0 for all), newest first, and returns their versions.
 ///
-/// **Events that are not delivered yet are deleted with their tables.** The schema itself stays.
+/// **Undelivered events are deleted with their tables.** The schema itself is not dropped.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
-/// As [`up`].
+/// See [`up`].
 pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
     let done = revert(conn, schema, target).await;
     finish(conn, schema, done).await
@@ -210,18 +211,18 @@ pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> 
 
 async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Result<Vec<i64>, MigrateError> {
     let mut tx = begin(conn, schema).await?;
-    let (mut done, begun) = (Vec::new(), Instant::now());
+    let (mut done, started) = (Vec::new(), Instant::now());
     if found(&mut tx, schema).await?.1 {
         let applied = applied(&mut tx, schema).await?;
         verify(&applied, schema)?;
         let above = |step: &&Step| step.version > target && applied.contains_key(&step.version);
         for step in STEPS.iter().rev().filter(above) {
             let version = step.version;
-            wait_at_most(&mut tx, schema, left(begun)).await?;
+            apply_settings(&mut tx, schema, remaining_wait(started)).await?;
             let ran = sqlx::raw_sql(step.down).execute(&mut *tx).await;
             ran.map_err(|source| MigrateError::Step { version, source })?;
-            let forget = sqlx::query(AssertSqlSafe(schema.sql(FORGET))).persistent(false);
-            forget.bind(version).execute(&mut *tx).await?;
+            let delete = sqlx::query(AssertSqlSafe(schema.sql(DELETE_RECORD))).persistent(false);
+            delete.bind(version).execute(&mut *tx).await?;
             done.push(version);
         }
     }
@@ -232,10 +233,10 @@ async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Re
 /// Restores the doorbell (commit notification) trigger and returns whether it was missing. [`up`] does not restore it.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
-/// As [`up`].
+/// See [`up`].
 pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
     let changed = set_doorbell(conn, schema, true).await;
     finish(conn, schema, changed).await
@@ -246,10 +247,10 @@ pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Resul
 /// Relays then poll. Use this with `PREPARE TRANSACTION`, which rejects transactions that notify.
 ///
 /// # Errors
-/// [`MigrateError`]; nothing was changed.
+/// Returns [`MigrateError`] and leaves the schema unchanged.
 ///
 /// # Cancel safety
-/// As [`up`].
+/// See [`up`].
 pub async fn remove_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
     let changed = set_doorbell(conn, schema, false).await;
     finish(conn, schema, changed).await
@@ -259,7 +260,7 @@ async fn set_doorbell(conn: &mut PgConnection, schema: &SchemaName, wanted: bool
     let mut tx = begin(conn, schema).await?;
     let ready = sqlx::query_as(DOORBELL_READY).persistent(false).bind(schema.as_str());
     let ready: Option<(i64, bool)> = ready.fetch_optional(&mut *tx).await?;
-    let change = ready.is_some_and(|(_, rings)| rings != wanted);
+    let change = ready.is_some_and(|(_, enabled)| enabled != wanted);
     if change {
         let sql = schema.sql(if wanted { DOORBELL_ON } else { DOORBELL_OFF });
         sqlx::raw_sql(AssertSqlSafe(sql)).execute(&mut *tx).await?;
@@ -279,10 +280,10 @@ pub fn no_doorbell_sql(schema: &SchemaName) -> String {
 /// # Errors
 /// Returns the database error, for example if the role cannot read `_sqlx_migrations`.
 pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<MigrationStatus, sqlx::Error> {
-    let mut looking = session::looking(conn).await?;
-    let (_, has_table) = found(&mut looking, schema).await?;
-    let rows = if has_table { applied(&mut looking, schema).await? } else { Applied::new() };
-    looking.commit().await?;
+    let mut tx = session::looking(conn).await?;
+    let (_, has_table) = found(&mut tx, schema).await?;
+    let rows = if has_table { applied(&mut tx, schema).await? } else { Applied::new() };
+    tx.commit().await?;
     let finished: Vec<i64> = rows.iter().filter(|(_, row)| row.success).map(|(version, _)| *version).collect();
     let known = |version: &i64| STEPS.iter().any(|step| step.version == *version);
     Ok(MigrationStatus {
@@ -292,8 +293,8 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Migr
     })
 }
 
-/// Returns a script that creates each [`Role`](crate::Role) with minimal privileges. Run it as an administrator, after the
-/// migrations.
+/// Returns a script that creates each [`Role`](crate::Role) with minimal privileges. Run it as an administrator, after
+/// the migrations.
 #[must_use]
 pub fn roles_sql(schema: &SchemaName) -> String {
     roles::sql(schema)
@@ -311,21 +312,21 @@ async fn begin<'c>(conn: &'c mut PgConnection, schema: &SchemaName) -> Result<Tr
         sqlx::Error::InvalidSavePointStatement => MigrateError::InTransaction,
         other => MigrateError::Database(other),
     })?;
-    wait_at_most(&mut tx, schema, WAIT_FOR_RUNNERS).await?;
+    apply_settings(&mut tx, schema, RUN_LOCK_TIMEOUT).await?;
     sqlx::query(LOCK).persistent(false).bind(schema.as_str()).execute(&mut *tx).await?;
-    wait_at_most(&mut tx, schema, WAIT_FOR_TABLES).await?;
+    apply_settings(&mut tx, schema, TABLE_LOCK_TIMEOUT).await?;
     Ok(tx)
 }
 
-/// How long the next statements of a migration may wait for a lock, each of them.
-async fn wait_at_most(conn: &mut PgConnection, schema: &SchemaName, wait: Duration) -> Result<(), sqlx::Error> {
+/// Applies the migration settings for the rest of the transaction, with `wait` as the `lock_timeout`.
+async fn apply_settings(conn: &mut PgConnection, schema: &SchemaName, wait: Duration) -> Result<(), sqlx::Error> {
     let settings = sqlx::query(SETTINGS).persistent(false).bind(search_path(schema));
     settings.bind(format!("{}ms", wait.as_millis())).execute(conn).await.map(drop)
 }
 
-/// What a run that began its steps then may still wait.
-fn left(begun: Instant) -> Duration {
-    WAIT_FOR_TABLES.saturating_sub(begun.elapsed()).max(WAIT_AT_LEAST)
+/// Returns how much of the lock wait budget is left for a run that began migrating at `started`.
+fn remaining_wait(started: Instant) -> Duration {
+    TABLE_LOCK_TIMEOUT.saturating_sub(started.elapsed()).max(MIN_LOCK_TIMEOUT)
 }
 
 /// Ends the transaction of a failed run, and adds the blocking transactions to a lock timeout error.
@@ -335,8 +336,8 @@ async fn finish<T>(
     done: Result<T, MigrateError>,
 ) -> Result<T, MigrateError> {
     if done.is_err() {
-        // Dropping a transaction only queues its ROLLBACK. Send it now, or an idle caller keeps the migration lock until
-        // the server ends the session. If this fails too, the original error is the one to report.
+        // Dropping a transaction only queues its ROLLBACK. Send it now, or an idle caller keeps the migration lock
+        // until the server ends the session. If this fails too, the original error is the one to report.
         let _ = conn.ping().await;
     }
     let source = match done {
@@ -346,7 +347,7 @@ async fn finish<T>(
         done => return done,
     };
     let query = sqlx::query_scalar(HOLDERS).persistent(false).bind(schema.as_str());
-    // What went wrong first is what counts.
+    // If this diagnostic query fails, report the original error.
     let Ok(holders): Result<Vec<String>, _> = query.fetch_all(conn).await else {
         return Err(MigrateError::Database(source));
     };
@@ -369,8 +370,8 @@ async fn applied(conn: &mut PgConnection, schema: &SchemaName) -> Result<Applied
     Ok(rows.into_iter().map(|(version, checksum, success)| (version, AppliedRow { checksum, success })).collect())
 }
 
-/// Whether an unknown version is another program's, and not a newer one's of ours: that one has all steps that we know, and its
-/// own behind them.
+/// Whether an unknown version belongs to another application rather than to a newer release. A newer release would have
+/// applied every known migration, and its own versions would be higher.
 fn is_foreign(version: i64, is_applied: impl Fn(i64) -> bool) -> bool {
     STEPS.iter().any(|step| step.version > version || !is_applied(step.version))
 }

@@ -9,8 +9,8 @@ use crate::{Role, SchemaName};
 
 /// An error from writing or cancelling an event.
 ///
-/// Neither `Debug` nor `Display` shows the event. The [`source`](std::error::Error::source) is the driver's error, whose
-/// own `Debug` can include the payload.
+/// Neither `Debug` nor `Display` shows the event. The [`source`](std::error::Error::source) is the driver's error,
+/// whose own `Debug` can include the payload.
 #[derive(Error)]
 #[non_exhaustive]
 pub enum EnqueueError {
@@ -38,7 +38,7 @@ pub enum EnqueueError {
     /// The outbox table does not exist.
     #[error("outbox schema \"{schema}\" is missing or outdated; run the migrations or check the schema name")]
     Missing {
-        /// The schema.
+        /// The schema name.
         schema: String,
         /// The driver's error.
         #[source]

@@ -1,16 +1,21 @@
-//! Who owns a route: leases on the database's clock, and a fencing token for each bucket.
+//! Bucket ownership: leases on the database clock, and a fencing token for each bucket.
 //!
-//! An ownership is alive as long as its row in `relays` exists. Whoever finds a lease ended deletes the row; only then
-//! are its buckets free. A renewal and that deletion meet at the row's lock, so one of them wins and the other sees it.
-//! A relay has a row for each of its routes, so that a route that no longer renews loses itself and nothing else.
-//! The rows of a route are its members, with buckets or without: how many of them share it tells how many buckets each
-//! should own, and who has too many gives some back. A member that is new, or has not renewed for long, shares nothing yet
-//! or no more: one that dies again and again would else take from the others what nobody then works on.
+//! # Leases
+//! A lease is held as long as its row in `relays` exists. Any relay that finds an expired lease deletes the row, and
+//! only then are its buckets free. A renewal and that deletion serialize on the row lock: either the deletion sees the
+//! new `lease_end` and keeps the row, or the renewal finds no row and reports the lease as lost. A relay has one row
+//! per route, so a route that stops renewing does not affect the others.
 //!
-//! Which event belongs to which route depends on all routes and their order. Two relays with different routes could
-//! publish the same event, so one list of routes is in force: every acquisition locks the row that names it first, and
-//! changes it only while no row of `relays` with another list owns a bucket. Who waits for that has a row too, for operators
-//! to see: it owns and shares nothing.
+//! # Rebalancing
+//! The rows of a route are its members, whether or not they own buckets. The number of active members determines each
+//! one's share, and a member with more than its share releases buckets. A member is not active while it is new or
+//! overdue with its renewal. Otherwise a crash-looping relay would take buckets from healthy ones and not publish them.
+//!
+//! # Route configuration
+//! An event's route depends on the whole ordered list of routes, so relays with different lists could publish the same
+//! event. `config_in_force` therefore stores the one list that may own buckets. Every acquisition locks that row first,
+//! and replaces the list only if no relay with a different list owns a bucket. A standby relay, which waits for that,
+//! also has a row in `relays` so that operators can see it. It owns no buckets and is not an active member.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -31,27 +36,27 @@ use crate::store::destination::Destination;
 use crate::store::liveness::CrashDetector;
 use crate::store::pauses::Pauses;
 
-/// The longest time for a call on a few rows. A renewal has at most a third of its lease.
+/// The timeout for an ownership call, which touches few rows. A renewal is also limited to a third of its lease.
 const DEADLINE: Duration = Duration::from_secs(5);
 
-/// Without the row that is locked first, two relays could claim the events under two names at the same moment.
-// tidy: a remedy for the operator, not a statement that is sent
-const NO_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be decided; give it \
-                      back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
+/// Acquisitions serialize on this row. Without it, relays with different routes could claim the same events.
+// tidy: this text is a fix shown to the operator, not an executed statement
+const MISSING_CONFIG_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be \
+    decided; give it back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
 
 #[derive(Debug)]
 pub(crate) struct OwnershipSql {
     begin: Begin,
     expire: Arc<str>,
-    make: Arc<str>,
-    in_force: Arc<str>,
-    others_at_work: Arc<str>,
-    put_in_force: Arc<str>,
+    create_buckets: Arc<str>,
+    lock_config: Arc<str>,
+    other_config_active: Arc<str>,
+    activate_config: Arc<str>,
     has_buckets: Arc<str>,
     stand_by: Arc<str>,
     register: Arc<str>,
     lock_relay: Arc<str>,
-    standing: Arc<str>,
+    count_members: Arc<str>,
     take: Arc<str>,
     renew: Arc<str>,
     give_back: Arc<str>,
@@ -64,15 +69,15 @@ impl OwnershipSql {
         Self {
             begin: Begin::new(schema),
             expire: schema.sql(include_str!("sql/expire_relays.sql")),
-            make: schema.sql(include_str!("sql/make_buckets.sql")),
-            in_force: schema.sql(include_str!("sql/lock_ownership.sql")),
-            others_at_work: schema.sql(include_str!("sql/others_at_work.sql")),
-            put_in_force: schema.sql(include_str!("sql/put_in_force.sql")),
+            create_buckets: schema.sql(include_str!("sql/create_buckets.sql")),
+            lock_config: schema.sql(include_str!("sql/lock_config.sql")),
+            other_config_active: schema.sql(include_str!("sql/other_config_active.sql")),
+            activate_config: schema.sql(include_str!("sql/activate_config.sql")),
             has_buckets: schema.sql(include_str!("sql/has_buckets.sql")),
             stand_by: schema.sql(include_str!("sql/stand_by.sql")),
             register: schema.sql(include_str!("sql/register_relay.sql")),
             lock_relay: schema.sql(include_str!("sql/lock_relay.sql")),
-            standing: schema.sql(include_str!("sql/standing.sql")),
+            count_members: schema.sql(include_str!("sql/count_members.sql")),
             take: schema.sql(include_str!("sql/take_buckets.sql")),
             renew: schema.sql(include_str!("sql/renew.sql")),
             give_back: schema.sql(include_str!("sql/give_back.sql")),
@@ -84,100 +89,108 @@ impl OwnershipSql {
 
 /// A relay that wants to join a route.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Newcomer<'a> {
-    /// A label.
+pub(crate) struct JoiningRelay<'a> {
+    /// The relay's name, for display only.
     pub(crate) name: &'a str,
-    /// The id of its row while it stands by; as a member it has another.
+    /// The ID of the relay's row while it is on standby. It gets a new ID when it becomes a member.
     pub(crate) standby: Uuid,
-    /// Receives the route's pause, so that a restarted relay publishes nothing before its first renewal.
+    /// Receives the route's pause state, so that a restarted relay does not publish on a paused route before its first
+    /// renewal.
     pub(crate) pauses: &'a Pauses,
     /// A relay on standby never renews, so it checks for crashes when it tries to join.
     pub(super) detector: Option<&'a CrashDetector>,
 }
 
-impl Newcomer<'_> {
-    /// A statement that writes a row for it, with $1 to $6 bound.
-    fn row(self, sql: &str, id: Uuid, joining: &Ownership, fingerprint: &str) -> Query<'static, Postgres, PgArguments> {
+impl JoiningRelay<'_> {
+    /// Binds $1 to $6, which `register_relay.sql` and `stand_by.sql` have in common.
+    fn row(
+        self,
+        sql: &str,
+        id: Uuid,
+        ownership: &Ownership,
+        fingerprint: &str,
+    ) -> Query<'static, Postgres, PgArguments> {
         sqlx::query(AssertSqlSafe(sql))
             .persistent(false)
             .bind(id)
             .bind(self.name)
-            .bind(joining.lease.as_secs_f64())
+            .bind(ownership.lease.as_secs_f64())
             .bind(env!("CARGO_PKG_VERSION"))
             .bind(fingerprint)
-            .bind(joining.route())
+            .bind(ownership.route())
     }
 }
 
-/// Joins the relays of a route as a new member and takes a share of it.
+/// Registers this relay as a new member of a route and acquires its share of the buckets.
 pub(crate) async fn acquire(
     sessions: &Sessions,
     sql: &OwnershipSql,
-    newcomer: Newcomer<'_>,
+    relay: JoiningRelay<'_>,
     selection: &Selection,
     lease: Duration,
 ) -> Result<Acquisition, StoreError> {
-    let joining = Ownership {
+    let ownership = Ownership {
         selection: selection.clone(),
         owner: Uuid::new_v4(),
         lease,
         tokens: BTreeMap::new(),
         deaths: BTreeMap::new(),
     };
-    // A slow way to the database, say a nameserver that is tried in vain first, takes nothing of the call's time: no lease is
-    // at stake yet.
+    // Connecting has a separate deadline, so that a slow step such as a DNS timeout does not count against the call. No
+    // lease can expire yet.
     let opened = sessions.within("joining the route", OPEN_DEADLINE, sessions.open_for(Purpose::Ownership)).await?;
-    sessions.within("joining the route", DEADLINE, take(opened, sql, joining, Some(newcomer))).await
+    sessions.within("joining the route", DEADLINE, take(opened, sql, ownership, Some(relay))).await
 }
 
-/// Takes what is missing to a member's share.
+/// Acquires free buckets until an existing member has its share.
 pub(crate) async fn take_more(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
 ) -> Result<Acquisition, StoreError> {
     let work = async {
-        // Not the connection for leases: a renewal must not wait behind a take that waits for another relay's.
+        // This can wait for another relay's acquisition, so it must not occupy the connection reserved for renewals.
         let session = sessions.open().await?;
         take(session, sql, ownership.clone(), None).await
     };
     sessions.within("acquiring buckets", DEADLINE, work).await
 }
 
-/// `joins` is a relay that is no member yet.
+/// Deletes expired leases in one transaction, then acquires free buckets in a second one under the `config_in_force`
+/// lock. `joining` is set if the relay is not a member yet.
 async fn take(
     mut session: Session<'_>,
     sql: &OwnershipSql,
     mut ownership: Ownership,
-    joins: Option<Newcomer<'_>>,
+    joining: Option<JoiningRelay<'_>>,
 ) -> Result<Acquisition, CallError> {
     let (route, owner) = (ownership.route().to_owned(), ownership.owner);
     session.begin(&sql.begin, DEADLINE).await?;
-    if let Some(detector) = joins.and_then(|newcomer| newcomer.detector) {
+    if let Some(detector) = joining.and_then(|relay| relay.detector) {
         detector.check(&mut session, &sql.begin, DEADLINE).await?;
     }
     session.connection().execute(sqlx::query(AssertSqlSafe(&*sql.expire)).persistent(false)).await?;
     session.connection().execute(sqlx::raw_sql("COMMIT")).await?;
     session.begin(&sql.begin, DEADLINE).await?;
     let connection = session.connection();
-    let fingerprint = match put_in_force(connection, sql, ownership.selection.routes()).await? {
-        InForce::Ours(fingerprint) => fingerprint,
-        InForce::Others { in_force, ours } => {
-            if let Some(newcomer) = joins {
+    let fingerprint = match activate_config(connection, sql, ownership.selection.routes()).await? {
+        ActiveConfig::Ours(fingerprint) => fingerprint,
+        ActiveConfig::Others { in_force, ours } => {
+            if let Some(relay) = joining {
                 let routes = ownership.selection.routes();
                 let difference = in_force.as_ref().map(|in_force| routes.difference(in_force));
                 let condition = Condition { difference, ..Condition::default() };
-                let stand_by = newcomer.row(&sql.stand_by, newcomer.standby, &ownership, &ours);
+                let stand_by = relay.row(&sql.stand_by, relay.standby, &ownership, &ours);
                 connection.execute(stand_by.bind(condition.to_json())).await?;
             }
             session.commit().await?;
             return Ok(Acquisition::OtherRoutes { in_force });
         }
     };
-    if let Some(newcomer) = joins {
-        make_buckets(connection, sql, &route).await?;
-        let register = newcomer.row(&sql.register, owner, &ownership, &fingerprint);
-        newcomer.pauses.set(&route, connection.fetch_one(register.bind(newcomer.standby)).await?.try_get(0)?);
+    if let Some(relay) = joining {
+        ensure_buckets(connection, sql, &route).await?;
+        let register = relay.row(&sql.register, owner, &ownership, &fingerprint);
+        relay.pauses.set(&route, connection.fetch_one(register.bind(relay.standby)).await?.try_get(0)?);
     } else {
         let lock = sqlx::query_scalar(AssertSqlSafe(&*sql.lock_relay)).persistent(false).bind(owner);
         let is_member: Option<bool> = lock.fetch_optional(&mut *connection).await?;
@@ -186,21 +199,24 @@ async fn take(
             return Ok(Acquisition::Lost);
         }
     }
-    let (sharing, before): (i64, Option<i64>) =
-        sqlx::query_as(AssertSqlSafe(&*sql.standing)).persistent(false).bind(owner).fetch_one(&mut *connection).await?;
+    let (sharing, before): (i64, Option<i64>) = sqlx::query_as(AssertSqlSafe(&*sql.count_members))
+        .persistent(false)
+        .bind(owner)
+        .fetch_one(&mut *connection)
+        .await?;
     let owned = ownership.tokens.len();
     let missing = fair_share(count(sharing), before.map(count), owned).saturating_sub(owned);
     let taken: Vec<(i16, i64, i32)> = sqlx::query_as(AssertSqlSafe(&*sql.take))
         .persistent(false)
         .bind(&route)
         .bind(owner)
-        .bind(numbers(&ownership))
+        .bind(bucket_numbers(&ownership))
         .bind(i64::try_from(missing).unwrap_or(0))
         .fetch_all(&mut *connection)
         .await?;
     session.commit().await?;
     for (bucket, token, deaths) in taken {
-        // 0..=63, and not negative, by constraints.
+        // CHECK constraints keep `bucket` in 0..=63 and `deaths` non-negative.
         let (Ok(bucket), Ok(deaths)) = (u16::try_from(bucket), u32::try_from(deaths)) else { continue };
         ownership.tokens.insert(bucket, token);
         if deaths > 0 {
@@ -210,12 +226,13 @@ async fn take(
     Ok(Acquisition::Owned(ownership))
 }
 
-/// Behind the lock on `config_in_force`, so nobody else makes them.
-async fn make_buckets(connection: &mut PgConnection, sql: &OwnershipSql, route: &str) -> Result<(), CallError> {
-    let made = sqlx::query_scalar(AssertSqlSafe(&*sql.has_buckets)).persistent(false).bind(route);
-    let made: bool = made.fetch_one(&mut *connection).await?;
-    if !made {
-        connection.execute(sqlx::query(AssertSqlSafe(&*sql.make)).persistent(false).bind(route)).await?;
+/// Creates the route's 64 bucket rows if they are missing. The caller holds the `config_in_force` lock, so no other
+/// relay creates them concurrently.
+async fn ensure_buckets(connection: &mut PgConnection, sql: &OwnershipSql, route: &str) -> Result<(), CallError> {
+    let exist = sqlx::query_scalar(AssertSqlSafe(&*sql.has_buckets)).persistent(false).bind(route);
+    let exist: bool = exist.fetch_one(&mut *connection).await?;
+    if !exist {
+        connection.execute(sqlx::query(AssertSqlSafe(&*sql.create_buckets)).persistent(false).bind(route)).await?;
     }
     Ok(())
 }
@@ -224,53 +241,58 @@ fn count(rows: i64) -> usize {
     usize::try_from(rows).unwrap_or(0)
 }
 
-/// The buckets of an ownership, as the database has them.
-fn numbers(ownership: &Ownership) -> Vec<i16> {
+/// Returns the owned bucket numbers for binding as `smallint[]`.
+fn bucket_numbers(ownership: &Ownership) -> Vec<i16> {
     ownership.tokens.keys().filter_map(|bucket| i16::try_from(*bucket).ok()).collect()
 }
 
-/// Whose routes are in force.
-enum InForce {
-    /// Ours, with their fingerprint; they stay so until the transaction ends, and beyond when it takes a bucket.
+/// The result of trying to activate this relay's route configuration.
+enum ActiveConfig {
+    /// This relay's routes are active, with this fingerprint. They stay active until the transaction ends, and
+    /// afterwards as long as a relay with these routes owns a bucket.
     Ours(String),
-    /// Those of relays at work.
+    /// Relays with different routes still own buckets.
     Others {
-        /// `None` when they can't be read.
+        /// The active routes, or `None` if they cannot be parsed.
         in_force: Option<Routes>,
-        /// The fingerprint of ours.
+        /// The fingerprint of this relay's routes.
         ours: String,
     },
 }
 
-async fn put_in_force(
+/// Locks `config_in_force` and activates `routes`, unless a relay with different routes owns a bucket.
+async fn activate_config(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
     routes: &Routes,
-) -> Result<InForce, CallError> {
-    let unwritable = |error: serde_json::Error| StoreError::new(StoreErrorKind::Failed, error.to_string());
-    let text = serde_json::to_string(routes).map_err(unwritable)?;
-    let in_force: Option<(Option<String>, Option<String>, String)> = sqlx::query_as(AssertSqlSafe(&*sql.in_force))
+) -> Result<ActiveConfig, CallError> {
+    let serialization_failed = |error: serde_json::Error| StoreError::new(StoreErrorKind::Failed, error.to_string());
+    let text = serde_json::to_string(routes).map_err(serialization_failed)?;
+    let in_force: Option<(Option<String>, Option<String>, String)> = sqlx::query_as(AssertSqlSafe(&*sql.lock_config))
         .persistent(false)
         .bind(&text)
         .fetch_optional(&mut *connection)
         .await?;
-    let Some((in_force, their_text, ours)) = in_force else {
-        return Err(StoreError::new(StoreErrorKind::Unprepared, NO_ROW).into());
+    let Some((in_force, active_json, ours)) = in_force else {
+        return Err(StoreError::new(StoreErrorKind::Unprepared, MISSING_CONFIG_ROW).into());
     };
-    // Asked also when ours is in force already: whatever has become of the row, nobody else may be at work.
-    let others: bool = sqlx::query_scalar(AssertSqlSafe(&*sql.others_at_work))
+    // Check even if the fingerprints already match: the row may have been changed while other relays still own buckets.
+    let others: bool = sqlx::query_scalar(AssertSqlSafe(&*sql.other_config_active))
         .persistent(false)
         .bind(&ours)
         .fetch_one(&mut *connection)
         .await?;
     if others {
-        return Ok(InForce::Others { in_force: their_text.and_then(|text| serde_json::from_str(&text).ok()), ours });
+        return Ok(ActiveConfig::Others {
+            in_force: active_json.and_then(|text| serde_json::from_str(&text).ok()),
+            ours,
+        });
     }
     if in_force.as_deref() != Some(&ours) {
-        let put = sqlx::query(AssertSqlSafe(&*sql.put_in_force)).persistent(false).bind(&ours).bind(&text);
+        let put = sqlx::query(AssertSqlSafe(&*sql.activate_config)).persistent(false).bind(&ours).bind(&text);
         connection.execute(put).await?;
     }
-    Ok(InForce::Ours(ours))
+    Ok(ActiveConfig::Ours(ours))
 }
 
 pub(super) async fn renew(
@@ -285,7 +307,7 @@ pub(super) async fn renew(
     if let Some(detector) = detector {
         detector.started().await;
     }
-    // Two more are left before the lease ends.
+    // A third of the lease leaves time for two more attempts before it expires.
     let deadline = DEADLINE.min(ownership.lease / 3);
     let renewal = async {
         let mut session = sessions.open_for(Purpose::Ownership).await?;
@@ -304,7 +326,7 @@ pub(super) async fn renew(
             .persistent(false)
             .bind(ownership.owner)
             .bind(ownership.lease.as_secs_f64())
-            .bind(numbers(ownership))
+            .bind(bucket_numbers(ownership))
             .bind(condition)
             .bind(destination.map(|destination| &destination.digest))
             .fetch_optional(session.connection())
@@ -313,7 +335,7 @@ pub(super) async fn renew(
         let standing = standing.map(|(relays, sharing, before, free, differs, paused)| {
             pauses.set(ownership.route(), paused);
             if let Some(destination) = destination {
-                destination.compared(ownership.route(), differs);
+                destination.report_mismatch(ownership.route(), differs);
             }
             let share = fair_share(count(sharing), before.map(count), ownership.tokens.len());
             Standing { relays: count(relays), share, free: count(free) }
@@ -340,7 +362,7 @@ pub(crate) async fn give_back(
             .persistent(false)
             .bind(part.route())
             .bind(part.owner)
-            .bind(numbers(&part))
+            .bind(bucket_numbers(&part))
             .bind(part.tokens.values().copied().collect::<Vec<i64>>());
         session.connection().execute(give_back).await?;
         session.commit().await
@@ -366,7 +388,7 @@ pub(crate) async fn forget_deaths(
     ownership: &Ownership,
     buckets: Buckets,
 ) -> Result<(), StoreError> {
-    let outlived = ownership.only(buckets);
+    let survived = ownership.only(buckets);
     let forget = async {
         let mut session = sessions.open_for(Purpose::Work).await?;
         session.begin(&sql.begin, DEADLINE).await?;
@@ -374,7 +396,7 @@ pub(crate) async fn forget_deaths(
             .persistent(false)
             .bind(ownership.route())
             .bind(ownership.owner)
-            .bind(numbers(&outlived));
+            .bind(bucket_numbers(&survived));
         session.connection().execute(forget).await?;
         session.commit().await
     };

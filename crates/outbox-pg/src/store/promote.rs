@@ -1,7 +1,7 @@
-//! Scheduled events that are due move into `events`, where they get their place in the order.
+//! Promotes due scheduled events: moves them into `events`, where their new IDs determine their order.
 //!
-//! Any relay may do it. Question and moves are one message each, which the server brings to its end by itself: a relay that
-//! stands still or dies in the middle holds up nobody.
+//! Any relay may promote. Each transaction is sent as one simple-query message, which the server completes without
+//! waiting for the client. A relay that freezes or crashes therefore cannot keep locks that block other relays.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -17,50 +17,51 @@ use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 
-/// The longest time for the question, which the server ends after 5 s, and for moves, of which the last is begun after
-/// [`AT_ONCE`] and ended after 15 s.
+/// The client-side timeout: 5 s for the query for due events, [`TIME_BUDGET`] for starting batches, and 15 s for the
+/// last batch. The first and last are the statement timeouts in the SQL files.
 const DEADLINE: Duration = Duration::from_secs(25);
 
-/// How long moves follow one another.
-const AT_ONCE: Duration = Duration::from_secs(5);
+/// A call starts no new batch after this time.
+const TIME_BUDGET: Duration = Duration::from_secs(5);
 
-/// Events in one move: some tens of milliseconds. Fewer where a move took too long, as with a slow trigger of somebody's own.
-const MOST: u32 = 1_000;
+/// The maximum events per batch, which take tens of milliseconds. The size shrinks after a timeout, as caused by a slow
+/// user-defined trigger.
+const MAX_BATCH: u32 = 1_000;
 
-/// After a move that took less, the next one may be larger.
-const QUICK: Duration = Duration::from_secs(1);
+/// The batch size grows only after a batch that took less than this.
+const FAST_BATCH: Duration = Duration::from_secs(1);
 
-/// How many moves may be refused in one call: each is an error in the server's log.
-const MAX_REFUSED: u32 = 100;
+/// The maximum rejected batches per call. Each one writes an error to the server log.
+const MAX_REJECTIONS: u32 = 100;
 
-/// How long after the last of those that are due all that were refused are tried again.
-const AGAIN: Duration = Duration::from_secs(60);
+/// The interval between retries of rejected events, when there are too many to retry in every call.
+const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Behind which event a move begins.
+/// A keyset position in `(due_at, id)` order. A batch starts after it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct Place {
-    /// When it was due, as an expression.
+struct Position {
+    /// The due time, as an SQL expression.
     from: String,
     id: i64,
 }
 
-impl Place {
+impl Position {
     fn at(from: &str, id: i64) -> Self {
         Self { from: from.to_owned(), id }
     }
 
-    /// Before all that can be due.
+    /// The position before all scheduled events.
     fn beginning() -> Self {
         Self::at("timestamptz '-infinity'", 0)
     }
 
-    /// Whether it is that of an event.
-    fn is_met(&self) -> bool {
+    /// Whether the position refers to an event. Row IDs start at 1.
+    fn is_event(&self) -> bool {
         self.id > 0
     }
 
-    /// As the database has told it.
-    fn told(time: &str, id: i64) -> Self {
+    /// Creates a position from a timestamp that the server formatted.
+    fn from_server(time: &str, id: i64) -> Self {
         Self::at(&format!("timestamptz '{time}'"), id)
     }
 }
@@ -69,21 +70,21 @@ impl Place {
 pub(crate) struct PromoteSql {
     due: Arc<str>,
     promote: Arc<str>,
-    place: Arc<str>,
-    /// Events in the next move.
-    most: AtomicU32,
-    refused: Mutex<Option<Refused>>,
+    position: Arc<str>,
+    /// The size of the next batch.
+    batch_size: AtomicU32,
+    rejected: Mutex<Option<Rejected>>,
 }
 
-/// What is known of events that were refused, where there are more than one call tries.
+/// Tracks rejected events across calls when there are too many to retry in one call.
 #[derive(Debug, Clone)]
-struct Refused {
-    /// The last one that was met. Calls go on behind it: what falls due is not kept waiting by those that were met.
-    front: Place,
-    /// How far those up to there have been tried again.
-    tried: Place,
-    /// When they are tried again.
-    again: Instant,
+struct Rejected {
+    /// The last rejected event. Calls resume after it, so that rejected events do not delay newly due ones.
+    frontier: Position,
+    /// How far the current retry of the events up to `frontier` has progressed.
+    tried: Position,
+    /// When the next retry of the rejected events starts.
+    retry_at: Instant,
 }
 
 impl PromoteSql {
@@ -91,59 +92,67 @@ impl PromoteSql {
         Self {
             due: schema.sql(include_str!("sql/promote_due.sql")),
             promote: schema.sql(include_str!("sql/promote.sql")),
-            place: schema.sql(include_str!("sql/promote_place.sql")),
-            most: AtomicU32::new(MOST),
-            refused: Mutex::default(),
+            position: schema.sql(include_str!("sql/promote_place.sql")),
+            batch_size: AtomicU32::new(MAX_BATCH),
+            rejected: Mutex::default(),
         }
     }
 
-    fn refused(&self) -> MutexGuard<'_, Option<Refused>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
+    fn rejected(&self) -> MutexGuard<'_, Option<Rejected>> {
+        self.rejected.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn most(&self) -> u32 {
-        self.most.load(Ordering::Relaxed)
+    fn batch_size(&self) -> u32 {
+        self.batch_size.load(Ordering::Relaxed)
     }
 
-    /// Moves events that are due behind a place, and learns how many there is time for. Nobody can tell a slow trigger from a
-    /// lock that was waited for: so a move that ran out of time is tried again, smaller, and passes nothing by.
-    async fn move_behind(&self, sessions: &Sessions, place: &Place, most: u32) -> Result<PgRow, CallError> {
+    /// Promotes one batch of due events after `position` and adapts the batch size to its duration.
+    ///
+    /// A timeout does not distinguish a slow trigger from a lock wait, so it skips no event. The next call retries with
+    /// a smaller batch.
+    async fn promote_after(
+        &self,
+        sessions: &Sessions,
+        position: &Position,
+        batch_size: u32,
+    ) -> Result<PgRow, CallError> {
         let session = sessions.open().await?;
-        let begun = Instant::now();
-        let moved = ask(session, &self.behind(place, most)).await;
+        let started = Instant::now();
+        let moved = run_transaction(session, &self.batch_sql(position, batch_size)).await;
         let took = match &moved {
-            Ok(_) => Some(begun.elapsed()),
+            Ok(_) => Some(started.elapsed()),
             Err(CallError::Sql(error)) if sqlstate::QUERY_CANCELED.matches(error) => None,
             Err(_) => return moved,
         };
-        self.most.store(next_most(self.most(), most, took), Ordering::Relaxed);
+        self.batch_size.store(next_batch_size(self.batch_size(), batch_size, took), Ordering::Relaxed);
         moved
     }
 
-    /// The message that moves up to `most` events that are due behind a place.
-    fn behind(&self, place: &Place, most: u32) -> String {
-        let (after, most) = (place.id.to_string(), most.to_string());
-        filled(&self.promote, &[("{from}", &*place.from), ("{after}", &*after), ("{most}", &*most)])
+    /// Renders the transaction that promotes up to `batch_size` due events after `position`.
+    fn batch_sql(&self, position: &Position, batch_size: u32) -> String {
+        let (after, batch_size) = (position.id.to_string(), batch_size.to_string());
+        filled(&self.promote, &[("{from}", &*position.from), ("{after}", &*after), ("{most}", &*batch_size)])
     }
 }
 
 pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Promotion, StoreError> {
     let work = async {
-        let (begun, mut events) = (Instant::now(), 0);
-        // A move rings the doorbell even when it moves nothing, hence the question.
-        let mut due = ask(sessions.open().await?, &sql.due).await?.try_get(0)?;
-        let mut from = Place::beginning();
-        // Each move begins where the one before has ended: what that has left behind can't be vacuumed yet.
-        while due && begun.elapsed() < AT_ONCE {
-            let most = sql.most();
-            let moved = sql.move_behind(sessions, &from, most).await?;
+        let (started, mut events) = (Instant::now(), 0);
+        // Check for due events first: the INSERT fires the doorbell's statement-level trigger even if it inserts no
+        // rows.
+        let mut due = run_transaction(sessions.open().await?, &sql.due).await?.try_get(0)?;
+        let mut from = Position::beginning();
+        // Each batch resumes where the previous one ended, to avoid rescanning deleted rows that are not yet vacuumed.
+        while due && started.elapsed() < TIME_BUDGET {
+            let batch_size = sql.batch_size();
+            let moved = sql.promote_after(sessions, &from, batch_size).await?;
             let count = count(&moved)?;
             events += count;
             from = match moved.try_get(1)? {
-                // What was written together may have become visible just now: it is looked for from its first event on,
-                // unless that would take long.
-                Some(last) if count >= u64::from(most) => Place::told(last, 0),
-                Some(_) => Place::beginning(),
+                // After a full batch, resume at the first ID of the last due time, because events with that due time
+                // may have committed in the meantime. After a partial batch, rescan from the beginning.
+                Some(last) if count >= u64::from(batch_size) => Position::from_server(last, 0),
+                Some(_) => Position::beginning(),
                 None => {
                     due = false;
                     from
@@ -153,103 +162,116 @@ pub(crate) async fn promote(sessions: &Sessions, sql: &PromoteSql) -> Result<Pro
         Ok(Promotion { events, more: due, refusal: None })
     };
     match sessions.within("promoting scheduled events", DEADLINE, work).await {
-        Err(refusal) if is_about_a_row(&refusal) => around_refused(sessions, sql, refusal).await,
+        Err(refusal) if is_row_error(&refusal) => promote_skipping_rejected(sessions, sql, refusal).await,
         promoted => promoted,
     }
 }
 
-/// An event that the table `events` refuses, by a constraint or a trigger of somebody's own, holds up no other: it stays
-/// where it is.
-async fn around_refused(sessions: &Sessions, sql: &PromoteSql, refusal: StoreError) -> Result<Promotion, StoreError> {
-    let known = sql.refused().clone();
-    let mut pass = Pass { sessions, sql, begun: Instant::now(), events: 0, errors: 0, refusal };
-    let beginning = Place::beginning();
-    let front = known.as_ref().map_or(&beginning, |known| &known.front).clone();
-    let (front, is_through) = pass.go(front, None).await?;
-    let refused = match known {
-        // Few are tried each time, so one that is committed late need not wait for its turn.
-        None if is_through => None,
-        None => Some(Refused { front: front.clone(), tried: beginning, again: pass.begun + AGAIN }),
-        Some(Refused { tried, again, .. }) if !is_through || pass.begun < again => {
-            Some(Refused { front: front.clone(), tried, again })
+/// Promotes due events while skipping those that a user-defined constraint or trigger on `events` rejects. Rejected
+/// events stay in `scheduled` and do not block the others.
+async fn promote_skipping_rejected(
+    sessions: &Sessions,
+    sql: &PromoteSql,
+    refusal: StoreError,
+) -> Result<Promotion, StoreError> {
+    let known = sql.rejected().clone();
+    let mut pass = Pass { sessions, sql, started: Instant::now(), events: 0, errors: 0, refusal };
+    let beginning = Position::beginning();
+    let frontier = known.as_ref().map_or(&beginning, |known| &known.frontier).clone();
+    let (frontier, finished) = pass.run(frontier, None).await?;
+    let rejected = match known {
+        // One call covers all rejected events, so keep no position. Restarting from the beginning in each call also
+        // finds late commits without delay.
+        None if finished => None,
+        None => {
+            Some(Rejected { frontier: frontier.clone(), tried: beginning, retry_at: pass.started + RETRY_INTERVAL })
         }
-        Some(Refused { tried, again, .. }) => {
-            let all_at_once = !tried.is_met();
-            match pass.go(tried, Some(&front)).await? {
-                (_, true) if all_at_once => None,
-                (_, true) => Some(Refused { front: front.clone(), tried: beginning, again: pass.begun + AGAIN }),
-                (tried, false) => Some(Refused { front: front.clone(), tried, again }),
+        Some(Rejected { tried, retry_at, .. }) if !finished || pass.started < retry_at => {
+            Some(Rejected { frontier: frontier.clone(), tried, retry_at })
+        }
+        Some(Rejected { tried, retry_at, .. }) => {
+            let in_one_call = !tried.is_event();
+            match pass.run(tried, Some(&frontier)).await? {
+                (_, true) if in_one_call => None,
+                (_, true) => Some(Rejected {
+                    frontier: frontier.clone(),
+                    tried: beginning,
+                    retry_at: pass.started + RETRY_INTERVAL,
+                }),
+                (tried, false) => Some(Rejected { frontier: frontier.clone(), tried, retry_at }),
             }
         }
     };
-    *sql.refused() = refused;
-    Ok(Promotion { events: pass.events, more: !is_through, refusal: front.is_met().then_some(pass.refusal) })
+    *sql.rejected() = rejected;
+    Ok(Promotion { events: pass.events, more: !finished, refusal: frontier.is_event().then_some(pass.refusal) })
 }
 
-/// Moves in one call, where some are refused.
+/// The state of one promotion call that skips rejected events.
 struct Pass<'a> {
     sessions: &'a Sessions,
     sql: &'a PromoteSql,
-    begun: Instant,
+    started: Instant,
     events: u64,
     errors: u32,
-    /// The last one.
+    /// The most recent rejection.
     refusal: StoreError,
 }
 
 impl Pass<'_> {
-    /// Moves what is due behind a place, or up to another. A move that is refused is followed by smaller ones, until the event
-    /// is found; then they grow again. Returns the place of the last event that was refused, and whether all were tried.
-    async fn go(&mut self, mut place: Place, end: Option<&Place>) -> Result<(Place, bool), StoreError> {
-        // The first is the likeliest to be refused: it was before.
-        let (mut most, mut at_most) = (1, self.sql.most());
-        while self.errors < MAX_REFUSED && self.begun.elapsed() < AT_ONCE {
-            if end == Some(&place) {
-                return Ok((place, true));
+    /// Promotes the due events after `position`, stopping at `end` if given.
+    ///
+    /// After a rejection, the batch size shrinks until the rejected event is isolated, and then grows again. Returns
+    /// the position of the last rejected event, and whether the whole range was tried.
+    async fn run(&mut self, mut position: Position, end: Option<&Position>) -> Result<(Position, bool), StoreError> {
+        // Start with a single event: the first one is the most likely to have been rejected before.
+        let (mut batch_size, mut size_limit) = (1, self.sql.batch_size());
+        while self.errors < MAX_REJECTIONS && self.started.elapsed() < TIME_BUDGET {
+            if end == Some(&position) {
+                return Ok((position, true));
             }
-            match self.move_behind(&place, most).await {
-                Ok(0) => return Ok((place, true)),
+            match self.promote_after(&position, batch_size).await {
+                Ok(0) => return Ok((position, true)),
                 Ok(moved) => {
                     self.events += moved;
-                    most = at_most.min(most * 10);
+                    batch_size = size_limit.min(batch_size * 10);
                 }
-                Err(error) if is_about_a_row(&error) => {
+                Err(error) if is_row_error(&error) => {
                     (self.refusal, self.errors) = (error, self.errors + 1);
-                    at_most = most / 10;
-                    if most == 1 {
-                        place = place_of_next(self.sessions, self.sql, place).await?;
-                        at_most = self.sql.most();
+                    size_limit = batch_size / 10;
+                    if batch_size == 1 {
+                        position = next_position(self.sessions, self.sql, position).await?;
+                        size_limit = self.sql.batch_size();
                     }
-                    most = at_most.clamp(1, most);
+                    batch_size = size_limit.clamp(1, batch_size);
                 }
                 Err(error) => return Err(error),
             }
         }
-        Ok((place, false))
+        Ok((position, false))
     }
 
-    async fn move_behind(&self, place: &Place, most: u32) -> Result<u64, StoreError> {
-        let work = async { Ok(count(&self.sql.move_behind(self.sessions, place, most).await?)?) };
+    async fn promote_after(&self, position: &Position, batch_size: u32) -> Result<u64, StoreError> {
+        let work = async { Ok(count(&self.sql.promote_after(self.sessions, position, batch_size).await?)?) };
         self.sessions.within("promoting a scheduled event", DEADLINE, work).await
     }
 }
 
-/// The place of the first event behind another; the same when there is none any more.
-async fn place_of_next(sessions: &Sessions, sql: &PromoteSql, place: Place) -> Result<Place, StoreError> {
-    let question = filled(&sql.place, &[("{from}", &*place.from), ("{after}", &*place.id.to_string())]);
+/// Returns the position of the first due event after `position`, or `position` itself if there is none.
+async fn next_position(sessions: &Sessions, sql: &PromoteSql, position: Position) -> Result<Position, StoreError> {
+    let query = filled(&sql.position, &[("{from}", &*position.from), ("{after}", &*position.id.to_string())]);
     let work = async {
         let mut session = sessions.open().await?;
-        let rows = session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(question))).await?;
+        let rows = session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(query))).await?;
         session.keep();
-        let Some(row) = rows.first() else { return Ok(place) };
-        Ok(Place::told(row.try_get(0)?, row.try_get(1)?))
+        let Some(row) = rows.first() else { return Ok(position) };
+        Ok(Position::from_server(row.try_get(0)?, row.try_get(1)?))
     };
     sessions.within("promoting a scheduled event", DEADLINE, work).await
 }
 
-/// Whether a move may succeed with other events: a value, a constraint, or whatever a function of somebody's own says, also of
-/// tables and rights that it lacks.
-fn is_about_a_row(error: &StoreError) -> bool {
+/// Whether the error may be specific to one event: an invalid value, a constraint violation, or an error raised in a
+/// user-defined function, including a missing table or privilege there.
+fn is_row_error(error: &StoreError) -> bool {
     match error.kind() {
         StoreErrorKind::Failed => server_error(error).is_some(),
         StoreErrorKind::Unprepared => is_in_function(error),
@@ -257,19 +279,19 @@ fn is_about_a_row(error: &StoreError) -> bool {
     }
 }
 
-/// How many events there is time for, after a move of up to `tried`; `None`: it ran out of time. One that was smaller than the
-/// limit tells nothing about it.
-fn next_most(limit: u32, tried: u32, took: Option<Duration>) -> u32 {
+/// Returns the next batch size after a batch of up to `tried` events. `took` is `None` after a timeout. A fast batch
+/// that was smaller than `limit` does not justify a larger one.
+fn next_batch_size(limit: u32, tried: u32, took: Option<Duration>) -> u32 {
     match took {
         None => (tried / 10).max(1),
-        Some(took) if took < QUICK && tried >= limit => limit.saturating_mul(2).min(MOST),
+        Some(took) if took < FAST_BATCH && tried >= limit => limit.saturating_mul(2).min(MAX_BATCH),
         Some(_) => limit,
     }
 }
 
-/// Runs a message that is a whole transaction, and returns its one row after the transaction has ended.
-async fn ask(mut session: Session<'_>, message: &str) -> Result<PgRow, CallError> {
-    // All rows: the answer to the COMMIT comes behind it.
+/// Runs a whole transaction as one simple-query message and returns its single row after the commit.
+async fn run_transaction(mut session: Session<'_>, message: &str) -> Result<PgRow, CallError> {
+    // `fetch_all` waits for the result of the COMMIT, which follows the row.
     match session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message))).await {
         Ok(rows) => {
             session.keep();
@@ -277,8 +299,8 @@ async fn ask(mut session: Session<'_>, message: &str) -> Result<PgRow, CallError
         }
         Err(error @ sqlx::Error::Database(_)) => {
             // PostgreSQL reports an error before it releases the transaction's locks. Without this round trip, the next
-            // move could find the advisory lock taken and conclude that nothing is due. If the rollback fails, the
-            // connection is dropped and the original error is the one to report.
+            // batch could find the advisory lock taken and conclude that nothing is due. If the rollback fails, the
+            // connection is dropped and the original error is reported.
             let _ = session.roll_back().await;
             Err(error.into())
         }
@@ -295,18 +317,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn moves_are_as_large_as_there_is_time_for() {
-        let (quick, slow) = (Some(Duration::from_millis(20)), Some(2 * QUICK));
-        let moves = [
+    fn batch_size_shrinks_after_a_timeout_and_grows_after_a_fast_batch() {
+        let (quick, slow) = (Some(Duration::from_millis(20)), Some(2 * FAST_BATCH));
+        let cases = [
             (1_000, 1_000, None, 100),
             (100, 100, slow, 100),
             (100, 100, quick, 200),
             (100, 1, quick, 100),
-            (800, 800, quick, MOST),
+            (800, 800, quick, MAX_BATCH),
             (1, 1, None, 1),
         ];
-        for (limit, tried, took, next) in moves {
-            assert_eq!(next_most(limit, tried, took), next, "{tried} of {limit}: {took:?}");
+        for (limit, tried, took, next) in cases {
+            assert_eq!(next_batch_size(limit, tried, took), next, "{tried} of {limit}: {took:?}");
         }
     }
 }

@@ -1,4 +1,7 @@
-//! Confirmed events leave the table. Unfenced: that is right whoever owns their buckets now.
+//! Settles (deletes) acknowledged events. This needs no fence, because it is correct under any owner of the bucket.
+//!
+//! The first attempt sends the whole transaction in one message, with a short `lock_timeout`. If that expires, a second
+//! attempt locks the rows with `SKIP LOCKED` and deletes only those that it could lock.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,12 +15,12 @@ use crate::db::error::server_error;
 use crate::db::schema::{SchemaName, array_literal, filled};
 use crate::db::session::{Begin, Sessions};
 use crate::db::sqlstate;
-use crate::store::locked::{SET_LOCK_TIMEOUT, lock_others};
+use crate::store::locked::{SET_LOCK_TIMEOUT, lock_available};
 
-/// The longest time for one statement over some thousand rows, waiting for locks included.
+/// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
 
-/// Whether what is published is copied when it is deleted.
+/// Whether settled events are copied to `history`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum History {
     Kept,
@@ -28,8 +31,9 @@ pub(crate) enum History {
 pub(crate) struct SettleSql {
     deadline: Duration,
     begin: Begin,
-    /// Whether the last settle got no answer in time.
-    in_doubt: AtomicBool,
+    /// Whether the previous settle failed, possibly by waiting for a lock on `history`. The next one then locks the
+    /// event rows first and copies with a short `lock_timeout`, so that such a lock is attributed to `history`.
+    last_failed: AtomicBool,
     settle: Arc<str>,
     settle_range: Arc<str>,
     settle_retried: Arc<str>,
@@ -43,7 +47,7 @@ impl SettleSql {
         Self {
             deadline: DEADLINE,
             begin: Begin::new(schema),
-            in_doubt: AtomicBool::new(false),
+            last_failed: AtomicBool::new(false),
             settle: schema.sql(include_str!("sql/settle.sql")),
             settle_range: schema.sql(include_str!("sql/settle_range.sql")),
             settle_retried: schema.sql(include_str!("sql/settle_retried.sql")),
@@ -53,29 +57,32 @@ impl SettleSql {
         }
     }
 
-    /// The usual statement over these events.
+    /// Renders the cheapest statement that deletes these events.
     fn delete(&self, confirmed: &[Confirmed], history: History) -> String {
         let (retried_ids, retried_event_ids) = retried(confirmed);
         let kept = history == History::Kept;
         if retried_ids.is_empty()
-            && let Some((lowest, highest)) = close_together(confirmed)
+            && let Some((lowest, highest)) = dense_range(confirmed)
         {
             let statement = if kept { &self.settle_history_range } else { &self.settle_range };
-            return with_values(statement, &[places(confirmed, lowest), lowest.to_string(), highest.to_string()]);
+            return inline_parameters(
+                statement,
+                &[event_id_slots(confirmed, lowest), lowest.to_string(), highest.to_string()],
+            );
         }
         let (ids, event_ids) = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
         let mut values = vec![array_literal(&ids), array_literal(&event_ids)];
         let statement = match (kept, retried_ids.is_empty()) {
             (true, _) => &self.settle_history,
             (false, false) => &self.settle_retried,
-            (false, true) => return with_values(&self.settle, &values),
+            (false, true) => return inline_parameters(&self.settle, &values),
         };
         values.extend([array_literal(&retried_ids), array_literal(&retried_event_ids)]);
-        with_values(statement, &values)
+        inline_parameters(statement, &values)
     }
 }
 
-/// Deletes them, and returns the ids of those that stay since other sessions have locked their rows.
+/// Deletes the events. Returns the IDs of those that were skipped because other sessions have locked their rows.
 pub(crate) async fn settle(
     sessions: &Sessions,
     sql: &SettleSql,
@@ -85,18 +92,18 @@ pub(crate) async fn settle(
     if confirmed.is_empty() {
         return Ok(Vec::new());
     }
-    let copies_in_doubt = history == History::Kept && sql.in_doubt.load(Ordering::Relaxed);
-    // What was locked a moment ago is not waited for again.
-    let waits = !copies_in_doubt && !confirmed.iter().any(|event| event.locked);
-    let (begun, mut copying) = (Instant::now(), history == History::Kept);
+    let history_suspect = history == History::Kept && sql.last_failed.load(Ordering::Relaxed);
+    // Do not wait again for a row that the previous call found locked.
+    let waits = !history_suspect && !confirmed.iter().any(|event| event.locked);
+    let (started, mut copying) = (Instant::now(), history == History::Kept);
     let work = async {
         let mut session = sessions.open().await?;
-        let mut undo = "";
+        let mut rollback = "";
         if waits {
             let (begin, delete) = (sql.begin.sql(sql.deadline), sql.delete(confirmed, history));
             let message = format!("{begin};\n{SET_LOCK_TIMEOUT};\n{delete};\nCOMMIT");
             match session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await {
-                Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => undo = "ROLLBACK;\n",
+                Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => rollback = "ROLLBACK;\n",
                 done => {
                     done?;
                     session.keep();
@@ -104,60 +111,63 @@ pub(crate) async fn settle(
                 }
             }
         }
-        // A lock on the whole table is waited for here: it holds up everything, and says nothing about single events.
+        // This attempt has no `lock_timeout`, so it waits for a table-level lock. Such a lock blocks all events and
+        // must not be attributed to individual ones.
         copying = false;
-        let begin = format!("{undo}{}", sql.begin.sql(sql.deadline.saturating_sub(begun.elapsed())));
+        let begin = format!("{rollback}{}", sql.begin.sql(sql.deadline.saturating_sub(started.elapsed())));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
         let events = pairs(confirmed.iter().map(|event| (event.id, event.event_id)));
-        let locked = lock_others(session.connection(), &sql.locked, retried(confirmed), events).await?;
+        let locked = lock_available(session.connection(), &sql.locked, retried(confirmed), events).await?;
         copying = history == History::Kept;
         let free: Vec<Confirmed> = confirmed.iter().filter(|event| !locked.contains(&event.id)).copied().collect();
-        let lock_timeout = if copies_in_doubt { SET_LOCK_TIMEOUT } else { "" };
+        let lock_timeout = if history_suspect { SET_LOCK_TIMEOUT } else { "" };
         let message = format!("{lock_timeout};\n{};\nCOMMIT", sql.delete(&free, history));
         session.connection().execute(sqlx::raw_sql(AssertSqlSafe(message))).await?;
         session.keep();
         Ok(locked.into_iter().collect())
     };
     let settled = sessions.within("settling confirmed events", sql.deadline, work).await;
-    sql.in_doubt.store(settled.is_err(), Ordering::Relaxed);
-    settled.map_err(|error| if copying { of_history(error) } else { error })
+    sql.last_failed.store(settled.is_err(), Ordering::Relaxed);
+    settled.map_err(|error| if copying { history_error(error) } else { error })
 }
 
-/// Those that may have a retry row.
+/// Returns the row IDs and event IDs of the events that may have a row in `retries`.
 fn retried(confirmed: &[Confirmed]) -> (Vec<i64>, Vec<Uuid>) {
     pairs(confirmed.iter().filter(|event| event.retried).map(|event| (event.id, event.event_id)))
 }
 
-/// The statement with its parameters written out, so that it can be sent in one message with the begin and the end of its
-/// transaction. For ids alone: what comes from elsewhere is bound.
-fn with_values(statement: &str, values: &[String]) -> String {
-    let places: Vec<_> = values.iter().zip(1..).map(|(value, number)| (format!("${number}"), value.as_str())).collect();
-    filled(statement, &places)
+/// Inlines the parameters, so that the statement can be sent in one message with its BEGIN and COMMIT. Use this only
+/// for row IDs and event IDs; other values must be bound.
+fn inline_parameters(statement: &str, values: &[String]) -> String {
+    let parameters: Vec<_> =
+        values.iter().zip(1..).map(|(value, number)| (format!("${number}"), value.as_str())).collect();
+    filled(statement, &parameters)
 }
 
 /// Attributes a server error to the history copy, so that the caller can try the delete without it.
-fn of_history(error: StoreError) -> StoreError {
+fn history_error(error: StoreError) -> StoreError {
     if server_error(&error).is_none_or(|cause| sqlstate::UNRELATED_TO_STATEMENT.matches(cause)) {
         return error;
     }
     StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed").with_source(error)
 }
 
-/// The lowest and the highest id, if at most every second one between them is not to be settled.
-fn close_together(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
+/// Returns the lowest and highest ID if the events make up at least half of that range.
+fn dense_range(confirmed: &[Confirmed]) -> Option<(i64, i64)> {
     let ids = || confirmed.iter().map(|event| event.id);
     let (lowest, highest) = (ids().min()?, ids().max()?);
-    let most = i64::try_from(confirmed.len()).ok()?.saturating_mul(2);
-    (highest.checked_sub(lowest)? < most).then_some((lowest, highest))
+    let max_span = i64::try_from(confirmed.len()).ok()?.saturating_mul(2);
+    (highest.checked_sub(lowest)? < max_span).then_some((lowest, highest))
 }
 
-/// The event ids as a literal of bytes, each in the place of its id. In the others is one that was made just now.
-fn places(confirmed: &[Confirmed], lowest: i64) -> String {
-    let place = |id: i64| id.checked_sub(lowest).and_then(|place| usize::try_from(place).ok()).unwrap_or(usize::MAX);
-    let count = confirmed.iter().map(|event| place(event.id).saturating_add(1)).max().unwrap_or(0);
+/// Encodes the event IDs as a `bytea` literal with 16 bytes per row ID, starting at `lowest`. Gaps are filled with a
+/// newly generated UUID, which matches no event.
+fn event_id_slots(confirmed: &[Confirmed], lowest: i64) -> String {
+    let slot = |id: i64| id.checked_sub(lowest).and_then(|slot| usize::try_from(slot).ok()).unwrap_or(usize::MAX);
+    let count = confirmed.iter().map(|event| slot(event.id).saturating_add(1)).max().unwrap_or(0);
     let mut event_ids = vec![Uuid::now_v7(); count];
     for event in confirmed {
-        if let Some(at) = event_ids.get_mut(place(event.id)) {
+        if let Some(at) = event_ids.get_mut(slot(event.id)) {
             *at = event.event_id.as_uuid();
         }
     }
@@ -170,7 +180,7 @@ fn places(confirmed: &[Confirmed], lowest: i64) -> String {
     literal
 }
 
-/// Ids and event ids.
+/// Splits `(row ID, event ID)` pairs into two arrays for binding.
 pub(crate) fn pairs(events: impl Iterator<Item = (i64, EventId)>) -> (Vec<i64>, Vec<Uuid>) {
     events.map(|(id, event_id)| (id, event_id.as_uuid())).unzip()
 }

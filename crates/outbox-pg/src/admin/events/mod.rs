@@ -1,8 +1,8 @@
 //! Finds events in any state, and discards undelivered ones.
 //!
-//! The backlog and the history have no index on event or aggregate ids, because it would slow down every write. A search
-//! therefore scans them in chunks, newest first, until its page is full or its time is up, and returns a [`Cursor`] to
-//! continue from. Call the search functions inside a [`snapshot`].
+//! The backlog and the history have no index on event or aggregate ids, because it would slow down every write. A
+//! search therefore scans them in chunks, newest first, until its page is full or its time is up, and returns a
+//! [`Cursor`] to continue from. Call the search functions inside a [`snapshot`].
 
 mod chunk;
 mod cursor;
@@ -111,7 +111,8 @@ pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Searc
     Ok(page)
 }
 
-/// The relay role can read all tables but these two.
+/// Whether this role can read the table. Only `dead_letters` and `history` are checked, because the relay role can read
+/// all others.
 async fn is_readable(conn: &mut PgConnection, schema: &SchemaName, table: Table) -> Result<bool, sqlx::Error> {
     if !matches!(table, Table::DeadLetters | Table::History) {
         return Ok(true);

@@ -1,4 +1,4 @@
-//! What a call that was given up leaves behind on the server.
+//! Tests of settles, call deadlines and connection quotas on a real server.
 
 use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
 use sqlx::Connection as _;
@@ -10,11 +10,11 @@ use super::*;
 use crate::db::config::PgConfig;
 use crate::db::session::Pool;
 use crate::migrate;
-use crate::store::ownership::{self, Newcomer, OwnershipSql};
+use crate::store::ownership::{self, JoiningRelay, OwnershipSql};
 use crate::store::pauses::Pauses;
 use crate::store::write_back::{WriteBackSql, retry_states};
 
-/// The deadline of calls that are to be given up.
+/// The deadline for calls that are expected to time out.
 const SHORT: Duration = Duration::from_millis(400);
 
 const WAITING: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() \
@@ -35,15 +35,15 @@ fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
 
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
     let route = Selection::everything("orders");
-    let newcomer = Newcomer { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default(), detector: None };
-    ownership::acquire(sessions, sql, newcomer, &route, lease).await.unwrap().owned().unwrap()
+    let relay = JoiningRelay { name: "test", standby: Uuid::new_v4(), pauses: &Pauses::default(), detector: None };
+    ownership::acquire(sessions, sql, relay, &route, lease).await.unwrap().owned().unwrap()
 }
 
 async fn waiting(conn: &mut PgConnection) -> i64 {
     sqlx::query_scalar(WAITING).fetch_one(conn).await.unwrap()
 }
 
-async fn no_one_waits(conn: &mut PgConnection) {
+async fn await_no_lock_waiters(conn: &mut PgConnection) {
     let end = tokio::time::Instant::now() + Duration::from_secs(20);
     while waiting(conn).await > 0 {
         assert!(tokio::time::Instant::now() < end, "a backend still waits for the lock");
@@ -52,38 +52,38 @@ async fn no_one_waits(conn: &mut PgConnection) {
 }
 
 #[tokio::test]
-async fn calls_that_are_given_up_do_not_pile_up_on_the_server() {
+async fn timed_out_calls_do_not_accumulate_waiting_backends() {
     let Some((database, mut conn)) = migrated("pile_up").await else { return };
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: SHORT, ..SettleSql::new(&SchemaName::default()) };
-    let mut looking = WriteBackSql::new(&SchemaName::default());
-    looking.deadline = SHORT;
+    let mut write_back_sql = WriteBackSql::new(&SchemaName::default());
+    write_back_sql.deadline = SHORT;
     let event_id = EventId::from_uuid(Uuid::now_v7());
     let (plain, retried) = (
         [Confirmed { id: 1, event_id, retried: false, locked: false }],
         [Confirmed { id: 1, event_id, retried: true, locked: false }],
     );
     conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let mut most = 0;
+    let mut max_waiting = 0;
     for _ in 0..8 {
-        let given_up = settle(&sessions, &sql, &plain, History::Off).await.unwrap_err();
-        assert_eq!(given_up.kind(), StoreErrorKind::Unavailable, "{given_up}");
+        let timed_out = settle(&sessions, &sql, &plain, History::Off).await.unwrap_err();
+        assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable, "{timed_out}");
         settle(&sessions, &sql, &retried, History::Off).await.unwrap_err();
-        retry_states(&sessions, &looking, &[(1, event_id)]).await.unwrap_err();
-        most = most.max(waiting(&mut watch).await);
+        retry_states(&sessions, &write_back_sql, &[(1, event_id)]).await.unwrap_err();
+        max_waiting = max_waiting.max(waiting(&mut watch).await);
     }
-    // The server ends each call at about the time it is given up.
-    assert!(most <= 3, "{most} backends wait after 24 calls");
+    // `statement_timeout` ends each call on the server at about the time that the client times out.
+    assert!(max_waiting <= 3, "{max_waiting} backends wait after 24 calls");
     conn.execute("COMMIT").await.unwrap();
     sql.deadline = DEADLINE;
     settle(&sessions, &sql, &plain, History::Off).await.unwrap();
-    assert!(!sql.in_doubt.load(Ordering::Relaxed));
-    no_one_waits(&mut watch).await;
+    assert!(!sql.last_failed.load(Ordering::Relaxed));
+    await_no_lock_waiters(&mut watch).await;
 }
 
 #[tokio::test]
-async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
+async fn renewal_times_out_after_a_third_of_the_lease() {
     let Some((database, mut conn)) = migrated("slow_renewal").await else { return };
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 0);
@@ -91,19 +91,19 @@ async fn a_renewal_is_given_up_while_the_lease_has_time_for_two_more() {
     let lease = Duration::from_secs(12);
     let owned = acquire(&sessions, &sql, lease).await;
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let given_up = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
+    let timed_out = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
         .await
         .unwrap_err();
-    assert_eq!(given_up.kind(), StoreErrorKind::Unavailable);
+    assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable);
     // The client and the server both enforce a third of the lease; either may report first.
-    let cause = format!("{given_up:?}");
+    let cause = format!("{timed_out:?}");
     assert!(cause.contains("within 4s") || cause.contains("canceling statement"), "{cause}");
-    no_one_waits(&mut watch).await;
+    await_no_lock_waiters(&mut watch).await;
     conn.execute("ROLLBACK").await.unwrap();
 }
 
 #[tokio::test]
-async fn a_renewal_never_waits_for_other_work() {
+async fn renewal_succeeds_while_all_work_connections_are_busy() {
     let Some((database, _)) = migrated("reserved").await else { return };
     let sessions = sessions(&database, 0);
     let sql = OwnershipSql::new(&SchemaName::default());
@@ -111,7 +111,7 @@ async fn a_renewal_never_waits_for_other_work() {
     let owned = acquire(&sessions, &sql, lease).await;
     let (_read, _settle) = (sessions.open().await.unwrap(), sessions.open().await.unwrap());
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
-    assert!(third.is_err(), "no more than was allowed");
+    assert!(third.is_err(), "the route must not exceed its quota");
     assert!(
         ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, &Pauses::default(), None)
             .await
@@ -122,7 +122,7 @@ async fn a_renewal_never_waits_for_other_work() {
 }
 
 #[tokio::test]
-async fn a_route_that_hangs_takes_no_connection_from_another() {
+async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     let Some((database, _)) = migrated("budgets").await else { return };
     let pool = Pool::new(PgConfig::new(&database.url).connector());
     pool.share(1);
@@ -131,9 +131,9 @@ async fn a_route_that_hangs_takes_no_connection_from_another() {
     for _ in 0..3 {
         held.push(hanging.open().await.unwrap());
     }
-    assert!(tokio::time::timeout(SHORT, hanging.open()).await.is_err(), "two of its own and the shared one");
+    assert!(tokio::time::timeout(SHORT, hanging.open()).await.is_err(), "the quota is two reserved and one shared");
     let _both = (other.open().await.unwrap(), other.open().await.unwrap());
-    assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "no more than was allowed");
+    assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "the route must not exceed its quota");
     let sql = OwnershipSql::new(&SchemaName::default());
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
     assert!(
@@ -146,18 +146,18 @@ async fn a_route_that_hangs_takes_no_connection_from_another() {
     other.open().await.unwrap().keep();
 }
 
-/// Somebody who holds a lock on the history holds up the copies, and no event.
+/// A lock on `history` prevents the copy, but the event can still be settled without it.
 #[tokio::test]
-async fn a_history_that_is_locked_refuses_copies_and_nothing_else() {
+async fn locked_history_table_fails_only_settles_that_copy() {
     let Some((database, mut conn)) = migrated("locked_history").await else { return };
     let sessions = sessions(&database, 2);
     let mut sql = SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default()) };
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.history IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
-        let refused = settle(&sessions, &sql, &event, History::Kept).await.unwrap_err();
-        assert_eq!(refused.kind(), expected, "{refused}");
-        // Only the first call is to be given up.
+        let error = settle(&sessions, &sql, &event, History::Kept).await.unwrap_err();
+        assert_eq!(error.kind(), expected, "{error}");
+        // Only the first call is expected to time out.
         sql.deadline = DEADLINE;
     }
     settle(&sessions, &sql, &event, History::Off).await.unwrap();
@@ -166,11 +166,11 @@ async fn a_history_that_is_locked_refuses_copies_and_nothing_else() {
 }
 
 #[test]
-fn ids_that_lie_close_together_are_one_range() {
+fn dense_ids_are_settled_as_a_range() {
     let confirmed = |id| Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
     let check = |ids: &[i64], expected| {
         let events: Vec<_> = ids.iter().copied().map(confirmed).collect();
-        assert_eq!(close_together(&events), expected, "{ids:?}");
+        assert_eq!(dense_range(&events), expected, "{ids:?}");
     };
     check(&[], None);
     check(&[7], Some((7, 7)));
@@ -181,9 +181,9 @@ fn ids_that_lie_close_together_are_one_range() {
     check(&[i64::MIN, i64::MAX], None);
 }
 
-/// Between them lie events that are not confirmed, and one whose id was another's before a restore.
+/// The range also contains unacknowledged events, and a row ID that another event had before a restore.
 #[tokio::test]
-async fn of_a_range_only_what_is_confirmed_goes() {
+async fn range_settle_deletes_only_acknowledged_events() {
     let Some((database, mut conn)) = migrated("settled_range").await else { return };
     let (sessions, sql) = (sessions(&database, 2), SettleSql::new(&SchemaName::default()));
     let nil = Uuid::nil();
@@ -192,13 +192,13 @@ async fn of_a_range_only_what_is_confirmed_goes() {
                       SELECT CASE n WHEN 3 THEN $1 ELSE gen_random_uuid() END, 'a', 'b', 'c', '1'
                         FROM generate_series(1, 6) AS n RETURNING id, event_id";
         let events: Vec<(i64, Uuid)> = sqlx::query_as(insert).bind(nil).fetch_all(&mut conn).await.unwrap();
-        let confirmed = |place: usize, event_id| Confirmed {
-            id: events[place].0,
+        let confirmed = |index: usize, event_id| Confirmed {
+            id: events[index].0,
             event_id: EventId::from_uuid(event_id),
             retried: false,
             locked: false,
         };
-        let own = |place: usize| confirmed(place, events[place].1);
+        let own = |index: usize| confirmed(index, events[index].1);
         let gone = [own(5), own(0), confirmed(3, Uuid::now_v7()), own(1)];
         assert!(settle(&sessions, &sql, &gone, history).await.unwrap().is_empty());
         let left = "DELETE FROM outbox.events RETURNING id";
@@ -210,9 +210,9 @@ async fn of_a_range_only_what_is_confirmed_goes() {
     assert_eq!(copies, 3);
 }
 
-/// Who has locked the whole table holds up everything: no single event is blamed, and no copy is given up for it.
+/// A lock on the whole `events` table blocks every settle. It must not be attributed to one event or to `history`.
 #[tokio::test]
-async fn a_table_that_is_locked_is_no_locked_event() {
+async fn locked_events_table_is_reported_as_unavailable() {
     let Some((database, mut conn)) = migrated("locked_table").await else { return };
     let sessions = sessions(&database, 2);
     let sql = SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default()) };
@@ -223,19 +223,19 @@ async fn a_table_that_is_locked_is_no_locked_event() {
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for history in [History::Kept, History::Kept, History::Off] {
-        let refused = settle(&sessions, &sql, &event, history).await.unwrap_err();
-        assert_eq!(refused.kind(), StoreErrorKind::Unavailable, "{refused}");
+        let error = settle(&sessions, &sql, &event, history).await.unwrap_err();
+        assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
     }
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
-    no_one_waits(&mut watch).await;
+    await_no_lock_waiters(&mut watch).await;
     let sql = SettleSql::new(&SchemaName::default());
     let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept), async {
         let end = tokio::time::Instant::now() + Duration::from_secs(10);
-        // It has given up the usual statement, and waits for the table.
+        // Wait until the first attempt has timed out and the second is blocked on the table lock.
         let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \
                      AND query LIKE '%SKIP LOCKED%'";
         while sqlx::query_scalar::<_, i64>(waits).fetch_one(&mut watch).await.unwrap() == 0 {
-            assert!(tokio::time::Instant::now() < end, "it does not wait for the table");
+            assert!(tokio::time::Instant::now() < end, "the settle never waited for the table lock");
             tokio::task::yield_now().await;
         }
         conn.execute("COMMIT").await.unwrap();

@@ -1,7 +1,7 @@
 use super::*;
 
 #[test]
-fn a_text_in_ascii_keeps_what_it_can() {
+fn non_ascii_error_text_is_escaped_and_truncated() {
     let check = |error: &str, expected: &str| {
         let change = WriteBack {
             id: 1,
@@ -13,7 +13,7 @@ fn a_text_in_ascii_keeps_what_it_can() {
             error: error.to_owned(),
             change: Change::Dead,
         };
-        assert_eq!(in_ascii(&change).error, expected);
+        assert_eq!(with_ascii_error(&change).error, expected);
     };
     check("plain", "plain");
     check("zażółć …", "za\\u{17c}\\u{f3}\\u{142}\\u{107} \\u{2026}");
