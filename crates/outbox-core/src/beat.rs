@@ -1,4 +1,4 @@
-//! When something that repeats is due, so that many who repeat it do not do it together.
+//! Periodic schedules with a phase offset, which keep many relays from polling at the same instant.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn beats_are_an_interval_apart_whatever_happens_between() {
+    fn schedule_keeps_its_offset_regardless_of_elapsed_time() {
         let beat = Beat::new(SECOND, 0.3);
         let ms = Duration::from_millis;
         assert_eq!(beat.pause(ms(0)), ms(300));
@@ -52,7 +52,7 @@ mod tests {
     }
 
     #[test]
-    fn fifty_that_are_woken_together_are_apart_in_the_next_interval() {
+    fn timers_woken_together_spread_over_next_interval() {
         let woken = Duration::from_millis(12_345);
         let mut slots = HashMap::new();
         for number in 0..50 {

@@ -1,4 +1,4 @@
-//! The parts of a route that relays share, and what is a fair share of them. Pure.
+//! Bucket sets, and the calculation of each relay's share of a route's buckets.
 
 use std::fmt;
 
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_are_fair_and_make_all() {
+    fn shares_differ_by_at_most_one_and_sum_to_bucket_count() {
         for relays in 1..=200 {
             let shares: Vec<usize> = (0..relays).map(|before| fair_share(relays, Some(before), 0)).collect();
             assert_eq!(shares.iter().sum::<usize>(), Buckets::COUNT, "{relays}");
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn who_is_new_takes_only_what_nobody_else_would() {
+    fn new_relay_acquires_buckets_only_when_alone() {
         assert_eq!(fair_share(0, None, 0), Buckets::COUNT);
         assert_eq!(fair_share(1, None, 0), 0);
         assert_eq!(fair_share(3, None, 7), 7);
     }
 
     #[test]
-    fn a_set_holds_what_was_put_into_it() {
+    fn bucket_set_supports_membership_union_and_difference() {
         let some: Buckets = [0, 5, 63].into_iter().collect();
         assert_eq!(some.iter().collect::<Vec<_>>(), [0, 5, 63]);
         assert!(some.contains(63) && !some.contains(62) && !some.contains(64) && !Buckets::ALL.contains(64));

@@ -1,4 +1,4 @@
-//! How a route stands with one relay, told from there to operators everywhere.
+//! The health of a route as seen by one relay, which is stored in the database for operators.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::error::clean;
 
-/// The longest of its texts, in bytes: it is written with each renewal, and one line is enough to know where to look.
+/// The maximum length of each text field, in bytes. Kept short because the condition is written with every lease
+/// renewal.
 const MAX_TEXT_BYTES: usize = 400;
 
 /// The state of a destination's circuit breaker. Metrics report the numeric value.
@@ -68,7 +69,7 @@ impl Condition {
         for text in texts.into_iter().flatten() {
             *text = clean(std::mem::take(text), MAX_TEXT_BYTES);
         }
-        // Names, numbers and texts: there is nothing in it that JSON does not have.
+        // Serialization cannot fail: the struct contains only strings, numbers, booleans and a unit enum.
         let json = serde_json::to_string(&short).unwrap_or_else(|_| "{}".to_owned());
         let mut ascii = String::with_capacity(json.len());
         for character in json.chars() {
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_comes_back_from_its_json_on_one_line_and_short() {
+    fn json_round_trip_truncates_errors_to_one_ascii_line() {
         let error = format!("odmówiono 🙈\n\"{}\"", "ż".repeat(5000));
         let condition = Condition {
             breaker: Some(BreakerState::HalfOpen),

@@ -1,4 +1,4 @@
-//! What is wrong with a configuration, told all at once.
+//! Configuration errors, collected so that all of them can be reported at once.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_of_them_are_one_error() {
+    fn display_joins_errors_with_semicolons() {
         let refuse = || {
             let window = "must be at least 1, got 0".to_owned();
             Err(vec![ConfigError::new("url", "is missing"), ConfigError::new("window", window)])

@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn everything_of_any_length_is_counted() {
+    fn size_counts_every_variable_length_field() {
         let envelope = |text: &str, payload: Payload| Envelope {
             id: 1,
             event_id: EventId::from_uuid(uuid::Uuid::nil()),

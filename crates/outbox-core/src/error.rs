@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-/// The longest text of an error that is kept, in bytes: what the `last_error` column may hold.
+/// The maximum length of an error message in bytes, which is the limit of the `last_error` column.
 pub(crate) const MAX_ERROR_BYTES: usize = 4096;
 
 /// Classifies a publish failure.
@@ -52,7 +52,7 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// Why one event was not confirmed.
+/// The reason that an event was not acknowledged.
 #[derive(Debug, Clone)]
 pub struct PublishError {
     kind: ErrorKind,
@@ -78,8 +78,9 @@ impl PublishError {
         }
     }
 
-    /// Reports an event of an [ordered batch](crate::Publisher::publish_in_order) that was not stored because it could not
-    /// safely follow its predecessor. The relay sends it again without a delay, an attempt or a pause.
+    /// Reports an event of an [ordered batch](crate::Publisher::publish_in_order) that was not stored because it could
+    /// not safely follow its predecessor. The relay resends it immediately, without counting an attempt or pausing
+    /// anything.
     ///
     /// Its kind is `Unavailable`, which applies if the event has no predecessor in the batch.
     #[must_use]
@@ -174,10 +175,10 @@ impl Error for PublishError {
     }
 }
 
-/// Stands at the end of a text that was cut. In ASCII: not every database has more.
+/// The suffix of a truncated message. It is ASCII because some database encodings cannot store an ellipsis character.
 const CUT: &str = "...";
 
-/// A foreign text on one line, in at most so many bytes.
+/// Replaces control characters with spaces and truncates the text to `max_bytes`.
 pub(crate) fn clean(mut text: String, max_bytes: usize) -> String {
     if text.contains(char::is_control) {
         text = text.replace(char::is_control, " ");
@@ -195,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_text_is_cut_and_says_so_in_ascii() {
+    fn long_message_is_truncated_with_ascii_suffix() {
         let check = |detail: String, bytes: usize, end: &str| {
             let report = PublishError::new(ErrorKind::Failed, detail).report();
             assert_eq!(report.len(), bytes);

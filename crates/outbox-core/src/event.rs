@@ -80,7 +80,7 @@ impl fmt::Debug for EventId {
 /// [`Envelope::header`](crate::Envelope::header) or [`Received::header`](crate::wire::Received::header).
 pub type Headers = BTreeMap<String, String>;
 
-/// The entry of a header by its name in any letter case. The exact name comes first.
+/// Looks up a header case-insensitively, preferring an exact match.
 pub(crate) fn find_header<'h, V>(headers: &'h BTreeMap<String, V>, name: &str) -> Option<(&'h String, &'h V)> {
     let other_case = || headers.iter().find(|(other, _)| other.eq_ignore_ascii_case(name));
     headers.get_key_value(name).or_else(other_case)
@@ -417,7 +417,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn json_of_any_depth_and_any_size_of_number_passes() {
+    fn validation_accepts_deeply_nested_json_and_large_numbers() {
         let check = |json: String, valid: bool| {
             let checked = InvalidEvent::check("a", "b", "c", &Payload::raw_json(json.clone()), &Headers::new());
             assert_eq!(checked.is_ok(), valid, "{} bytes", json.len());

@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn other_json_is_refused_without_quoting_it() {
+    fn invalid_headers_are_rejected_without_quoting_input() {
         let many = format!(r#"{{{}"a":1}}"#, r#""a":1,"#.repeat(super::MAX_HEADERS));
         for json in [r#"["s3cret"]"#, r#""s3cret""#, "7", r#"{"a":"\ud800"}"#, &many] {
             assert!(!parse_headers(json.as_bytes()).unwrap_err().to_string().contains("s3cret"));

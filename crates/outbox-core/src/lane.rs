@@ -1,4 +1,4 @@
-//! How a relay reads the outbox: what it asks for, and what it gets.
+//! The [`Lane`] trait, through which a relay reads the outbox, and its request and response types.
 
 use std::fmt;
 use std::time::Duration;
@@ -46,7 +46,7 @@ pub struct Retrying {
 /// The events to read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReadScope {
-    /// The lowest unknown ids: new events above the cursor, and late ones that became visible below it.
+    /// The lowest row IDs that the lane does not track: new events above the cursor, and late commits below it.
     Forward,
     /// Unknown events of these ordering keys with `after < id <= through`. Reloads events dropped from memory.
     Keys {
@@ -59,7 +59,7 @@ pub enum ReadScope {
     },
 }
 
-/// One read of a lane.
+/// The parameters of one [`Lane::read`] call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadRequest {
     /// The events to read.

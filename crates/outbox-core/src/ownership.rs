@@ -1,4 +1,4 @@
-//! Who shares a route, and what each relay owns of it.
+//! Bucket leases and route membership.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -22,8 +22,8 @@ pub struct Ownership {
     /// The fencing token of each owned bucket. May be empty.
     pub tokens: BTreeMap<u16, i64>,
     /// For each bucket, the number of consecutive owners that stopped without releasing it; absent if zero. Reset by a
-    /// full release or by [`Store::forget_deaths`](crate::Store::forget_deaths). Giving back individual buckets
-    /// preserves the count for their next owner.
+    /// full release or by [`Store::forget_deaths`](crate::Store::forget_deaths). Releasing individual buckets preserves
+    /// the count for their next owner.
     pub deaths: BTreeMap<u16, u32>,
 }
 
@@ -99,7 +99,7 @@ impl Renewal {
 /// A relay's membership and share of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Standing {
-    /// Live relays of the route with the same routes, this one included.
+    /// The number of live relays on this route that have the same route configuration, including this one.
     pub relays: usize,
     /// The number of buckets this relay should own; see [`fair_share`](crate::fair_share). A live relay counts towards
     /// shares once it has run for a third of its lease, until half a lease passes without a renewal.

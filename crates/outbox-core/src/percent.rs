@@ -1,4 +1,4 @@
-//! Percent-encoding of URLs. Pure.
+//! Validation of percent-encoding in URLs.
 
 /// Whether every `%` is followed by two hexadecimal digits. Parsers disagree on other uses of `%`, which can silently
 /// change a password.
@@ -13,7 +13,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_percent_sign_needs_two_digits() {
+    fn percent_sign_requires_two_hex_digits() {
         for whole in ["", "a", "%2f", "a%2Fb%25", "%00"] {
             assert!(is_percent_encoded(whole), "{whole}");
         }

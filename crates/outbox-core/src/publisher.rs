@@ -103,9 +103,9 @@ impl Default for Capabilities {
     }
 }
 
-/// The broker's positive, durable, routed confirmation of one event.
-// No `Default`: `unwrap_or_default()` would turn a missing answer into a confirmation, and the event would be deleted.
-// No `Copy`: a receipt may carry the broker's own id of the message one day.
+/// The broker's acknowledgement that one event was routed and durably stored.
+// Not `Default`: `unwrap_or_default()` would turn a missing response into an acknowledgement, and the event would be
+// deleted. Not `Copy`: a later version may add the broker's message ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Receipt {
@@ -186,7 +186,7 @@ impl PublishReport {
     }
 }
 
-/// The outcomes of a whole batch, in its order.
+/// Collects one outcome per event, in batch order.
 impl FromIterator<Outcome> for PublishReport {
     fn from_iter<I: IntoIterator<Item = Outcome>>(outcomes: I) -> Self {
         Self { slots: outcomes.into_iter().map(Some).collect() }
@@ -270,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slot_that_nobody_filled_is_unconfirmed() {
+    fn unfilled_slot_is_unconfirmed() {
         let mut report = PublishReport::unfilled(2);
         report.set(1, Ok(Receipt::confirmed()));
         report.set(7, Ok(Receipt::confirmed()));
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_outcome_of_a_slot_stays() {
+    fn set_does_not_overwrite_existing_outcome() {
         let mut report = PublishReport::unfilled(1);
         report.set(0, Err(PublishError::new(ErrorKind::Failed, "no")));
         report.set(0, Ok(Receipt::confirmed()));
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn collected_outcomes_stand_for_as_many_events() {
+    fn missing_collected_outcomes_are_unconfirmed() {
         let report: PublishReport = [Ok(Receipt::duplicate())].into_iter().collect();
         let outcomes = report.into_outcomes(2);
         assert!(outcomes[0].as_ref().is_ok_and(|receipt| receipt.duplicate));
@@ -296,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn the_trait_is_object_safe() {
+    fn publisher_trait_is_object_safe() {
         fn takes(_: Option<&dyn Publisher>) {}
         takes(None);
     }

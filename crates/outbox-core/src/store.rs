@@ -75,7 +75,7 @@ pub struct Promotion {
 /// The result of a [`WriteBack`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteBackStatus {
-    /// Written.
+    /// The change was written.
     Done,
     /// The token is stale: another relay owns the bucket. Nothing was changed.
     Fenced,
@@ -101,8 +101,8 @@ pub enum RetryState {
 /// # Contract
 /// - Nothing is visible before its transaction commits; ids are returned in order.
 /// - Deleting a confirmed event is valid regardless of bucket ownership; every other write-back is fenced.
-/// - A route's reads cost nothing for other routes' backlog that they have passed.
-/// - A route whose calls hang takes no connection from another.
+/// - A route's reads do not rescan other routes' backlog once the cursor has passed it.
+/// - A route whose calls hang does not use up the connections of other routes.
 /// - All delays are added to the database's clock and never compared with the caller's.
 /// - Every call is bounded in time.
 #[async_trait]
@@ -225,7 +225,7 @@ mod tests {
     use crate::Wakeup;
 
     #[test]
-    fn the_traits_are_object_safe() {
+    fn store_lane_and_wakeup_traits_are_object_safe() {
         fn takes(_: Option<&dyn Store>, _: Option<&dyn Lane>, _: Option<&dyn Wakeup>) {}
         takes(None, None, None);
     }

@@ -80,7 +80,7 @@ impl fmt::Display for StoreError {
 }
 
 impl Error for StoreError {
-    /// What caused the cause: the text of the cause itself is a part of this error's.
+    /// Skips the direct cause, because `Display` already includes its message.
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         self.source.as_deref()?.source()
     }
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_cause_is_told_once() {
+    fn error_chain_reports_each_cause_once() {
         let refused = StoreError::new(StoreErrorKind::Failed, "writing failed").with_source(std::fmt::Error);
         let outer = StoreError::new(StoreErrorKind::Failed, "settling failed").with_source(refused.clone());
         assert_eq!(refused.to_string(), format!("writing failed: {}", std::fmt::Error));

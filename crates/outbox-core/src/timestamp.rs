@@ -36,7 +36,7 @@ pub fn parse_rfc3339(text: &str) -> Option<SystemTime> {
         is_number.then(|| text.parse().ok()).flatten().filter(|number| values.contains(number))
     };
     let two = |text: &str, values| number(text, 2..=2, values);
-    // Only a year that has a sign has more digits than four.
+    // A year may have more than four digits only if it has a sign.
     let (sign, unsigned) =
         text.strip_prefix('-').map_or((1, text.strip_prefix('+').unwrap_or(text)), |rest| (-1, rest));
     let (year, rest) = unsigned.split_once('-')?;
@@ -45,7 +45,7 @@ pub fn parse_rfc3339(text: &str) -> Option<SystemTime> {
     let (day, rest) = rest.split_once(['T', 't', ' '])?;
     let (month, day) = (two(month, 1..=12)?, two(day, 1..=31)?);
     let days = days_from_civil(year, month, day);
-    // The 30th of February is another day.
+    // Reject dates that do not exist, such as February 30: they convert back to a different date.
     (civil_from_days(days) == (year, month, day)).then_some(())?;
 
     let (hour, rest) = rest.split_once(':')?;
@@ -74,8 +74,8 @@ fn as_micros(duration: Duration) -> i128 {
     i128::from(duration.as_secs()) * 1_000_000 + i128::from(duration.subsec_micros())
 }
 
-/// The proleptic Gregorian date of a day counted from 1970-01-01. Years are counted from March, so that the leap
-/// day is the last day of the year; an era is 400 years of 146 097 days.
+/// Converts days since 1970-01-01 to a proleptic Gregorian date. Years are counted from March, so that the leap day is
+/// the last day of the year; an era is 400 years, or 146,097 days.
 const fn civil_from_days(days: i128) -> (i128, i128, i128) {
     let shifted = days + 719_468;
     let era = shifted.div_euclid(146_097);
@@ -89,7 +89,7 @@ const fn civil_from_days(days: i128) -> (i128, i128, i128) {
     (year, month, day)
 }
 
-/// The other direction.
+/// Converts a proleptic Gregorian date to days since 1970-01-01. The inverse of `civil_from_days`.
 const fn days_from_civil(year: i128, month: i128, day: i128) -> i128 {
     let year = if month <= 2 { year - 1 } else { year };
     let (era, year_of_era) = (year.div_euclid(400), year.rem_euclid(400));
@@ -102,7 +102,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn known_times() {
+    fn known_timestamps_round_trip() {
         let check = |micros: i128, text: &str| {
             let offset = Duration::from_micros(u64::try_from(micros.unsigned_abs()).unwrap());
             let time = if micros < 0 { UNIX_EPOCH - offset } else { UNIX_EPOCH + offset };
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn times_of_others_are_read_or_refused() {
+    fn parser_accepts_rfc3339_variants_and_rejects_invalid_input() {
         let check = |text: &str, expected: &str| {
             assert_eq!(parse_rfc3339(text).map(rfc3339_micros).as_deref(), Some(expected), "{text}");
         };

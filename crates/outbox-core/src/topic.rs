@@ -1,4 +1,4 @@
-//! Topic templates: an abstract destination made from an event's fields.
+//! Topic templates, which derive a topic name from an event's fields.
 
 use std::fmt::Write as _;
 
@@ -8,15 +8,16 @@ use crate::Envelope;
 
 /// A broker's topic syntax: token separator, wildcards and maximum length.
 ///
-/// A field's value never leaves its token: separators, wildcards, `%`, white space and control characters in data
-/// are percent-encoded byte by byte, so `{aggregate_id}` = `a.b` becomes `a%2Eb` where `.` separates. The suffix
-/// `:tokens` on any placeholder gives each part of a dotted name a token of its own: `order.placed` stays `order.placed`.
+/// A field's value always stays within one token: separators, wildcards, `%`, white space and control characters in the
+/// value are percent-encoded byte by byte, so `{aggregate_id}` = `a.b` becomes `a%2Eb` if the separator is `.`. The
+/// suffix `:tokens` on any placeholder splits a dotted value into one token per part: `order.placed` stays
+/// `order.placed`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TopicSyntax {
     /// The character between tokens, if the broker's topics have tokens.
     pub separator: Option<char>,
-    /// Characters that subscribers use as wildcards; never produced from data and refused in templates.
+    /// The wildcard characters of subscriptions. They are escaped in field values and rejected in templates.
     pub wildcards: &'static [char],
     /// The maximum topic length in bytes. An event with a longer topic fails.
     pub max_bytes: usize,
@@ -36,7 +37,7 @@ impl TopicSyntax {
         self
     }
 
-    /// Sets the wildcards of subscribers.
+    /// Sets the wildcard characters of subscriptions.
     #[must_use]
     pub const fn with_wildcards(mut self, wildcards: &'static [char]) -> Self {
         self.wildcards = wildcards;
@@ -194,7 +195,8 @@ impl TopicTemplate {
         if bytes > max_bytes { Err(TopicError::TooLong { bytes, max_bytes }) } else { Ok(topic) }
     }
 
-    /// Brokers refuse empty tokens, or match them with nothing: a name that would make one stays one token.
+    /// Appends one token per dot-separated part. If any part is empty, the whole name is escaped as a single token,
+    /// because brokers either reject empty tokens or never match them.
     fn push_tokens(&self, topic: &mut String, name: &str, escape: &impl Fn(&mut String, &str)) {
         if name.split('.').any(str::is_empty) {
             return escape(topic, name);
@@ -276,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_keeps_dots_in_every_placeholder() {
+    fn tokens_suffix_keeps_dots_in_every_placeholder() {
         let event = crate::NewEvent::new("shop.order", "eu.1", "placed", crate::Payload::raw_json("{}"));
         let event = Envelope::new(
             1,
@@ -295,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn data_stays_in_its_token() {
+    fn reserved_characters_in_field_values_are_escaped() {
         let check = |template: &str, aggregate_id: &str, topic: &str| {
             let template = TopicTemplate::parse(template, DOTTED).unwrap();
             assert_eq!(template.render(&event(aggregate_id)).unwrap(), topic);
@@ -311,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dotted_event_type_has_a_token_for_each_part_on_request() {
+    fn tokens_suffix_splits_event_type_at_dots() {
         let check = |separator: char, event_type: &str, topic: &str| {
             let syntax = TopicSyntax { separator: Some(separator), ..DOTTED };
             let template = TopicTemplate::parse("{event_type:tokens}", syntax).unwrap();
@@ -329,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn an_adapter_may_escape_in_its_own_way() {
+    fn render_with_uses_custom_escape_function() {
         let template = TopicTemplate::parse("a-{aggregate_id}.{header:tenant}", DOTTED).unwrap();
         assert_eq!(template.literals().collect::<Vec<_>>(), ["a-", "."]);
         let underscored = |topic: &mut String, value: &str| topic.push_str(&value.replace(['.', ' '], "_"));
@@ -340,7 +342,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_templates_and_events_are_named() {
+    fn invalid_templates_and_events_return_specific_errors() {
         let check = |template: &str, error: &str| {
             assert_eq!(TopicTemplate::parse(template, DOTTED).unwrap_err().to_string(), error);
         };

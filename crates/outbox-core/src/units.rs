@@ -180,7 +180,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations() {
+    fn durations_parse_in_every_unit() {
         let check = |text: &str, millis: u64| assert_eq!(parse_duration(text), Ok(Duration::from_millis(millis)));
         check("50ms", 50);
         check("0s", 0);
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_and_postgresql_timestamps_are_times() {
+    fn parse_time_accepts_dates_and_postgresql_timestamps() {
         let midnight = parse_rfc3339("2026-12-01T00:00:00Z").unwrap();
         for text in [
             "2026-12-01",
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes() {
+    fn sizes_parse_in_binary_and_decimal_units() {
         let check = |text: &str, bytes: usize| assert_eq!(parse_size(text), Ok(bytes));
         check("1B", 1);
         check("64MiB", 64 << 20);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn parse_errors_describe_the_problem() {
         let check = |result: Result<String, String>, part: &str| {
             let error = result.unwrap_err();
             assert!(error.contains(part), "{error}");
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_reads_back() {
+    fn formatted_durations_and_sizes_round_trip() {
         for millis in [0, 1, 50, 1000, 1500, 60_000, 3_600_000, 86_400_000, 90_000_000] {
             let duration = Duration::from_millis(millis);
             assert_eq!(parse_duration(&format_duration(duration)), Ok(duration));
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_written_as_they_are_read() {
+    fn format_duration_reproduces_canonical_input() {
         for text in ["0s", "1ms", "100ms", "1500ms", "30s", "90s", "2m", "36h", "48h", "18446744073709551615ms"] {
             assert_eq!(format_duration(parse_duration(text).unwrap()), text);
         }
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_part_of_a_list_stays() {
+    fn split_keeps_empty_list_items() {
         assert_eq!(split("a:1, b:2"), ["a:1", "b:2"]);
         assert_eq!(split("a:1,,b:2"), ["a:1", "", "b:2"]);
         assert_eq!(split("a:1,"), ["a:1", ""]);

@@ -1,4 +1,4 @@
-//! How an idle relay learns that it should read again.
+//! The [`Wakeup`] trait, which tells an idle relay when to read again.
 
 use std::fmt;
 

@@ -1,9 +1,9 @@
 //! Broker-independent message formats: body, content type and headers.
 //!
-//! An adapter renders an [`Envelope`] with [`Format::render`] and puts each part where its protocol keeps it.
-//! Values that a protocol can't carry go through [`percent_encode`].
+//! An adapter renders an [`Envelope`] with [`Format::render`] and maps each part to a field of its protocol. It encodes
+//! values that the protocol cannot carry with [`percent_encode`].
 //!
-//! Consumers read it back with [`Format::read`].
+//! Consumers decode messages with [`Format::read`].
 //!
 //! | Configuration value | Format |
 //! |---|---|
@@ -74,7 +74,7 @@ pub struct UnknownFormat {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Message<'a> {
-    /// The bytes that consumers read.
+    /// The message body.
     pub body: Bytes,
     /// The media type of the body, for the protocol's content type field. (NATS needs it as `ce-datacontenttype` too in
     /// the binary mode of CloudEvents.)

@@ -1,7 +1,7 @@
-//! CloudEvents as a reader that no one here wrote understands them: the SDK for Python, over the bindings of HTTP,
-//! Kafka and AMQP, in both modes.
+//! Checks the CloudEvents output with an independent implementation, the CloudEvents SDK for Python. Covers the HTTP,
+//! Kafka and AMQP bindings in both content modes.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
 mod sdk;
 
@@ -14,11 +14,11 @@ use serde_json::{Value, json};
 
 use sdk::{Received, read_or_skip};
 
-/// How each protocol's binding names attributes.
+/// Each protocol and the attribute prefix of its CloudEvents binding.
 const PROTOCOLS: [(&str, &str); 3] = [("http", "ce-"), ("kafka", "ce_"), ("amqp", "cloudEvents:")];
 
 #[test]
-fn the_sdk_for_python_reads_every_event_in_both_modes_over_three_protocols() {
+fn python_sdk_decodes_both_modes_over_http_kafka_and_amqp() {
     let mut sent = Vec::new();
     let mut expected = Vec::new();
     for (format, (protocol, prefix)) in
@@ -34,14 +34,14 @@ fn the_sdk_for_python_reads_every_event_in_both_modes_over_three_protocols() {
     assert_eq!(read.len(), expected.len());
     for (mut read, (title, expected)) in read.into_iter().zip(expected) {
         if expected["attributes"].get("time").is_none() {
-            // The SDK puts its own clock where an event has no time.
+            // The SDK substitutes the current time if an event has no `time` attribute.
             read["attributes"].as_object_mut().unwrap().remove("time");
         }
         assert_eq!(read, expected, "{title}");
     }
 }
 
-/// What an adapter of this protocol sends.
+/// Builds the message that an adapter for this protocol would send.
 fn message(format: &Format, protocol: &'static str, prefix: &str, event: &Envelope) -> Received {
     let message = format.render(event, prefix);
     let on_the_wire = |value: &str| match protocol {
@@ -54,7 +54,7 @@ fn message(format: &Format, protocol: &'static str, prefix: &str, event: &Envelo
     Received { protocol, content_type: message.content_type.into_owned(), headers, body: message.body.to_vec() }
 }
 
-/// What the reader should tell. Names are as CloudEvents allows them, see `wire.rs`.
+/// Returns the result expected from the SDK. Characters that CloudEvents forbids are percent-encoded; see `wire.rs`.
 fn read_as(format: &Format, event: &Envelope) -> Value {
     let subject = if event.aggregate_id == "a\nb%" { "a%0Ab%25" } else { &event.aggregate_id };
     let mut attributes = json!({
@@ -80,7 +80,7 @@ fn read_as(format: &Format, event: &Envelope) -> Value {
         Payload::Json(json) => {
             json!({ "attributes": attributes, "data": serde_json::from_slice::<Value>(json).unwrap() })
         }
-        // The SDK tells an empty body of the binary mode as no data.
+        // In binary mode, the SDK reports an empty body as missing data.
         Payload::Bytes { data, .. } if data.is_empty() && format.as_str() == "cloudevents" => {
             json!({ "attributes": attributes, "data": Value::Null })
         }

@@ -1,6 +1,6 @@
-//! What consumers read back: every format, bytes of nobody knows whom, and the schemas for other languages.
+//! Tests of message decoding: round trips in every format, malformed input, and the published JSON schemas.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -25,7 +25,7 @@ fn format(name: &str) -> Format {
     name.parse().unwrap()
 }
 
-/// Reads the plain headers with one of them changed; `None` leaves it out.
+/// Decodes a plain message with one header replaced, or omitted if `value` is `None`.
 fn plain(name: &str, value: Option<&[u8]>) -> Result<Received, Unreadable> {
     let others = PLAIN.iter().filter(|(other, _)| *other != name).map(|(name, value)| (*name, value.as_bytes()));
     Format::Plain.read(others.chain(value.map(|value| (name, value))), "{}".into(), "")
@@ -37,7 +37,7 @@ fn structured(body: &str) -> Result<Received, Unreadable> {
 }
 
 #[test]
-fn events_come_back_as_they_were() {
+fn rendered_events_round_trip() {
     round_trip::events_come_back(|format, event| {
         let message = format.render(event, "ce-");
         let system = message.system.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
@@ -48,14 +48,14 @@ fn events_come_back_as_they_were() {
 }
 
 #[test]
-fn foreign_messages_are_read_or_refused() {
+fn arbitrary_messages_do_not_panic_decoder() {
     for prefix in ["ce-", ""] {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| drop(format.read(headers, body, prefix)));
     }
 }
 
 #[test]
-fn what_is_wrong_is_named_and_its_value_is_not_shown() {
+fn decode_errors_name_the_field_without_its_value() {
     let check = |name: &str, value: Option<&[u8]>, problem: &str| {
         let error = plain(name, value).unwrap_err().to_string();
         assert_eq!(error, format!("the header `{name}` {problem}"));
@@ -82,7 +82,7 @@ fn what_is_wrong_is_named_and_its_value_is_not_shown() {
 }
 
 #[test]
-fn a_structured_event_is_read_from_its_body() {
+fn structured_event_is_decoded_from_body() {
     let event = r#""specversion":"1.0","id":"0190a6e4-0000-7000-8000-000000000001","type":"a","subject":"b""#;
     let with = |rest: &str| structured(&format!("{{{event},{rest}}}"));
     let data = |rest: &str| {
@@ -107,9 +107,9 @@ fn a_structured_event_is_read_from_its_body() {
     check(structured(r#"{"specversion":1}"#), "the body is not a JSON CloudEvent");
 }
 
-/// An event's own headers may be named as those of another format: they don't choose who it is.
+/// An event's own headers may use the header names of another format. They must not override its event ID.
 #[test]
-fn only_the_expected_format_is_read() {
+fn headers_of_other_formats_do_not_override_event_id() {
     for (_, event) in golden::events() {
         for name in ["plain", "cloudevents", "cloudevents-structured"] {
             let format = format(name);
@@ -125,7 +125,7 @@ fn only_the_expected_format_is_read() {
 }
 
 #[test]
-fn headers_are_found_in_any_case_and_foreign_ones_do_no_harm() {
+fn header_lookup_ignores_case_and_skips_non_utf8_values() {
     let mut headers: Vec<(String, &[u8])> =
         PLAIN.iter().map(|(name, value)| (name.to_ascii_uppercase(), value.as_bytes())).collect();
     headers.extend([("TraceParent".to_owned(), &b"00-1"[..]), ("binary".to_owned(), &[0xff])]);
@@ -138,7 +138,7 @@ fn headers_are_found_in_any_case_and_foreign_ones_do_no_harm() {
 }
 
 #[test]
-fn percent_encoding_is_undone() {
+fn percent_decode_reverses_percent_encode() {
     let check = |encoded: &str, decoded: &str| assert_eq!(percent_decode(encoded.as_bytes()), decoded.as_bytes());
     check("", "");
     check("a%20b%25%C5%bc", "a b%ż");
@@ -148,9 +148,9 @@ fn percent_encoding_is_undone() {
     check(&percent_encode(text, |c| c.is_ascii_graphic()), text);
 }
 
-/// What `docs/schemas` promises to consumers in other languages is what is written.
+/// Consumers in other languages rely on the schemas in `docs/schemas`.
 #[test]
-fn the_schemas_describe_what_is_written() {
+fn rendered_messages_match_published_json_schemas() {
     let check = |file: &str, documents: &[Value]| {
         let path = format!("{}/../../docs/schemas/{file}", env!("CARGO_MANIFEST_DIR"));
         let text: Value = serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap();
@@ -185,6 +185,6 @@ fn the_schemas_describe_what_is_written() {
     let bodies: Vec<Value> = bodies.map(|body| serde_json::from_slice(&body).unwrap()).collect();
     let is_described = check("cloudevents.schema.json", &bodies);
     for name in bodies.iter().flat_map(|body| body.as_object().unwrap().keys()) {
-        assert!(is_described(name), "{name} is written and not described");
+        assert!(is_described(name), "{name} is rendered but missing from the schema");
     }
 }

@@ -1,6 +1,6 @@
-//! The wire formats through their public interface: golden files, and a table for each rule.
+//! Tests of the message formats through their public API, using golden files and table-driven cases.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
 use std::time::{Duration, SystemTime};
 
@@ -23,7 +23,7 @@ fn binary() -> Format {
     "cloudevents".parse().unwrap()
 }
 
-/// The body of the structured mode.
+/// Renders the event in structured mode and returns the body.
 fn json(event: &Envelope) -> String {
     String::from_utf8(structured().render(event, "ce-").body.to_vec()).unwrap()
 }
@@ -33,7 +33,7 @@ fn system<'a>(message: &'a Message<'_>, name: &str) -> Option<&'a str> {
 }
 
 #[test]
-fn each_format_is_as_its_golden_file_says() {
+fn each_format_matches_its_golden_file() {
     for name in FORMATS {
         let format: Format = name.parse().unwrap();
         let mut text = String::new();
@@ -49,7 +49,7 @@ fn each_format_is_as_its_golden_file_says() {
 }
 
 #[test]
-fn each_text_makes_its_format_and_an_unknown_one_lists_them() {
+fn format_names_parse_and_unknown_name_lists_valid_ones() {
     for &name in FORMATS {
         let format: Format = name.parse().unwrap();
         assert_eq!(format.as_str(), name);
@@ -66,12 +66,16 @@ fn each_text_makes_its_format_and_an_unknown_one_lists_them() {
 }
 
 #[test]
-fn a_source_is_a_uri_reference() {
+fn source_must_be_a_uri_reference() {
     let check = |source: &str, expected: Result<(), InvalidSource>| {
         let made = CloudEvents::new(CloudEventsMode::Binary, source);
         assert_eq!(made.as_ref().map(drop).map_err(Clone::clone), expected, "{source}");
         assert_eq!(binary().with_source(source).map(drop), expected, "{source}");
-        assert_eq!(Format::Plain.with_source(source).map(drop), expected, "{source}: wrong for every format");
+        assert_eq!(
+            Format::Plain.with_source(source).map(drop),
+            expected,
+            "{source}: every format validates the source"
+        );
         if let Ok(made) = made {
             assert_eq!(made.source(), source);
         }
@@ -109,7 +113,7 @@ fn a_source_is_a_uri_reference() {
 }
 
 #[test]
-fn the_source_that_is_set_is_the_attribute_in_both_modes_and_others_have_none() {
+fn configured_source_applies_only_to_cloudevents_formats() {
     let event = event();
     let format = binary().with_source("https://example.com/orders").unwrap();
     assert_eq!(system(&format.render(&event, "ce_"), "ce_source"), Some("https://example.com/orders"));
@@ -121,7 +125,7 @@ fn the_source_that_is_set_is_the_attribute_in_both_modes_and_others_have_none() 
 }
 
 #[test]
-fn the_prefix_is_the_protocols() {
+fn attribute_headers_use_protocol_prefix() {
     let event = event();
     for prefix in ["ce-", "ce_", "cloudEvents:", ""] {
         let message = binary().render(&event, prefix);
@@ -132,7 +136,7 @@ fn the_prefix_is_the_protocols() {
 }
 
 #[test]
-fn own_headers_travel_unless_they_would_be_taken_for_the_formats() {
+fn event_headers_are_omitted_only_when_they_collide_with_format_headers() {
     let own = |format: &Format, prefix: &str, name: &str| {
         let mut event = event();
         event.headers = [(name.to_owned(), "own".to_owned())].into();
@@ -143,10 +147,10 @@ fn own_headers_travel_unless_they_would_be_taken_for_the_formats() {
     let check = |format: &str, prefix: &str, travels: &[&str], left_out: &[&str]| {
         let format: Format = format.parse().unwrap();
         for name in travels {
-            assert!(own(&format, prefix, name), "{format:?} {prefix} {name} travels");
+            assert!(own(&format, prefix, name), "{format:?} {prefix} {name} should be kept");
         }
         for name in left_out {
-            assert!(!own(&format, prefix, name), "{format:?} {prefix} {name} is left out");
+            assert!(!own(&format, prefix, name), "{format:?} {prefix} {name} should be omitted");
         }
     };
     check("plain", "", &["id", "ce-id", "traceparent", "x-event-id"], &["Event-ID", "content-type", "CREATED-AT"]);
@@ -160,12 +164,12 @@ fn own_headers_travel_unless_they_would_be_taken_for_the_formats() {
 }
 
 #[test]
-fn the_trace_context_is_an_attribute_whatever_its_case_and_the_exact_name_first() {
+fn traceparent_attribute_ignores_header_case_and_prefers_exact_name() {
     let trace = |headers: &[(&str, &str)]| {
         let mut event = event();
         event.headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let message = binary().render(&event, "ce-");
-        assert_eq!(message.own.len(), headers.len(), "they travel as headers too");
+        assert_eq!(message.own.len(), headers.len(), "the trace context is also sent as headers");
         system(&message, "ce-traceparent").map(str::to_owned)
     };
     assert_eq!(trace(&[]), None);
@@ -175,7 +179,7 @@ fn the_trace_context_is_an_attribute_whatever_its_case_and_the_exact_name_first(
 }
 
 #[test]
-fn what_cloudevents_forbids_in_an_attribute_is_encoded_and_nothing_else_is() {
+fn only_forbidden_attribute_characters_trigger_percent_encoding() {
     let check = |given: &str, expected: &str| {
         let mut event = event();
         event.aggregate_id = given.to_owned();
@@ -196,7 +200,7 @@ fn what_cloudevents_forbids_in_an_attribute_is_encoded_and_nothing_else_is() {
 }
 
 #[test]
-fn optional_attributes_are_absent_rather_than_empty_or_invalid() {
+fn empty_or_invalid_optional_attributes_are_omitted() {
     let mut event = event();
     event.aggregate_id = String::new();
     event.aggregate_type = String::new();
@@ -212,7 +216,7 @@ fn optional_attributes_are_absent_rather_than_empty_or_invalid() {
 }
 
 #[test]
-fn structured_data_is_the_payload_byte_for_byte_or_base64() {
+fn structured_mode_embeds_json_verbatim_and_other_payloads_as_base64() {
     let check = |payload: Payload, end: &str| {
         let mut event = event();
         event.payload = payload;
@@ -220,7 +224,7 @@ fn structured_data_is_the_payload_byte_for_byte_or_base64() {
         assert!(text.ends_with(end), "{text}");
         serde_json::from_str::<serde_json::Value>(&text).unwrap();
     };
-    // Digits, duplicate keys and escapes stay.
+    // Number formatting, duplicate keys and escape sequences are preserved.
     let odd = r#"{"a":1.10,"a":100000000000000000000,"s":"\u00e9\/"}"#;
     check(Payload::raw_json(odd), &format!(r#""datacontenttype":"application/json","data":{odd}}}"#));
     check(Payload::raw_json("null"), r#""data":null}"#);
@@ -230,7 +234,7 @@ fn structured_data_is_the_payload_byte_for_byte_or_base64() {
     check(Payload::bytes(vec![0, 0xff], "a/b"), r#""datacontenttype":"a/b","data_base64":"AP8="}"#);
     check(Payload::bytes("{}", "application/json"), r#""datacontenttype":"application/json","data_base64":"e30="}"#);
     check(Payload::bytes("", "a/b"), r#""data_base64":""}"#);
-    // What is no JSON can't break the envelope, nor add to it.
+    // Invalid JSON must not corrupt the envelope or inject attributes into it.
     check(Payload::raw_json(r#"1,"id":"forged""#), r#""data_base64":"MSwiaWQiOiJmb3JnZWQi"}"#);
     check(Payload::raw_json("{"), r#""data_base64":"ew=="}"#);
     check(Payload::raw_json(""), r#""data_base64":""}"#);
@@ -238,16 +242,16 @@ fn structured_data_is_the_payload_byte_for_byte_or_base64() {
 }
 
 #[test]
-fn structured_is_known_by_its_content_type_and_leaves_headers_to_the_event() {
+fn structured_mode_sets_content_type_and_no_format_headers() {
     let event = event();
     let message = structured().render(&event, "ce-");
     assert_eq!(message.content_type, STRUCTURED_CONTENT_TYPE);
     assert_eq!(message.system, []);
 }
 
-/// With the payload's content type on the message, consumers would take the payload for the event.
+/// In binary mode, the payload's content type would make consumers mistake the payload for the outer event.
 #[test]
-fn a_cloudevent_as_payload_is_sent_within_the_event() {
+fn cloudevent_payload_forces_structured_mode() {
     let mut event = event();
     for content_type in ["application/cloudevents+json", " APPLICATION/CloudEvents-batch+json"] {
         event.payload = Payload::bytes("{}", content_type);
@@ -258,7 +262,7 @@ fn a_cloudevent_as_payload_is_sent_within_the_event() {
 }
 
 #[test]
-fn the_debezium_topic_is_a_template_of_this_project() {
+fn debezium_default_topic_parses_and_renders() {
     let syntax = TopicSyntax::new(249).with_separator('.');
     let topic = TopicTemplate::parse(DEBEZIUM_TOPIC, syntax).unwrap();
     assert_eq!(topic.render(&event()).unwrap(), "outbox.event.order");

@@ -10,7 +10,7 @@ const MAX_NAME_BYTES: usize = 255;
 pub(crate) struct Input<'a> {
     /// The path to `outbox_core`.
     pub(crate) core: Path,
-    /// The struct (`Self`) or each variant (`Self::Name`).
+    /// One entry for a struct (`Self`), or one per enum variant (`Self::Name`).
     pub(crate) cases: Vec<(Path, Case<'a>)>,
 }
 

@@ -32,7 +32,8 @@ impl Files {
         self.build(provider, true)
     }
 
-    /// Like [`load`](Self::load), but accepts a system without CA certificates. For connections that may stay plaintext.
+    /// Like [`load`](Self::load), but accepts a system without CA certificates. Use it for connections that may not
+    /// need TLS.
     ///
     /// # Errors
     /// Fails if a file is unreadable or invalid.

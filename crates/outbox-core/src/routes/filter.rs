@@ -1,4 +1,4 @@
-//! Which events a route matches.
+//! Route filters, which select events by aggregate type and event type.
 
 use std::fmt;
 
@@ -53,7 +53,7 @@ impl Filter {
         Ok(self)
     }
 
-    /// Whether an event of these types is matched.
+    /// Whether the filter matches an event with these types.
     #[must_use]
     pub fn matches(&self, aggregate_type: &str, event_type: &str) -> bool {
         let one_of = |patterns: &[Pattern], name: &str| {
@@ -62,14 +62,14 @@ impl Filter {
         one_of(&self.aggregate_type, aggregate_type) && one_of(&self.event_type, event_type)
     }
 
-    /// Whether every event is matched.
+    /// Whether the filter matches every event.
     #[must_use]
     pub fn matches_all(&self) -> bool {
         let all = |patterns: &[Pattern]| patterns.is_empty() || patterns.iter().any(is_star);
         all(&self.aggregate_type) && all(&self.event_type)
     }
 
-    /// Whether there could be an event that both match.
+    /// Whether some event could match both filters.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         overlap(&self.aggregate_type, &other.aggregate_type) && overlap(&self.event_type, &other.event_type)
@@ -81,7 +81,7 @@ pub(super) fn overlap(ours: &[Pattern], theirs: &[Pattern]) -> bool {
     ours.is_empty() || theirs.is_empty() || ours.iter().any(both)
 }
 
-/// As it would be written in the config.
+/// Formats the filter in configuration file syntax.
 impl fmt::Display for Filter {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let lists = [("aggregate_type", &self.aggregate_type), ("event_type", &self.event_type)];
@@ -96,7 +96,7 @@ impl fmt::Display for Filter {
     }
 }
 
-/// Whether a pattern stands for every name.
+/// Whether the pattern consists only of wildcards, and therefore matches every name.
 pub(super) fn is_star(pattern: &Pattern) -> bool {
     pattern.as_str().bytes().all(|byte| byte == b'*')
 }

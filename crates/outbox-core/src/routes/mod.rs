@@ -1,4 +1,4 @@
-//! Which events go where: the ordered routes of a relay. The first one that matches takes an event.
+//! The ordered routes of a relay. Each event goes to the first route that matches it.
 
 mod filter;
 mod pattern;
@@ -122,7 +122,7 @@ impl Routes {
             count if count > MAX_ROUTES => errors.push(InvalidRoutes::TooMany { routes: count }),
             _ => {}
         }
-        // A list that is too long is not looked at further: that would take its square.
+        // Check only the first `MAX_ROUTES` routes, because the comparisons take quadratic time.
         for (route, Named { name, filter }) in routes.iter().enumerate().take(MAX_ROUTES) {
             if let Some(earlier) = routes.iter().take(route).position(|other| other.name == *name) {
                 errors.push(InvalidRoutes::Name { route, earlier, name: name.clone() });
@@ -173,7 +173,7 @@ impl Routes {
     #[must_use]
     pub fn splits(&self) -> Vec<(usize, usize)> {
         let divide = |first: &Filter, second: &Filter| {
-            // Where the first one takes an aggregate type it takes it whole, or leaves nothing to the second.
+            // No split is possible if the first route matches every event type that the second one matches.
             let covered = |theirs: &Pattern| first.event_type.iter().any(|ours| ours.covers(theirs));
             let whole =
                 first.event_type.is_empty() || (!second.event_type.is_empty() && second.event_type.iter().all(covered));
@@ -214,9 +214,9 @@ impl TryFrom<Vec<Named>> for Routes {
     }
 }
 
-/// The routes that together leave nothing to this filter; `None` when something is left.
+/// Returns the earlier routes that together shadow this filter, or `None` if some event can still reach it.
 fn hidden_by(filter: &Filter, earlier: &[Named]) -> Option<Vec<String>> {
-    /// For each earlier route, which of these patterns it takes in.
+    /// For each earlier route, returns which patterns in `own` it covers.
     fn covered(own: &[Pattern], earlier: &[Named], of: fn(&Filter) -> &[Pattern]) -> Vec<Vec<bool>> {
         let covers = |ours: &[Pattern], own: &Pattern| ours.is_empty() || ours.iter().any(|ours| ours.covers(own));
         let by = |route: &Named| match own {
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn the_first_match_takes_an_event() {
+    fn first_matching_route_receives_event() {
         let routes =
             routes(&[("a", &["order"], &["order.*"]), ("b", &["order", "cart"], &[]), ("c", &[], &["*.late"])]);
         let routes = routes.unwrap();
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_are_all_named() {
+    fn validation_reports_all_route_errors() {
         let check = |list: &[(&str, &[&str], &[&str])], expected: &[&str]| {
             assert_eq!(routes(list).err().unwrap_or_default(), expected);
         };
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn a_split_aggregate_type_is_seen() {
+    fn detects_aggregate_type_split_across_routes() {
         let check = |list: &[(&str, &[&str], &[&str])], expected: &[(usize, usize)]| {
             assert_eq!(routes(list).unwrap().splits(), expected);
         };
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_are_told_in_one_line() {
+    fn difference_describes_added_removed_and_changed_routes() {
         let now = routes(&[("a", &["x"], &[]), ("b", &[], &[])]).unwrap();
         let check = |list: &[(&str, &[&str], &[&str])], expected: &str| {
             assert_eq!(routes(list).unwrap().difference(&now), expected);
@@ -379,7 +379,7 @@ mod tests {
     }
 
     #[test]
-    fn routes_are_told_by_their_text() {
+    fn routes_round_trip_through_json() {
         let some = routes(&[("a", &["x\"\\"], &["y"]), ("b", &[], &[])]).unwrap();
         let text = serde_json::to_string(&some).unwrap();
         assert_eq!(

@@ -1,4 +1,4 @@
-//! Patterns over names: `*` stands for any run of characters, and nothing else is special.
+//! Wildcard patterns for aggregate types and event types. `*` is the only special character.
 
 use std::fmt;
 
@@ -17,13 +17,13 @@ pub struct Pattern(String);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum InvalidPattern {
-    /// The pattern is empty, which no name can be.
+    /// The pattern is empty. Names are never empty, so it could not match.
     #[error("is empty; use `*` to match all names")]
     Empty,
     /// The pattern exceeds the maximum name length.
     #[error("has {bytes} bytes; names are limited to {MAX_NAME_BYTES}")]
     Long {
-        /// Its length.
+        /// The pattern's length in bytes.
         bytes: usize,
     },
     /// The pattern contains NUL, which PostgreSQL cannot store.
@@ -63,14 +63,14 @@ impl Pattern {
         let Some((head, rest)) = self.0.split_once('*') else { return self.0 == name };
         let (between, tail) = rest.rsplit_once('*').unwrap_or(("", rest));
         let Some(mut left) = name.strip_prefix(head).and_then(|name| name.strip_suffix(tail)) else { return false };
-        // Each part at its first place leaves the most room for those after it.
+        // Matching each literal part at its earliest position leaves the most input for the remaining parts.
         between.split('*').all(|part| left.find(part).map(|at| left = &left[at + part.len()..]).is_some())
     }
 
     /// Whether the pattern matches every name that `other` matches.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
-        // A `*` of the other stands for anything, so only a `*` of this one may take it in.
+        // Treat `other` as a name. Its `*` can expand to anything, and only a `*` in this pattern matches it.
         self.matches(&other.0)
     }
 
@@ -78,7 +78,8 @@ impl Pattern {
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         let (ours, theirs) = (self.0.as_bytes(), other.0.as_bytes());
-        // From the ends on: `below[j]` tells whether ours from i + 1 and theirs from j have a name in common.
+        // Dynamic programming over suffixes: `below[j]` is whether some name matches both `ours[i + 1..]` and
+        // `theirs[j..]`.
         let mut below = vec![false; theirs.len() + 1];
         for i in (0..=ours.len()).rev() {
             let mut row = vec![false; theirs.len() + 1];
@@ -136,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_star_is_any_run_and_nothing_else_is_special() {
+    fn star_is_the_only_wildcard() {
         let check = |text: &str, name: &str, matches: bool| {
             assert_eq!(pattern(text).matches(name), matches, "{text} {name}");
         };
@@ -167,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn covering_and_overlapping() {
+    fn covers_and_overlaps_compare_wildcard_patterns() {
         let check = |ours: &str, theirs: &str, covers: bool, overlaps: bool| {
             let (a, b) = (pattern(ours), pattern(theirs));
             assert_eq!(a.covers(&b), covers, "{ours} covers {theirs}");
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[test]
-    fn what_can_match_nothing_is_refused() {
+    fn reject_empty_oversized_and_nul_patterns() {
         assert_eq!(Pattern::new(""), Err(InvalidPattern::Empty));
         assert_eq!(Pattern::new("a\0"), Err(InvalidPattern::Nul));
         assert_eq!(Pattern::new("x".repeat(256)), Err(InvalidPattern::Long { bytes: 256 }));

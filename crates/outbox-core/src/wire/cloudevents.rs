@@ -1,4 +1,4 @@
-//! CloudEvents 1.0: which attributes an event has, and both ways to write them.
+//! CloudEvents 1.0 encoding: the attributes of an event, in binary and structured content modes.
 //!
 //! <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/spec.md>
 
@@ -22,7 +22,7 @@ pub const MAX_SOURCE_BYTES: usize = 255;
 /// The content type of the structured mode.
 pub const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json; charset=UTF-8";
 
-/// Whether readers take the body of a message with this content type for a whole CloudEvent, or for several.
+/// Whether this content type marks the body as a structured CloudEvent or a batch of CloudEvents.
 pub(super) fn is_structured(content_type: &str) -> bool {
     const START: &str = "application/cloudevents";
     content_type.trim_ascii_start().get(..START.len()).is_some_and(|start| start.eq_ignore_ascii_case(START))
@@ -31,8 +31,8 @@ pub(super) fn is_structured(content_type: &str) -> bool {
 /// The CloudEvents content mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum CloudEventsMode {
-    /// Attributes in headers, body = payload bytes. An event whose payload is a CloudEvent itself is sent as in
-    /// structured mode: with that content type, readers would take the payload for the event.
+    /// Attributes are sent as headers and the payload as the body. If the payload is itself a CloudEvent, structured
+    /// mode is used instead, because consumers would mistake the payload for the outer event.
     #[default]
     Binary,
     /// Attributes and payload in one JSON object.
@@ -49,14 +49,14 @@ pub enum CloudEventsMode {
 /// | `type` | the event type |
 /// | `subject`, `partitionkey` | the aggregate id |
 /// | `aggregatetype` | the aggregate type |
-/// | `time` | when the inserting transaction began; absent before the year 0 and after 9999, which RFC 3339 can't write |
+/// | `time` | when the inserting transaction began; omitted outside the RFC 3339 range of years 0 to 9999 |
 /// | `traceparent`, `tracestate` | the event's headers of these names, in any case |
 /// | `datacontenttype` | the content type of the payload; in binary mode it is the content type of the message |
 ///
 /// # Characters
-/// CloudEvents allows no control characters and no noncharacters in an attribute. A value that holds one is
-/// percent-encoded as a whole: each such character and each `%`. Any other value stays as it is, also with `%` in it:
-/// consumers read the same value in both modes. (So a consumer can't tell `a%0Ab` from `a`, line feed, `b`.)
+/// CloudEvents forbids control characters and Unicode noncharacters in attributes. If a value contains one, those
+/// characters and every `%` are percent-encoded. Other values are unchanged, even if they contain `%`. Both modes
+/// produce the same value. A consumer therefore cannot distinguish the literal text `a%0Ab` from an encoded line feed.
 ///
 /// # Event headers
 /// These are sent alongside the attributes, including `traceparent`. A header whose name starts with the protocol's
@@ -85,7 +85,7 @@ pub enum InvalidSource {
     /// The source is empty.
     #[error("the source must not be empty")]
     Empty,
-    /// It is longer than [`MAX_SOURCE_BYTES`].
+    /// The source is longer than [`MAX_SOURCE_BYTES`].
     #[error("the source must be at most {MAX_SOURCE_BYTES} bytes, got {bytes}")]
     Long {
         /// Its length in UTF-8 bytes.
@@ -127,7 +127,7 @@ impl CloudEvents {
         self.mode
     }
 
-    /// The attribute `source`.
+    /// Returns the `source` attribute.
     #[must_use]
     pub fn source(&self) -> &str {
         &self.source
@@ -152,7 +152,7 @@ impl CloudEvents {
         }
     }
 
-    /// All attributes but `datacontenttype`, in a fixed order.
+    /// Returns all attributes except `datacontenttype`, in a fixed order.
     fn attributes<'a>(&self, event: &'a Envelope) -> Vec<(&'static str, Cow<'a, str>)> {
         let mut attributes = vec![
             ("specversion", Cow::Borrowed("1.0")),
@@ -160,7 +160,7 @@ impl CloudEvents {
             ("source", Cow::Owned(self.source.clone())),
             ("type", allowed(&event.event_type)),
         ];
-        // An optional attribute must not be empty, so an empty value is an absent one.
+        // The specification forbids empty optional attributes, so empty values are omitted.
         let mut optional = |name, value: Cow<'a, str>| {
             if !value.is_empty() {
                 attributes.push((name, value));
@@ -180,13 +180,13 @@ impl CloudEvents {
     }
 }
 
-/// The value as CloudEvents allows it.
+/// Percent-encodes the value if it contains characters that CloudEvents forbids in attributes.
 fn allowed(value: &str) -> Cow<'_, str> {
     let forbidden = |c: char| c.is_control() || matches!(c, '\u{fdd0}'..='\u{fdef}') || u32::from(c) & 0xfffe == 0xfffe;
     if value.contains(forbidden) { percent_encode(value, |c| !forbidden(c)) } else { Cow::Borrowed(value) }
 }
 
-/// The event's own headers that nobody takes for an attribute.
+/// Returns the event's own headers, except those that a consumer would read as CloudEvents attributes.
 fn beside_attributes<'a>(
     event: &'a Envelope,
     prefix: &str,
@@ -201,7 +201,8 @@ fn beside_attributes<'a>(
     own_headers(event, system).into_iter().filter(|(name, _)| !reserved(name)).collect()
 }
 
-/// The event in the JSON format. <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/formats/json-format.md>
+/// Serializes the event in the CloudEvents JSON format.
+/// <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/formats/json-format.md>
 fn json_envelope(attributes: &[(&'static str, Cow<'_, str>)], payload: &Payload) -> Vec<u8> {
     let data = payload.data();
     let json = match payload {
@@ -231,7 +232,7 @@ fn json_envelope(attributes: &[(&'static str, Cow<'_, str>)], payload: &Payload)
     out
 }
 
-/// Checks what RFC 3986 says of the characters of a URI reference and of its scheme.
+/// Validates the characters and the scheme of a URI reference according to RFC 3986.
 fn check_source(source: &str) -> Result<(), InvalidSource> {
     if source.is_empty() {
         return Err(InvalidSource::Empty);
@@ -253,7 +254,8 @@ fn check_source(source: &str) -> Result<(), InvalidSource> {
             '#' => fragment = true,
             'a'..='z' | 'A'..='Z' | '0'..='9' | '-' | '.' | '_' | '~' => {}
             ':' | '/' | '?' | '@' | '!' | '$' | '&' | '\'' | '(' | ')' | '*' | '+' | ',' | ';' | '=' => {}
-            // `[` and `]` too: they may stand around an IPv6 address only, which is a poor name of a system.
+            // This also rejects `[` and `]`. They are valid only around an IPv6 address, which is a poor source
+            // identifier.
             _ => return refuse(c),
         }
     }

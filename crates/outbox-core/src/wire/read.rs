@@ -1,5 +1,4 @@
-//! From a message back to its event, for consumers: the other direction of [`Format::render`]. Bytes from anywhere are
-//! read or refused, never trusted.
+//! Decodes messages into events for consumers; the inverse of [`Format::render`]. All input is treated as untrusted.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -20,7 +19,7 @@ use crate::event::find_header;
 use crate::timestamp::parse_rfc3339;
 use crate::{EventId, Headers};
 
-/// How the content type of several CloudEvents in one message begins, which the relay never writes.
+/// The content type prefix of a CloudEvents batch. The relay never publishes batches in this form.
 const BATCH: &str = "application/cloudevents-batch";
 
 /// An event decoded by a consumer.
@@ -154,11 +153,11 @@ pub(super) fn message(
     }
 }
 
-/// The headers that are not read yet.
+/// The message headers that have not been consumed yet.
 struct Parts(BTreeMap<String, Vec<u8>>);
 
 impl Parts {
-    /// Takes a header of the format out, by its exact name or else by one in another letter case.
+    /// Removes a header and returns its value. The lookup is case-insensitive and prefers an exact match.
     fn take(&mut self, name: &str) -> Result<Option<String>, Unreadable> {
         let found = find_header(&self.0, name).map(|(name, _)| name.clone());
         let value = found.and_then(|name| self.0.remove(&name));
@@ -166,14 +165,14 @@ impl Parts {
         text.map_err(|error| Unreadable::new(header(name), "is not valid UTF-8").with_source(error.utf8_error()))
     }
 
-    /// What is left.
+    /// Returns the remaining headers as the event's own, omitting values that are not UTF-8.
     fn own(self) -> Headers {
         self.0.into_iter().filter_map(|(name, value)| Some((name, String::from_utf8(value).ok()?))).collect()
     }
 }
 
-/// The attributes that the relay writes, from wherever they stand, and the payload of the structured mode. Others are
-/// extensions of somebody else.
+/// The attributes that the relay writes, taken from the headers or the body, and the structured-mode payload. Other
+/// extension attributes are ignored.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Attributes<'a> {
@@ -192,7 +191,7 @@ struct Attributes<'a> {
     data_base64: Option<String>,
 }
 
-/// `"data": null` is a payload, not the absence of one.
+/// Deserializes `"data": null` as the JSON payload `null` rather than as a missing payload.
 fn also_null<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&'a RawValue>::deserialize(deserializer).map(Some)
 }
@@ -200,7 +199,7 @@ fn also_null<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Optio
 impl Attributes<'_> {
     fn from_headers(parts: &mut Parts, prefix: &str) -> Result<Self, Unreadable> {
         let mut take = |name: &str| parts.take(&format!("{prefix}{name}"));
-        // Every event has both, and they say nothing more about it.
+        // Discard these two attributes so that they are not returned as the event's own headers.
         let _ = (take("source")?, take("partitionkey")?);
         Ok(Self {
             specversion: take("specversion")?,
@@ -217,11 +216,11 @@ impl Attributes<'_> {
         })
     }
 
-    /// Content type and payload of the structured mode.
+    /// Returns the content type and payload of a structured-mode message.
     fn data(&self, body: &Bytes) -> Result<(String, Bytes), Unreadable> {
         let told = self.datacontenttype.clone();
         match (self.data, &self.data_base64) {
-            // It was borrowed from the body, so this is no copy.
+            // `json` borrows from `body`, so `slice_ref` does not copy it.
             (Some(json), None) => {
                 Ok((told.unwrap_or_else(|| "application/json".to_owned()), body.slice_ref(json.get().as_bytes())))
             }
@@ -248,7 +247,7 @@ impl Attributes<'_> {
             return Err(Unreadable::new(named("specversion", None).0, "is not 1.0"));
         }
         let mut headers = parts.own();
-        // The relay sends both as headers too; somebody else may send the attributes only.
+        // The relay also sends the trace context as headers, but other producers may send only the attributes.
         for (name, value) in [("traceparent", self.traceparent), ("tracestate", self.tracestate)] {
             if let Some(value) = value.filter(|_| find_header(&headers, name).is_none()) {
                 headers.insert(name.to_owned(), value);
@@ -267,7 +266,7 @@ impl Attributes<'_> {
     }
 }
 
-/// What a part is called, and its value.
+/// A description of a header or attribute for error messages, and its value.
 type Part = (String, Option<String>);
 
 fn header(name: &str) -> String {
@@ -275,7 +274,7 @@ fn header(name: &str) -> String {
 }
 
 fn required((name, value): Part) -> Result<String, Unreadable> {
-    // Nothing that is required may be empty.
+    // An empty value counts as missing.
     value.filter(|value| !value.is_empty()).ok_or_else(|| Unreadable::new(name, "is missing"))
 }
 

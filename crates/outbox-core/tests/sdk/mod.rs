@@ -1,4 +1,4 @@
-//! The CloudEvents SDK for Python, for tests of this crate and, by its path, for those of whole relays.
+//! Runs the CloudEvents SDK for Python. The end-to-end tests also include this module by path.
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
@@ -9,24 +9,24 @@ use base64::engine::general_purpose::STANDARD;
 use outbox_testkit::services::{install, require_or_skip};
 use serde_json::{Value, json};
 
-/// Reads a list of messages from its standard input and writes what the SDK made of them.
+/// A script that reads a list of messages from standard input and prints the events that the SDK decodes.
 const SCRIPT: &str = include_str!("read_cloudevents.py");
 
-/// A message as its consumer got it.
+/// A message as received by a consumer.
 #[derive(Debug, Clone)]
 pub(crate) struct Received {
-    /// Whose binding is meant: `http`, `kafka` or `amqp`.
+    /// The CloudEvents protocol binding: `http`, `kafka` or `amqp`.
     pub(crate) protocol: &'static str,
-    /// The protocol's own field for it.
+    /// The value of the protocol's content type field.
     pub(crate) content_type: String,
-    /// All others.
+    /// All headers except the content type.
     pub(crate) headers: BTreeMap<String, String>,
-    /// What the consumer got as payload.
+    /// The message body.
     pub(crate) body: Vec<u8>,
 }
 
-/// What the SDK reads in each message: an object of `attributes` and either `data` or, in Base64, `bytes`. `None`, and a
-/// visible skip, without the SDK. Panics when it refuses a message.
+/// Decodes each message with the SDK into an object with `attributes` and either `data` or base64-encoded `bytes`.
+/// Reports a skipped test and returns `None` if the SDK is unavailable. Panics if the SDK rejects a message.
 pub(crate) fn read_or_skip(messages: &[Received]) -> Option<Vec<Value>> {
     let sdk = require_or_skip("cloudevents-sdk", install::cloudevents_sdk(&|line| println!("{line}")))?;
     let message = |message: &Received| {
@@ -45,11 +45,11 @@ pub(crate) fn read_or_skip(messages: &[Received]) -> Option<Vec<Value>> {
         .stdout(Stdio::piped())
         .spawn()
         .expect("python3 starts");
-    // The script reads all before it writes, so neither side waits for the other.
-    let mut input = python.stdin.take().expect("it is piped");
-    input.write_all(messages.to_string().as_bytes()).expect("the script reads");
+    // The script reads all input before it writes any output, so the pipes cannot deadlock.
+    let mut input = python.stdin.take().expect("stdin is piped");
+    input.write_all(messages.to_string().as_bytes()).expect("the script reads its input");
     drop(input);
-    let output = python.wait_with_output().expect("the script ends");
-    assert!(output.status.success(), "the script ended with {}", output.status);
+    let output = python.wait_with_output().expect("the script exits");
+    assert!(output.status.success(), "the script exited with {}", output.status);
     Some(serde_json::from_slice(&output.stdout).expect("the script writes JSON"))
 }

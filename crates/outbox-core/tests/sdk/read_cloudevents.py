@@ -1,6 +1,6 @@
-"""Reads messages with the CloudEvents SDK for Python and tells what it read.
+"""Decodes messages with the CloudEvents SDK for Python and prints the resulting events.
 
-Input and output are JSON lists on standard input and output. Bodies are Base64, so that nothing is lost on the way.
+Input and output are JSON lists on standard input and output. Bodies are Base64, to preserve binary data.
 """
 
 import base64
