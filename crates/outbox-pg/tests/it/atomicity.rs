@@ -1,4 +1,4 @@
-//! An event exists exactly when its business transaction committed.
+//! Tests that an event is stored if and only if its business transaction commits.
 
 use outbox_pg::Outbox;
 use sqlx::{Connection, PgPool};
@@ -8,7 +8,7 @@ use crate::database::{Database, event, event_types, number, run};
 const ORDERS: &str = "CREATE TABLE orders (id bigint PRIMARY KEY)";
 
 #[tokio::test]
-async fn committed_and_rolled_back() {
+async fn event_is_visible_only_after_commit() {
     let Some(database) = Database::migrated("atomicity").await else { return };
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
@@ -21,7 +21,7 @@ async fn committed_and_rolled_back() {
     let mut tx = conn.begin().await.unwrap();
     let id = outbox.enqueue(&mut tx, &event("committed")).await.unwrap();
     let mut other = database.connect().await;
-    assert_eq!(event_types(&mut other).await, Vec::<String>::new(), "visible before the commit");
+    assert_eq!(event_types(&mut other).await, Vec::<String>::new(), "the event must not be visible before the commit");
     tx.commit().await.unwrap();
     let stored: Vec<uuid::Uuid> =
         sqlx::query_scalar("SELECT event_id FROM outbox.events").fetch_all(&mut other).await.unwrap();
@@ -30,7 +30,7 @@ async fn committed_and_rolled_back() {
 }
 
 #[tokio::test]
-async fn rolled_back_to_a_savepoint() {
+async fn rollback_to_savepoint_discards_only_inner_events() {
     let Some(database) = Database::migrated("savepoint").await else { return };
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
@@ -45,19 +45,19 @@ async fn rolled_back_to_a_savepoint() {
 }
 
 #[tokio::test]
-async fn a_dropped_transaction_leaves_nothing() {
+async fn dropped_transaction_stores_no_event() {
     let Some(database) = Database::migrated("dropped").await else { return };
     let pool = PgPool::connect(database.url()).await.unwrap();
     {
         let mut tx = pool.begin().await.unwrap();
         Outbox::default().enqueue(&mut tx, &event("dropped")).await.unwrap();
     }
-    pool.close().await; // waits for the connection, and so for its rollback
+    pool.close().await; // Waits for the connection to finish its rollback.
     assert_eq!(event_types(&mut database.connect().await).await, Vec::<String>::new());
 }
 
 #[tokio::test]
-async fn a_unique_violation_after_the_enqueue_takes_the_event_along() {
+async fn unique_violation_after_enqueue_rolls_back_event() {
     let Some(database) = Database::migrated("unique").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, ORDERS).await.unwrap();
@@ -71,7 +71,7 @@ async fn a_unique_violation_after_the_enqueue_takes_the_event_along() {
 }
 
 #[tokio::test]
-async fn a_session_killed_before_and_after_its_commit() {
+async fn killed_session_keeps_event_only_if_committed() {
     let Some(database) = Database::migrated("killed").await else { return };
     let outbox = Outbox::default();
     let mut killer = database.connect().await;

@@ -1,4 +1,5 @@
-//! What operators do to blocked events: one transaction each, right also when two act at once.
+//! Tests of listing, retrying and skipping blocked events. Each action is one transaction and is safe to run
+//! concurrently.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use uuid::Uuid;
 
 use crate::database::{Database, event, run};
 
-/// Six events; the first four, of two aggregate types, are blocked, the fifth waits for a retry.
+/// Creates six events. The first four are blocked and have two aggregate types; the fifth is waiting for a retry.
 async fn prepared(name: &str) -> Option<(Database, Vec<EventId>)> {
     let database = Database::migrated(name).await?;
     let mut conn = database.connect().await;
@@ -45,7 +46,7 @@ fn operator() -> Operator {
 }
 
 #[tokio::test]
-async fn they_are_listed_in_pages_and_by_selector() {
+async fn blocked_and_retrying_events_are_listed_by_page_and_selector() {
     let Some((database, ids)) = prepared("blocked_list").await else { return };
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let all = list(&mut conn, &schema, &Selector::default(), 0, 100).await.unwrap();
@@ -61,7 +62,10 @@ async fn they_are_listed_in_pages_and_by_selector() {
     let of_event = Selector::default().with_event_type("d").with_kind("failed");
     assert_eq!(ids_of(list(&mut conn, &schema, &of_event, 0, 100).await.unwrap()), [4]);
     let none = Selector::default().with_event_ids([ids[4], EventId::from_uuid(Uuid::nil())]);
-    assert!(list(&mut conn, &schema, &none, 0, 100).await.unwrap().is_empty(), "one that only waits is not blocked");
+    assert!(
+        list(&mut conn, &schema, &none, 0, 100).await.unwrap().is_empty(),
+        "an event awaiting a retry is not blocked"
+    );
 
     let mut waiting = async |selector: &Selector, put_off: &str| {
         run(&mut conn, &format!("UPDATE outbox.retries SET next_attempt_at = {put_off}")).await.unwrap();
@@ -82,13 +86,13 @@ async fn they_are_listed_in_pages_and_by_selector() {
 }
 
 #[tokio::test]
-async fn a_retry_starts_anew_and_a_skip_is_a_dead_letter_each_with_a_row_of_audit() {
+async fn retry_resets_attempts_and_skip_dead_letters_with_audit_rows() {
     let Some((database, ids)) = prepared("blocked_change").await else { return };
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let done = retry(&mut conn, &schema, &of_type("odd"), &operator(), 0).await.unwrap();
     assert_eq!(done, Changed::new(2, None));
     let again = retry(&mut conn, &schema, &of_type("odd"), &operator(), 0).await.unwrap();
-    assert_eq!(again.affected, 0, "blocked no more");
+    assert_eq!(again.affected, 0, "the events are no longer blocked");
     let one = Selector::default().with_event_ids([ids[1]]);
     assert_eq!(skip(&mut conn, &schema, &one, &Operator::default(), 0).await.unwrap().affected, 1);
     assert_eq!(skip(&mut conn, &schema, &one, &Operator::default(), 0).await.unwrap().affected, 0);
@@ -104,12 +108,12 @@ async fn a_retry_starts_anew_and_a_skip_is_a_dead_letter_each_with_a_row_of_audi
                    FROM outbox.audit ORDER BY id";
     let by_id = format!("me | blocked skip | {{\"event_ids\":[\"{}\"]}} | 1", ids[1]);
     let by_type = "me | ewa | blocked retry | {\"aggregate_type\":\"odd\"} | 2 | mended";
-    assert_eq!(rows(&mut conn, audit).await, [by_type, &by_id], "what changed nothing left no row");
+    assert_eq!(rows(&mut conn, audit).await, [by_type, &by_id], "an action without effect is not audited");
 }
 
-// One lets them go, one skips them, at the same moment and many times over: each event is changed by one of them.
+// Retries and a skip race over many rounds. Exactly one of them must change each event.
 #[tokio::test(flavor = "multi_thread")]
-async fn two_operators_at_once_change_each_event_once() {
+async fn concurrent_operators_change_each_event_once() {
     let Some((database, _)) = prepared("blocked_two").await else { return };
     let schema = SchemaName::default();
     for round in 0..20 {
@@ -144,7 +148,7 @@ async fn two_operators_at_once_change_each_event_once() {
 }
 
 #[tokio::test]
-async fn the_rights_of_a_relay_and_of_an_operator_suffice() {
+async fn relay_and_operator_roles_can_manage_blocked_events() {
     for role in ["outbox_relay", "outbox_operator"] {
         let Some((database, _)) = prepared("blocked_rights").await else { return };
         let (mut conn, schema) = (database.connect().await, SchemaName::default());

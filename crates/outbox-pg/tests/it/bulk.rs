@@ -1,4 +1,4 @@
-//! Many events in one call.
+//! Tests of `Outbox::enqueue_many`.
 
 use outbox_core::{EventId, InvalidEvent, NewEvent, Payload};
 use outbox_pg::{EnqueueError, Outbox};
@@ -12,7 +12,7 @@ fn numbered(count: usize) -> Vec<NewEvent> {
 }
 
 #[tokio::test]
-async fn any_number_of_events_in_input_order() {
+async fn enqueue_many_preserves_input_order_at_any_batch_size() {
     let Some(database) = Database::migrated("bulk").await else { return };
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
@@ -35,7 +35,7 @@ async fn any_number_of_events_in_input_order() {
 }
 
 #[tokio::test]
-async fn an_invalid_one_is_named_before_anything_is_sent() {
+async fn invalid_event_is_reported_by_index_before_any_sql_is_sent() {
     let Some(database) = Database::migrated("bulk_invalid").await else { return };
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
@@ -45,7 +45,7 @@ async fn an_invalid_one_is_named_before_anything_is_sent() {
     let error = outbox.enqueue_many(&mut tx, &events).await.unwrap_err();
     let EnqueueError::Invalid { index, source: InvalidEvent::EmptyName { field } } = error else { panic!("{error:?}") };
     assert_eq!((index, field), (9_999, "aggregate_id"));
-    // No id was taken, and the transaction goes on.
+    // No row ID was allocated, and the transaction is still usable.
     assert_eq!(number(&mut tx, "SELECT last_value + is_called::int FROM outbox.events_id_seq").await, 1);
     outbox.enqueue(&mut tx, &event("still fine")).await.unwrap();
     tx.commit().await.unwrap();
@@ -53,7 +53,7 @@ async fn an_invalid_one_is_named_before_anything_is_sent() {
 }
 
 #[tokio::test]
-async fn events_of_every_shape_in_one_call() {
+async fn enqueue_many_accepts_mixed_payload_types_and_headers() {
     let Some(database) = Database::migrated("bulk_mixed").await else { return };
     let chosen = EventId::from_uuid(Uuid::from_u128(7));
     let events = [
@@ -83,7 +83,7 @@ async fn events_of_every_shape_in_one_call() {
 }
 
 #[tokio::test]
-async fn events_larger_than_a_chunk_go_alone() {
+async fn enqueue_many_stores_events_larger_than_chunk_limit() {
     let Some(database) = Database::migrated("bulk_large").await else { return };
     let large = |n: u32| NewEvent::new("file", n.to_string(), "stored", Payload::bytes(vec![7; 9 << 20], "a/b"));
     let events: Vec<NewEvent> = (0..3).map(large).chain(numbered(3)).collect();

@@ -1,4 +1,4 @@
-//! What makes a database unfit is found and named.
+//! Tests that the database check detects and reports each unsuitable configuration.
 
 use outbox_pg::SchemaName;
 use outbox_pg::check::{Severity, facts};
@@ -6,7 +6,7 @@ use outbox_pg::migrate;
 
 use crate::database::{Database, run};
 
-/// Findings that hold for every server of the tests.
+/// Filters out the durability warnings that every test server produces.
 fn is_ours(text: &str) -> bool {
     !text.contains("fsync is off") && !text.contains("synchronous_commit is off")
 }
@@ -19,12 +19,12 @@ async fn findings(conn: &mut sqlx::PgConnection) -> Vec<(Severity, String)> {
 
 #[track_caller]
 fn only(found: &[(Severity, String)], severity: Severity, part: &str) {
-    let [(found_severity, text)] = found else { panic!("not one finding: {found:?}") };
+    let [(found_severity, text)] = found else { panic!("expected exactly one finding: {found:?}") };
     assert!(*found_severity == severity && text.contains(part), "{found:?}");
 }
 
 #[tokio::test]
-async fn a_fit_database_and_what_makes_it_unfit() {
+async fn check_reports_each_schema_and_setting_problem() {
     let Some(database) = Database::empty("check") else { return };
     let mut conn = database.connect().await;
     only(&findings(&mut conn).await, Severity::Error, "lacks migrations");
@@ -78,10 +78,11 @@ async fn a_fit_database_and_what_makes_it_unfit() {
 }
 
 #[tokio::test]
-async fn missing_rights_come_with_the_statement_that_gives_them() {
+async fn missing_privileges_are_reported_with_working_grants() {
     let Some(database) = Database::migrated("check_rights").await else { return };
     let mut admin = database.connect().await;
-    // Named after the database, since roles belong to the whole server; the quotes must come out right.
+    // Roles are shared by the whole server, so the name includes the database name. The quote tests identifier
+    // escaping.
     let role = format!("\"Relay \"\"{}\"", database.name());
     run(&mut admin, &format!("CREATE ROLE {role}")).await.unwrap();
     run(&mut admin, "ALTER TABLE outbox.events ENABLE ROW LEVEL SECURITY").await.unwrap();
@@ -98,7 +99,7 @@ async fn missing_rights_come_with_the_statement_that_gives_them() {
     run(&mut admin, "ALTER TABLE outbox.events DISABLE ROW LEVEL SECURITY").await.unwrap();
     assert_eq!(findings(&mut conn).await, []);
 
-    // The documented role has the same rights.
+    // Membership in the documented `outbox_relay` role grants the same privileges.
     run(&mut admin, &format!("DROP OWNED BY {role}")).await.unwrap();
     assert!(!findings(&mut conn).await.is_empty());
     run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
@@ -108,7 +109,7 @@ async fn missing_rights_come_with_the_statement_that_gives_them() {
 }
 
 #[tokio::test]
-async fn a_subscriber_is_refused_as_source() {
+async fn check_rejects_logical_replication_subscriber() {
     let Some(database) = Database::migrated("check_subscriber").await else { return };
     let mut conn = database.connect().await;
     let name = database.name();

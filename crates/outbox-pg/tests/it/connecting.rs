@@ -1,4 +1,4 @@
-//! Host selection, TLS, passwords and redaction against real servers.
+//! Tests of host selection, TLS, passwords and redaction against real servers.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -50,13 +50,13 @@ async fn url_is_resolved_on_every_connect_and_an_echoed_password_is_redacted() {
 }
 
 #[tokio::test]
-async fn self_signed_certificate_is_trusted_or_refused_with_a_working_remedy() {
+async fn self_signed_certificate_is_trusted_or_rejected_with_working_fix() {
     let Some(mut server) = silent(Options::default()) else { return };
     let data = std::path::PathBuf::from(server.psql("SHOW data_directory").unwrap().trim());
     server.psql("ALTER SYSTEM SET ssl = on").unwrap();
     let base = format!("{}?sslmode=require&sslrootcert={}", server.url(), data.display());
     let connect = async |root| PgConfig::new(format!("{base}/{root}")).connect().await;
-    // Reuse an existing file, which has the owner and mode that the server demands of a key.
+    // Reuse an existing file, because it has the owner and permissions that the server requires for a private key.
     std::fs::rename(data.join("postmaster.opts"), data.join("server.key")).unwrap();
     let mut install = |is_ca| {
         let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
@@ -76,7 +76,7 @@ async fn self_signed_certificate_is_trusted_or_refused_with_a_working_remedy() {
 }
 
 #[tokio::test]
-async fn tls_errors_state_the_requirement_and_a_working_remedy() {
+async fn tls_errors_state_requirement_and_working_fix() {
     let Some(mut server) = silent(Options::default()) else { return };
     let (authority, url, ca_file) = (Authority::new(), server.url(), server.log().with_file_name("ca.pem"));
     std::fs::write(&ca_file, authority.pem()).unwrap();

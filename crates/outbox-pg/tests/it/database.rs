@@ -1,20 +1,20 @@
-//! A database for one test.
+//! A temporary database for each test, and query functions that the tests share.
 
 use outbox_core::{NewEvent, Payload};
 use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::services::postgres::{TestDb, test_database_or_skip};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
 
-/// An empty database that is dropped at the end of a test that passes.
+/// A database for one test. It is dropped afterwards if the test passes.
 pub(crate) struct Database(TestDb);
 
 impl Database {
-    /// `None` when there is no server and none is required.
+    /// Creates an empty database. Returns `None`, which skips the test, if the server is unavailable and optional.
     pub(crate) fn empty(name: &str) -> Option<Self> {
         test_database_or_skip(name).map(Self)
     }
 
-    /// With the tables in schema `outbox`.
+    /// Creates a database with the outbox tables in the `outbox` schema.
     pub(crate) async fn migrated(name: &str) -> Option<Self> {
         let database = Self::empty(name)?;
         migrate::up(&mut database.connect().await, &SchemaName::default()).await.unwrap();
@@ -34,7 +34,8 @@ impl Database {
         self.url().rsplit('@').next().unwrap().split('/').next().unwrap()
     }
 
-    /// The name, unique on the server: usable in the names of things that belong to the whole server.
+    /// Returns the database name. It is unique on the server, so tests can use it to name roles and other global
+    /// objects.
     pub(crate) fn name(&self) -> &str {
         &self.0.name
     }
@@ -45,22 +46,22 @@ pub(crate) async fn run(conn: &mut PgConnection, sql: &str) -> Result<(), sqlx::
     sqlx::raw_sql(AssertSqlSafe(sql)).execute(conn).await.map(drop)
 }
 
-/// The one number that a query returns.
+/// Runs a query that returns a single `bigint`.
 pub(crate) async fn number(conn: &mut PgConnection, sql: &str) -> i64 {
     sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(conn).await.unwrap()
 }
 
-/// Event types in the order of delivery.
+/// Returns the types of the pending events in delivery order.
 pub(crate) async fn event_types(conn: &mut PgConnection) -> Vec<String> {
     sqlx::query_scalar("SELECT event_type FROM outbox.events ORDER BY id").fetch_all(conn).await.unwrap()
 }
 
-/// An event of order 1 with this event type.
+/// Creates an event of the given type for order 1.
 pub(crate) fn event(event_type: &str) -> NewEvent {
     NewEvent::new("order", "1", event_type, Payload::raw_json("{}"))
 }
 
-/// SQLSTATE of a refusal.
+/// Returns the SQLSTATE of a database error, or an empty string for other errors.
 pub(crate) fn code(error: &sqlx::Error) -> String {
     error.as_database_error().and_then(|error| error.code()).map(|code| code.into_owned()).unwrap_or_default()
 }

@@ -1,4 +1,4 @@
-//! Dead letters that operators send again or discard: each once, in its old order, with no more rights than needed.
+//! Tests of redriving and discarding dead letters: concurrency, ordering, privileges and page sizes.
 
 use outbox_pg::dead_letters::{MAX_CHANGED, Redriven, discard, list, redrive, show};
 use outbox_pg::operator::{Operator, Selector};
@@ -7,7 +7,7 @@ use sqlx::PgConnection;
 
 use crate::database::{Database, run};
 
-/// So many dead letters of ten aggregates, the younger ones with the lower ids.
+/// Creates a database with `count` dead letters across ten aggregates. Lower IDs have later failure times.
 async fn prepared(name: &str, count: u32) -> Option<Database> {
     let database = Database::migrated(name).await?;
     run(&mut database.connect().await, &fill(count)).await.unwrap();
@@ -27,7 +27,7 @@ async fn number(conn: &mut PgConnection, sql: &'static str) -> i64 {
     sqlx::query_scalar(sql).fetch_one(conn).await.unwrap()
 }
 
-/// Everything, page after page.
+/// Redrives all dead letters page by page and returns their number.
 async fn redrive_all(conn: &mut PgConnection, most: u32) -> u64 {
     let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
     let (mut affected, mut next) = (0, Some(0));
@@ -39,13 +39,13 @@ async fn redrive_all(conn: &mut PgConnection, most: u32) -> u64 {
 }
 
 const EVENTS: &str = "SELECT count(*) FROM outbox.events";
-/// Events whose payload, the old id, is not above the one before.
+/// Counts the events that are out of order. Each payload holds the event's original row ID.
 const DISORDERED: &str = "SELECT count(*) FROM (SELECT payload::text::int AS old, lag(payload::text::int) OVER (ORDER BY id) \
                             AS before FROM outbox.events) AS e WHERE old <= before";
 
-// Several at once, in pages of any size, more than one transaction may change.
+// Three operators use different page sizes, and there are more dead letters than one transaction may change.
 #[tokio::test(flavor = "multi_thread")]
-async fn operators_at_once_send_each_event_once_and_in_order() {
+async fn concurrent_redrives_enqueue_each_event_once_in_order() {
     let count = 2 * MAX_CHANGED + 7;
     let Some(database) = prepared("dead_two", count).await else { return };
     let (mut one, mut two, mut three) = (database.connect().await, database.connect().await, database.connect().await);
@@ -57,7 +57,7 @@ async fn operators_at_once_send_each_event_once_and_in_order() {
 }
 
 #[tokio::test]
-async fn an_operator_may_and_a_relay_and_a_reader_may_not() {
+async fn only_operator_role_can_discard_dead_letters() {
     let Some(database) = prepared("dead_rights", 3).await else { return };
     let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = database.connect().await;
@@ -82,9 +82,9 @@ async fn an_operator_may_and_a_relay_and_a_reader_may_not() {
     assert!(denied.to_string().contains("permission denied"), "{denied}");
 }
 
-/// A thousand of them would take longer than a statement may.
+/// A full page of 1,000 large events would exceed the statement timeout.
 #[tokio::test]
-async fn large_events_are_moved_few_at_a_time() {
+async fn redrive_and_skip_pages_are_limited_by_bytes() {
     let Some(database) = prepared("dead_large", 10).await else { return };
     let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = database.connect().await;

@@ -1,4 +1,4 @@
-//! Discarding undelivered events.
+//! Tests of discarding undelivered events.
 
 use outbox_pg::events::{count_undelivered, discard};
 use outbox_pg::operator::{Changed, Operator, Selector};

@@ -1,4 +1,4 @@
-//! Databases that are not in UTF-8: what a broker says about an event may hold characters that they lack.
+//! Tests of write-backs with error text that the database encoding cannot represent, and with reused IDs.
 
 use outbox_core::{Change, Store, WriteBack, WriteBackStatus};
 use outbox_pg::{SchemaName, migrate};
@@ -8,7 +8,7 @@ use crate::database::{Database, number, run};
 use crate::lane::{Reader, insert};
 
 #[tokio::test]
-async fn an_error_is_written_back_whatever_the_encoding_lacks() {
+async fn write_back_succeeds_with_error_text_outside_database_encoding() {
     let Some(database) = Database::empty("encodings") else { return };
     let mut admin = database.connect().await;
     for encoding in ["LATIN1", "SQL_ASCII", "EUC_JP"] {
@@ -49,9 +49,9 @@ async fn an_error_is_written_back_whatever_the_encoding_lacks() {
     }
 }
 
-/// Ids begin anew, and a producer that makes its event ids itself writes the same event again.
+/// Both IDs repeat if the sequence restarts and a producer that sets its own event IDs writes the same event again.
 #[tokio::test]
-async fn an_event_is_given_up_beside_an_older_dead_letter_of_the_same_ids() {
+async fn dead_lettering_succeeds_when_older_dead_letter_has_same_ids() {
     let Some(database) = Database::migrated("same_letter").await else { return };
     let mut conn = database.connect().await;
     let insert = "INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload) \
@@ -80,6 +80,6 @@ async fn an_event_is_given_up_beside_an_older_dead_letter_of_the_same_ids() {
         .fetch_one(&mut conn)
         .await
         .unwrap();
-    assert!(back, "both go back");
+    assert!(back, "both dead letters are redriven");
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 2);
 }

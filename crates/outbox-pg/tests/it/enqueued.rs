@@ -1,4 +1,4 @@
-//! What a test of a service sees of the events that it wrote.
+//! Tests of `Outbox::enqueued` and `Outbox::pending`, which let an application's tests inspect the events it wrote.
 
 use outbox_core::{Envelope, Event as _, NewEvent, Payload};
 use outbox_pg::{Outbox, SchemaName, migrate};
@@ -13,7 +13,7 @@ fn types(events: &[Envelope]) -> Vec<&str> {
 }
 
 #[tokio::test]
-async fn a_transaction_sees_its_own_events_with_those_of_its_savepoints_and_no_others() {
+async fn enqueued_returns_only_events_of_current_transaction_and_savepoints() {
     let Some(database) = Database::migrated("enqueued").await else { return };
     let (mut ours, mut other) = (database.connect().await, database.connect().await);
     let outbox = Outbox::default();
@@ -39,7 +39,7 @@ async fn a_transaction_sees_its_own_events_with_those_of_its_savepoints_and_no_o
 }
 
 #[tokio::test]
-async fn what_is_seen_is_what_was_enqueued_in_any_schema() {
+async fn enqueued_returns_event_contents_in_custom_schema() {
     let Some(database) = Database::empty("enqueued_schema") else { return };
     let mut conn = database.connect().await;
     let schema = SchemaName::new("my \"events\"").unwrap();
@@ -59,9 +59,9 @@ async fn what_is_seen_is_what_was_enqueued_in_any_schema() {
     assert_eq!(outbox.pending(&mut conn).await.unwrap(), []);
 }
 
-/// The id of a transaction has 64 bits, and a row only the lower half of it.
+/// A transaction ID has 64 bits, but a row's `xmin` stores only the lower 32.
 #[tokio::test]
-async fn many_transactions_before_change_nothing() {
+async fn enqueued_excludes_earlier_events_after_many_transactions() {
     let Some(database) = Database::migrated("enqueued_later").await else { return };
     let mut conn = database.connect().await;
     for _ in 0..100 {

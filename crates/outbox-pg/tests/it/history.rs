@@ -1,4 +1,5 @@
-//! Published events are copied as they were, in the statement that deletes them; partitions come and go while others write.
+//! Tests of the history table: copying events in the statement that deletes them, and maintaining partitions during
+//! writes.
 
 use std::time::Duration;
 
@@ -14,14 +15,14 @@ use uuid::Uuid;
 use crate::database::{Database, code, event, number, run};
 use crate::lane::{ROUTE, Reader, confirmed};
 
-/// JSON with digits and spaces of its own, bytes, headers and none.
+/// Events that cover JSON with unusual formatting, a binary payload, and present and absent headers.
 const EVENTS: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, \
                         headers, created_at) VALUES \
                         ('order', '1', 'placed', '{\"n\":  1.10, \"n\": 2}', NULL, NULL, '{\"tenant\": \"a\"}', '2026-01-02 03:04:05.678901Z'), \
                         ('order', 'ż', 'photo', NULL, '\\x00ff0a', 'image/png', NULL, now()), \
                         ('cart', '2', 'paid', 'null', NULL, NULL, NULL, now())";
 
-/// All that a table has of its events, as text.
+/// Returns the event columns of every row in a table, as text.
 async fn contents(conn: &mut PgConnection, table: &str) -> Vec<String> {
     let columns = "id, event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, \
                    created_at";
@@ -34,7 +35,7 @@ fn keeping(database: &Database) -> PgStore {
 }
 
 #[tokio::test]
-async fn a_copy_is_what_the_event_was() {
+async fn history_row_is_exact_copy_of_event() {
     let Some(database) = Database::migrated("history").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, EVENTS).await.unwrap();
@@ -53,9 +54,9 @@ async fn a_copy_is_what_the_event_was() {
     assert_eq!((attempts.as_str(), number(&mut conn, "SELECT count(*) FROM outbox.retries").await), ("0,3,0", 0));
 }
 
-/// A stale owner's late confirm and the new owner's, and confirms of events that are not there.
+/// Simulates a stale owner and the new owner settling the same events, and acknowledgements with unknown event IDs.
 #[tokio::test(flavor = "multi_thread")]
-async fn whoever_deletes_an_event_copies_it_and_nobody_else() {
+async fn concurrent_settles_copy_each_event_to_history_once() {
     let Some(database) = Database::migrated("history_twice").await else { return };
     let mut conn = database.connect().await;
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
@@ -75,9 +76,9 @@ async fn whoever_deletes_an_event_copies_it_and_nobody_else() {
     assert_eq!(number(&mut conn, kept).await, 4_000);
 }
 
-/// A key that holds within a partition only. Here no table but the inbox promises one.
+/// A unique key on a partitioned table applies only within a partition. Only the inbox guarantees unique event IDs.
 #[tokio::test]
-async fn an_event_id_that_is_written_again_next_month_is_sent_again_and_has_one_effect() {
+async fn event_id_reused_month_later_is_republished_and_deduplicated_by_inbox() {
     let Some(database) = Database::migrated("history_same_id").await else { return };
     let (mut conn, inbox) = (database.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
@@ -94,7 +95,7 @@ async fn an_event_id_that_is_written_again_next_month_is_sent_again_and_has_one_
         let mut tx = conn.begin().await.unwrap();
         assert_eq!(inbox.accept(&mut tx, "billing", events[0].envelope.event_id).await.unwrap(), expected);
         tx.commit().await.unwrap();
-        // All that was is a month older now, in another partition.
+        // Age all rows by a month, which moves the history rows to another partition.
         extend_all(&mut conn, true).await;
         let age = "UPDATE outbox.history SET published_at = published_at - interval '1 month';
                    UPDATE inbox.processed_events SET processed_at = processed_at - interval '1 month'";
@@ -108,7 +109,7 @@ async fn extend(conn: &mut PgConnection, by_month: bool) -> Result<bool, sqlx::E
     sqlx::query_scalar("SELECT outbox.extend_history($1)").bind(by_month).fetch_one(conn).await
 }
 
-/// Makes all partitions that are missing.
+/// Creates all missing history partitions.
 async fn extend_all(conn: &mut PgConnection, by_month: bool) {
     while extend(conn, by_month).await.unwrap() {}
 }
@@ -116,12 +117,12 @@ async fn extend_all(conn: &mut PgConnection, by_month: bool) {
 const PARTITIONS: &str = "SELECT count(*) FROM outbox.history_partitions()";
 
 #[tokio::test]
-async fn partitions_cover_the_next_days_without_a_gap() {
+async fn history_partitions_cover_upcoming_days_without_gaps() {
     let Some(database) = Database::migrated("history_days").await else { return };
     let mut conn = database.connect().await;
     extend_all(&mut conn, false).await;
     assert_eq!(number(&mut conn, PARTITIONS).await, 4);
-    // Two were dropped by hand, and from now on they are months.
+    // Drop two partitions manually, then switch to monthly partitions.
     let drop = "SELECT string_agg(format('DROP TABLE %s', partition), ';') \
                   FROM (SELECT partition, row_number() OVER (ORDER BY begins_at) AS n FROM outbox.history_partitions()) AS p \
                  WHERE n IN (2, 4)";
@@ -137,9 +138,9 @@ async fn partitions_cover_the_next_days_without_a_gap() {
     assert_eq!(counts, [0, 1, 1]);
 }
 
-/// An operator looks for events just when they are moved into their day's partition.
+/// An operator searches the history while its rows are being moved from the default partition to a daily one.
 #[tokio::test(flavor = "multi_thread")]
-async fn events_that_are_moved_while_they_are_looked_for_are_found() {
+async fn history_search_finds_rows_during_partition_move() {
     let Some(database) = Database::migrated("history_moved").await else { return };
     let (mut conn, mut looking) = (database.connect().await, database.connect().await);
     run(&mut conn, EVENTS).await.unwrap();
@@ -160,9 +161,9 @@ async fn events_that_are_moved_while_they_are_looked_for_are_found() {
     assert_eq!(found.await.unwrap().unwrap().len(), events.len());
 }
 
-/// As when a partition's rows are written anew between the search and the move.
+/// Simulates a partition's rows being rewritten between the search and the replay.
 #[tokio::test]
-async fn events_that_are_elsewhere_are_moved_all_or_none() {
+async fn replay_enqueues_nothing_if_found_rows_have_moved() {
     let Some(database) = Database::migrated("history_elsewhere").await else { return };
     let (mut conn, schema, all, nobody) =
         (database.connect().await, SchemaName::default(), Selector::default(), Operator::default());
@@ -179,9 +180,9 @@ async fn events_that_are_elsewhere_are_moved_all_or_none() {
     assert_eq!((moved, number(&mut conn, "SELECT count(*) FROM outbox.events").await), (Some(9), 9));
 }
 
-/// A thousand of them would take longer than a statement may.
+/// A full page of 1,000 large events would exceed the statement timeout.
 #[tokio::test]
-async fn large_events_are_sent_again_few_at_a_time() {
+async fn replay_pages_are_limited_by_bytes() {
     let Some(database) = Database::migrated("history_bytes").await else { return };
     let (mut conn, schema, all) = (database.connect().await, SchemaName::default(), Selector::default());
     let fill = "ALTER TABLE outbox.history_default ALTER payload_bytes SET STORAGE EXTERNAL; \
@@ -195,31 +196,35 @@ async fn large_events_are_sent_again_few_at_a_time() {
     assert_eq!(moved.unwrap(), Some(4));
 }
 
-/// A default partition that is too large to be read while others wait.
+/// The default partition is too large to scan while holding a lock that blocks writers.
 #[tokio::test]
-async fn a_large_default_partition_holds_up_nobody_and_is_emptied_in_pieces() {
+async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches() {
     const FILL: &str = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
                           attempts, published_at) \
                         SELECT i, gen_random_uuid(), 'order', i, 'placed', '1', now(), 0, now() - i % 2 * interval '9 days' \
                           FROM generate_series(1, 100000) AS i";
     let Some(database) = Database::migrated("history_large").await else { return };
     let (mut conn, mut writer) = (database.connect().await, database.connect().await);
-    // A vacuum after so many rows would hold a lock that the steps below wait for in vain.
+    // This many rows would trigger autovacuum, whose lock would make the steps below time out.
     run(&mut conn, "ALTER TABLE outbox.history_default SET (autovacuum_enabled = off)").await.unwrap();
     run(&mut conn, FILL).await.unwrap();
-    // Left behind by a relay that died long ago: it would refuse what is published now.
+    // Simulate a constraint left by a relay that crashed long ago. It would reject newly published events.
     let stale = "ALTER TABLE outbox.history_default ADD CONSTRAINT history_20200101 CHECK (attempts < 0) NOT VALID";
     run(&mut conn, stale).await.unwrap();
     assert!(extend(&mut conn, false).await.unwrap(), "a constraint is added");
     run(&mut writer, "BEGIN").await.unwrap();
     run(&mut writer, &FILL.replace("100000", "1")).await.unwrap();
-    assert!(extend(&mut conn, false).await.unwrap(), "it is proved while others write");
+    assert!(extend(&mut conn, false).await.unwrap(), "the constraint is validated during a concurrent write");
     assert_eq!(number(&mut conn, PARTITIONS).await, 0);
-    assert_eq!(code(&extend(&mut conn, false).await.unwrap_err()), "55P03", "it waits for nobody");
+    assert_eq!(
+        code(&extend(&mut conn, false).await.unwrap_err()),
+        "55P03",
+        "attaching the partition does not wait for the writer"
+    );
     run(&mut writer, "COMMIT").await.unwrap();
     extend_all(&mut conn, false).await;
     let ahead = "SELECT count(*) FROM outbox.history_partitions() WHERE begins_at > now()";
-    assert!((2..=3).contains(&number(&mut conn, ahead).await), "today's events stay where they are");
+    assert!((2..=3).contains(&number(&mut conn, ahead).await), "today's events stay in the default partition");
     let left =
         "SELECT count(*) FROM pg_constraint WHERE conrelid = 'outbox.history_default'::regclass AND contype = 'c'";
     assert_eq!(number(&mut conn, left).await, 0);
@@ -235,7 +240,7 @@ async fn a_large_default_partition_holds_up_nobody_and_is_emptied_in_pieces() {
 }
 
 #[tokio::test]
-async fn rights_that_are_missing_are_named() {
+async fn missing_retention_privileges_are_reported_with_working_grants() {
     let Some(database) = Database::migrated("history_rights").await else { return };
     let (schema, mut conn) = (SchemaName::default(), database.connect().await);
     assert_eq!(missing_rights(&mut conn, &schema).await.unwrap(), [""; 0]);
@@ -249,7 +254,7 @@ async fn rights_that_are_missing_are_named() {
         run(&mut conn, &statement).await.unwrap();
     }
     assert_eq!(missing_rights(&mut keeper, &schema).await.unwrap(), [""; 0]);
-    // The functions have their owner's rights: what the caller names like their tables is not touched by them.
+    // The functions are `SECURITY DEFINER`, so they must not resolve table names to the caller's temporary tables.
     run(&mut keeper, "CREATE TEMP TABLE history_default AS SELECT timestamptz '2020-01-01' AS published_at")
         .await
         .unwrap();

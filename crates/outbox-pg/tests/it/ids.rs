@@ -1,11 +1,11 @@
-//! Ids beyond 32 and 53 bits.
+//! Tests of row IDs that exceed 32 and 53 bits.
 
 use outbox_pg::Outbox;
 
 use crate::database::{Database, event, number, run};
 
 #[tokio::test]
-async fn ids_of_any_size_are_taken() {
+async fn enqueue_supports_full_64_bit_row_ids() {
     let Some(database) = Database::migrated("ids").await else { return };
     let outbox = Outbox::default();
     let mut conn = database.connect().await;

@@ -1,4 +1,4 @@
-//! The consumer's inbox: one effect for each event, however often and however simultaneously it is delivered.
+//! Tests that the consumer inbox processes each event once, despite repeated and concurrent deliveries.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
@@ -20,7 +20,7 @@ fn event() -> EventId {
     EventId::from_uuid(Uuid::new_v4())
 }
 
-/// With the inbox and a table for effects; without an outbox.
+/// Creates a database with an inbox and a table that records side effects, but no outbox.
 async fn prepared(name: &str) -> Option<(Database, PgConnection)> {
     let database = Database::empty(name)?;
     let mut conn = database.connect().await;
@@ -37,7 +37,7 @@ async fn accept(conn: &mut PgConnection, consumer: &str, event: EventId) -> Arri
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parallel_deliveries_have_one_effect_also_when_the_first_ones_fail() {
+async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
     let Some((database, mut conn)) = prepared("inbox_parallel").await else { return };
     let start = Arc::new(Barrier::new(DELIVERIES));
     for failures in [0, 1, 5] {
@@ -48,7 +48,7 @@ async fn parallel_deliveries_have_one_effect_also_when_the_first_ones_fail() {
             let (mut conn, start, failures) = (database.connect().await, Arc::clone(&start), Arc::clone(&failures));
             deliveries.spawn(async move {
                 start.wait().await;
-                // A consumer that fails gets the message again.
+                // The loop simulates redelivery after a consumer failure.
                 loop {
                     let mut tx = conn.begin().await.unwrap();
                     let delivery = Inbox::default().accept(&mut tx, "billing", event).await.unwrap();
@@ -73,7 +73,7 @@ async fn parallel_deliveries_have_one_effect_also_when_the_first_ones_fail() {
 }
 
 #[tokio::test]
-async fn consumers_are_told_apart_and_a_bad_name_leaves_the_transaction_usable() {
+async fn inbox_separates_consumers_and_rejects_invalid_names_without_aborting() {
     let Some((_database, mut conn)) = prepared("inbox_consumers").await else { return };
     let one = event();
     let longest = "x".repeat(255);
@@ -92,7 +92,7 @@ async fn consumers_are_told_apart_and_a_bad_name_leaves_the_transaction_usable()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_number_create_it_at_once_in_any_schema() {
+async fn concurrent_inbox_creation_succeeds_in_any_schema() {
     let Some(database) = Database::empty("inbox_create") else { return };
     let mut conn = database.connect().await;
     for name in ["inbox", "My-\"Schema", "x; drop table victim; --", "public"] {
@@ -111,7 +111,7 @@ async fn any_number_create_it_at_once_in_any_schema() {
         assert_eq!(inbox.accept(&mut tx, "billing", event()).await.unwrap(), Arrival::First);
         tx.commit().await.unwrap();
     }
-    // What another tool runs makes the same table, and so does what the documentation shows.
+    // The SQL script for other migration tools creates the same table, and matches the script in the documentation.
     let page = std::fs::read_to_string("../../docs/consuming.md").unwrap();
     assert!(page.contains(&Inbox::default().sql().replace("\"inbox\"", "inbox")));
     run(&mut conn, "CREATE SCHEMA by_hand").await.unwrap();
@@ -123,7 +123,7 @@ async fn any_number_create_it_at_once_in_any_schema() {
 }
 
 #[tokio::test]
-async fn to_accept_it_takes_the_right_to_insert_and_no_more() {
+async fn inbox_accept_requires_only_insert_privilege() {
     let Some((database, mut conn)) = prepared("inbox_rights").await else { return };
     let role = format!("{}_consumer", database.name());
     run(&mut conn, &format!("CREATE ROLE \"{role}\"")).await.unwrap();
@@ -140,7 +140,7 @@ async fn to_accept_it_takes_the_right_to_insert_and_no_more() {
     let one = event();
     assert_eq!(accept(&mut consumer, "billing", one).await, Arrival::First);
     assert_eq!(accept(&mut consumer, "billing", one).await, Arrival::Duplicate);
-    // It may be called at each start.
+    // `create` needs no further privileges if the table exists, so a consumer can call it on every startup.
     Inbox::default().create(&mut consumer).await.unwrap();
     let elsewhere = Inbox::new(SchemaName::new("elsewhere").unwrap());
     let refused = elsewhere.create(&mut consumer).await.unwrap_err();
@@ -152,14 +152,14 @@ async fn to_accept_it_takes_the_right_to_insert_and_no_more() {
     run(&mut conn, &format!("DROP OWNED BY \"{role}\"; DROP ROLE \"{role}\"")).await.unwrap();
 }
 
-/// Ids were forgotten before late copies came.
+/// A short retention would purge event IDs before late duplicates arrive.
 #[tokio::test]
-async fn only_events_older_than_the_retention_are_forgotten_and_a_short_one_is_refused() {
+async fn inbox_purge_deletes_only_expired_ids_and_rejects_short_retention() {
     let Some((_database, mut conn)) = prepared("inbox_purge").await else { return };
     let inbox = Inbox::default();
     let young = event();
     assert_eq!(accept(&mut conn, "billing", young).await, Arrival::First);
-    // More than are deleted at once, and one just too young.
+    // Insert more expired rows than one purge batch deletes, and one row just within the retention period.
     let old = "INSERT INTO inbox.processed_events SELECT 'billing', gen_random_uuid(), now() - interval '31 days' \
                FROM generate_series(1, 25000)";
     run(&mut conn, old).await.unwrap();

@@ -1,4 +1,4 @@
-//! Reads of a trickle go by plans that the server's sessions keep.
+//! Tests of reads at low event rates, which use prepared statements whose plans the server session caches.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ const MANY: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, eve
                     SELECT 'order', n, 'changed', '1' FROM generate_series(1, 250) AS n";
 
 #[tokio::test]
-async fn a_trickle_that_becomes_a_stream_is_read_to_its_end() {
+async fn prepared_reads_handle_bursts_and_large_events() {
     let Some(server) = silent(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
@@ -22,7 +22,7 @@ async fn a_trickle_that_becomes_a_stream_is_read_to_its_end() {
 
     run(&mut conn, MANY).await.unwrap();
     let burst = reader.read(1000).await;
-    assert_eq!((burst.events.len(), burst.complete), (250, true), "a burst is one page");
+    assert_eq!((burst.events.len(), burst.complete), (250, true), "a burst is returned in one page");
     reader.settle(&burst.events).await;
     run(&mut conn, MANY).await.unwrap();
     let part = reader.read(60).await;
@@ -32,15 +32,15 @@ async fn a_trickle_that_becomes_a_stream_is_read_to_its_end() {
     let large = insert_with(&mut conn, "b", "to_json(repeat('x', 50000))", "NULL").await;
     let read = reader.read(1000).await;
     assert_eq!(ids(&read.events), [large]);
-    assert!(read.events[0].envelope.bytes() > 50_000, "too large for such a read, so read again");
+    assert!(read.events[0].envelope.bytes() > 50_000, "an event too large for a prepared read is returned in full");
     let after = insert(&mut conn, "a").await;
     assert_eq!(reader.ids(1000).await, [after]);
     reader.assert_quiet().await;
 }
 
-/// What such a plan returns comes as text, which a role's settings change.
+/// Prepared reads return values in text format, which depends on session settings such as `DateStyle`.
 #[tokio::test]
-async fn a_row_is_the_same_by_either_plan() {
+async fn prepared_and_unprepared_reads_return_identical_rows() {
     let Some(server) = silent(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let settings = "ALTER DATABASE postgres SET bytea_output = escape;
@@ -71,7 +71,7 @@ async fn a_row_is_the_same_by_either_plan() {
     assert_eq!(first.len(), rows.len());
     for (row, mut expected) in rows.into_iter().zip(first) {
         run(&mut conn, &insert(row)).await.unwrap();
-        let [event] = &reader.read(100).await.events[..] else { panic!("one event was there: {row}") };
+        let [event] = &reader.read(100).await.events[..] else { panic!("expected exactly one event: {row}") };
         (expected.envelope.id, expected.envelope.event_id) = (event.envelope.id, event.envelope.event_id);
         assert_eq!(event.envelope, expected.envelope);
         assert_eq!((event.key, event.bucket, &event.defect), (expected.key, expected.bucket, &expected.defect));
@@ -81,9 +81,9 @@ async fn a_row_is_the_same_by_either_plan() {
     }
 }
 
-/// The cursor is put back for it, which a read that is one message cannot have known.
+/// The commit rewinds the cursor, but a single-round-trip read chooses its start position before it can see the commit.
 #[tokio::test]
-async fn a_long_writer_that_ends_within_a_trickle_is_found() {
+async fn prepared_read_finds_commit_of_long_running_writer() {
     let Some(server) = silent(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
@@ -94,7 +94,7 @@ async fn a_long_writer_that_ends_within_a_trickle_is_found() {
         assert_eq!(reader.ids(100).await, [id]);
         assert!(reader.read(100).await.events.is_empty());
     }
-    // Then it is set aside, and no longer holds back where reads begin.
+    // After two seconds the reader tracks the writer separately, so it no longer holds back the low watermark.
     let begun = Instant::now();
     while begun.elapsed() < Duration::from_millis(2100) {
         let id = insert(&mut conn, "a").await;
@@ -106,9 +106,9 @@ async fn a_long_writer_that_ends_within_a_trickle_is_found() {
     reader.assert_quiet().await;
 }
 
-/// A plan that held the number of the old table would look for writers there.
+/// A cached plan that kept the old table's OID would look for writers' locks on the wrong table.
 #[tokio::test]
-async fn plans_do_not_outlive_a_table_that_was_replaced() {
+async fn cached_plans_follow_replaced_events_table() {
     let Some(server) = silent(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;

@@ -1,4 +1,4 @@
-//! A relay's store with one lane, as tests read through it.
+//! A test reader, consisting of a store and one lane, and functions that set up servers and events for it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::database::run;
 
 pub(crate) const ROUTE: &str = "orders";
 
-/// Whether somebody waits for a lock.
+/// A query that returns whether any session of this database is waiting for a lock.
 pub(crate) const WAITING: &str = "SELECT EXISTS (SELECT FROM pg_locks AS l JOIN pg_stat_activity AS a USING (pid) \
                                   WHERE NOT l.granted AND a.datname = current_database())";
 
-/// A migrated server that nobody else uses: a hole in the proof of `low` shows only where nothing else commits.
+/// Starts a server for a single test. Commits from other tests could hide errors in the low watermark calculation.
 pub(crate) fn silent(options: Options) -> Option<Postgres> {
     require_or_skip("pg", Postgres::start(options))
 }
@@ -57,19 +57,19 @@ impl Reader {
         self.lane.read(request).await.unwrap()
     }
 
-    /// Ids of one read.
+    /// Reads once and returns the row IDs.
     pub(crate) async fn ids(&mut self, max_events: usize) -> Vec<i64> {
         ids(&self.read(max_events).await.events)
     }
 
-    /// Settles what was read, as an engine does after the confirms.
+    /// Deletes the events, as the relay does after the broker acknowledges them.
     pub(crate) async fn settle(&mut self, events: &[Claimed]) {
         let confirmed: Vec<_> = events.iter().map(confirmed).collect();
         self.store.settle(ROUTE, &confirmed).await.unwrap();
         self.forget.extend(ids(events));
     }
 
-    /// Another lane of the same ownership.
+    /// Opens another lane with the same ownership.
     pub(crate) async fn store_lane(&self) -> Box<dyn Lane> {
         self.store.open_lane(&self.ownership).await.unwrap()
     }
@@ -78,7 +78,7 @@ impl Reader {
         self.store.release(&self.ownership).await.unwrap();
     }
 
-    /// Nothing comes again, and no sweep finds what reads have passed.
+    /// Asserts that further reads return no events and that a full sweep finds no missed events.
     pub(crate) async fn assert_quiet(&mut self) {
         for _ in 0..3 {
             assert_eq!(self.ids(100).await, [0; 0], "an event was read twice, or late");
@@ -106,7 +106,7 @@ pub(crate) fn confirmed(event: &Claimed) -> Confirmed {
     Confirmed { id, event_id, retried: event.retrying.is_some(), locked: false }
 }
 
-/// Inserts an event of this aggregate by SQL, as a producer in any language, and returns its id.
+/// Inserts an event with plain SQL, as a producer in another language would, and returns its row ID.
 pub(crate) async fn insert(conn: &mut PgConnection, aggregate_id: &str) -> i64 {
     insert_with(conn, aggregate_id, "'{}'", "NULL").await
 }
@@ -119,19 +119,21 @@ pub(crate) async fn insert_with(conn: &mut PgConnection, aggregate_id: &str, pay
     sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(conn).await.unwrap()
 }
 
-/// An open transaction.
+/// Opens a connection and begins a transaction.
 pub(crate) async fn begin(server: &Postgres) -> PgConnection {
     let mut conn = connect(server).await;
     run(&mut conn, "BEGIN").await.unwrap();
     conn
 }
 
-/// Asks until a query answers true.
+/// Polls until the query returns true. Panics after 30 seconds.
 pub(crate) async fn until(conn: &mut PgConnection, sql: &'static str) {
     let asked = async {
         while !sqlx::query_scalar::<_, bool>(sql).persistent(false).fetch_one(&mut *conn).await.unwrap() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), asked).await.unwrap_or_else(|_| panic!("never true: {sql}"));
+    tokio::time::timeout(Duration::from_secs(30), asked)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting for: {sql}"));
 }

@@ -1,4 +1,4 @@
-//! Commits in another order than the ids, each on a server where nothing else happens.
+//! Tests of transactions that commit out of row ID order. Each test uses a dedicated server with no other activity.
 
 use std::time::{Duration, Instant};
 
@@ -16,7 +16,7 @@ async fn start() -> Option<(Postgres, PgConnection, Reader)> {
     Some((server, conn, reader))
 }
 
-/// Reads beside an open writer until the lane keeps it aside; what else commits meanwhile is read at once.
+/// Reads until the lane tracks the open writer as long-running. Asserts that other commits are read without delay.
 async fn until_aside(reader: &mut Reader, conn: &mut PgConnection, others: &mut usize) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !format!("{:?}", reader.lane).contains("aside: 1") {
@@ -31,7 +31,7 @@ async fn until_aside(reader: &mut Reader, conn: &mut PgConnection, others: &mut 
 }
 
 #[tokio::test]
-async fn an_id_that_commits_after_the_next_one_was_read() {
+async fn lower_id_committed_after_higher_id_is_read_as_late() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     let late = insert(&mut slow, "a").await;
@@ -45,7 +45,7 @@ async fn an_id_that_commits_after_the_next_one_was_read() {
 }
 
 #[tokio::test]
-async fn a_producer_that_pauses_in_a_trigger_before_its_insert() {
+async fn insert_paused_in_before_trigger_is_not_skipped() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let trigger = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS \
                    $$BEGIN IF NEW.aggregate_id = 'gated' THEN PERFORM pg_advisory_xact_lock(1); END IF; RETURN NEW; END$$; \
@@ -69,7 +69,7 @@ async fn a_producer_that_pauses_in_a_trigger_before_its_insert() {
 }
 
 #[tokio::test]
-async fn transactions_that_began_in_one_order_and_insert_in_the_other() {
+async fn events_are_not_skipped_when_transaction_and_row_id_order_differ() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     run(&mut conn, "CREATE TABLE orders (id int PRIMARY KEY)").await.unwrap();
     let (mut first, mut second) = (begin(&server).await, begin(&server).await);
@@ -91,13 +91,13 @@ async fn transactions_that_began_in_one_order_and_insert_in_the_other() {
 }
 
 #[tokio::test]
-async fn a_writer_open_for_seconds_is_kept_aside_and_read_once_in_order() {
+async fn events_of_long_running_writer_are_read_once_in_order() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     for prepared in [false, true] {
         let mut slow = begin(&server).await;
         let mut late = vec![insert(&mut slow, "a").await];
         let mut others = 0;
-        // Savepoints give it several transaction ids, and one of its events is taken back.
+        // Savepoints give the writer several transaction IDs, and one of its events is rolled back.
         run(&mut slow, "SAVEPOINT one").await.unwrap();
         late.push(insert(&mut slow, "a").await);
         run(&mut slow, "RELEASE one; SAVEPOINT two").await.unwrap();
@@ -122,7 +122,7 @@ async fn a_writer_open_for_seconds_is_kept_aside_and_read_once_in_order() {
             let batch = reader.read(100).await;
             assert_eq!((ids(&batch.events), batch.late), (late, below));
         } else {
-            // In pages: the cursor goes back to each.
+            // Read one event per page, so the cursor must rewind for each.
             let mut pages = Vec::new();
             for _ in 0..late.len() {
                 pages.extend(reader.ids(1).await);
@@ -135,7 +135,7 @@ async fn a_writer_open_for_seconds_is_kept_aside_and_read_once_in_order() {
 }
 
 #[tokio::test]
-async fn a_long_writer_that_rolls_back_leaves_nothing() {
+async fn rolled_back_long_running_writer_yields_no_events() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     insert(&mut slow, "a").await;
@@ -148,14 +148,14 @@ async fn a_long_writer_that_rolls_back_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_copy_and_a_prepared_transaction_that_end_late() {
+async fn late_commit_of_prepared_copy_is_read_in_order() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     let mut copy = slow
         .copy_in_raw("COPY outbox.events (aggregate_type, aggregate_id, event_type, payload) FROM STDIN")
         .await
         .unwrap();
-    // More than the server buffers before it inserts.
+    // Send more rows than `COPY` buffers, so that the server starts inserting them.
     copy.send("order\tcopied\tchanged\t{}\n".repeat(3000).as_bytes()).await.unwrap();
     until(&mut conn, "SELECT last_value >= 1000 FROM outbox.events_id_seq").await;
     let passed = insert(&mut conn, "b").await;
@@ -182,7 +182,7 @@ async fn a_copy_and_a_prepared_transaction_that_end_late() {
 }
 
 #[tokio::test]
-async fn a_writer_that_locks_the_whole_table() {
+async fn exclusive_table_lock_does_not_cause_skipped_events() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let first = insert(&mut conn, "a").await;
     let mut slow = begin(&server).await;

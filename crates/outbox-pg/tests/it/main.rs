@@ -1,5 +1,5 @@
-//! Tests of `outbox-pg` against a real server, each in a database of its own.
-#![allow(clippy::unwrap_used, reason = "a test may fail, also in its helper functions")]
+//! Integration tests of `outbox-pg` against a real server. Each test has its own database.
+#![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
 mod atomicity;
 mod blocked;

@@ -1,4 +1,4 @@
-//! Migration scripts that run in the transaction of another tool.
+//! Tests of migration scripts that run inside another tool's transaction.
 
 use outbox_pg::{SchemaName, migrate};
 use sqlx::PgConnection;

@@ -1,4 +1,4 @@
-//! Migrations: up, down, again, and many at once.
+//! Tests of applying, reverting and repeating migrations, including concurrent runs.
 
 use outbox_pg::migrate::{self, MigrateError};
 use outbox_pg::{EnqueueError, Outbox, SchemaName};
@@ -10,7 +10,7 @@ const OBJECTS: &str = "SELECT count(*) FROM pg_class c JOIN pg_namespace n ON n.
                        WHERE n.nspname = 'outbox' AND c.relname NOT LIKE '\\_sqlx%'";
 
 #[tokio::test]
-async fn up_is_idempotent_and_down_takes_all_back() {
+async fn up_is_idempotent_and_down_removes_all_objects() {
     let Some(database) = Database::empty("migrations") else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
@@ -38,15 +38,16 @@ async fn up_is_idempotent_and_down_takes_all_back() {
     assert_eq!(migrate::up(&mut conn, &schema).await.unwrap(), done);
     assert_eq!(number(&mut conn, OBJECTS).await, objects);
     Outbox::default().enqueue(&mut conn, &event("two")).await.unwrap();
-    // The session's own settings are as they were.
+    // Migrating must not change the session's settings.
     let path: String = sqlx::query_scalar("SHOW search_path").fetch_one(&mut conn).await.unwrap();
     assert_eq!(path, "\"$user\", public");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn twenty_runners_at_once() {
+async fn concurrent_runners_apply_migrations_once() {
     let Some(database) = Database::empty("migrations_twenty") else { return };
-    // The snapshot of a repeatable read would be from before the wait for the other runners.
+    // At this isolation level, a runner's snapshot would predate its wait for the other runners unless it overrides the
+    // default.
     let default = format!("ALTER DATABASE \"{}\" SET default_transaction_isolation = 'serializable'", database.name());
     run(&mut database.connect().await, &default).await.unwrap();
     let start = std::sync::Arc::new(tokio::sync::Barrier::new(20));
@@ -61,12 +62,12 @@ async fn twenty_runners_at_once() {
     }
     let results = runners.join_all().await;
     let did: Vec<_> = results.into_iter().map(Result::unwrap).filter(|done| !done.is_empty()).collect();
-    assert_eq!(did.len(), 1, "exactly one runner does the work");
+    assert_eq!(did.len(), 1, "exactly one runner applies the migrations");
     assert!(migrate::status(&mut database.connect().await, &SchemaName::default()).await.unwrap().is_current());
 }
 
 #[tokio::test]
-async fn the_text_for_administrators_does_the_same() {
+async fn sql_script_is_equivalent_to_migrate_up() {
     let Some(database) = Database::empty("migrations_text") else { return };
     let schema = SchemaName::new("My \"Outbox").unwrap();
     let mut conn = database.connect().await;
@@ -79,7 +80,7 @@ async fn the_text_for_administrators_does_the_same() {
 }
 
 #[tokio::test]
-async fn a_failed_run_leaves_no_transaction_open() {
+async fn failed_migration_leaves_no_open_transaction() {
     let Some(database) = Database::migrated("migrations_failed").await else { return };
     let (mut conn, mut watch) = (database.connect().await, database.connect().await);
     let later = "INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
@@ -91,7 +92,7 @@ async fn a_failed_run_leaves_no_transaction_open() {
 }
 
 #[tokio::test]
-async fn surprises_are_named_and_change_nothing() {
+async fn unexpected_migration_states_return_specific_errors() {
     let Some(database) = Database::migrated("migrations_surprises").await else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
@@ -126,7 +127,7 @@ async fn surprises_are_named_and_change_nothing() {
 }
 
 #[tokio::test]
-async fn a_failing_step_leaves_nothing_behind() {
+async fn failed_migration_step_rolls_back_all_changes() {
     let Some(database) = Database::empty("migrations_failing") else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "CREATE SCHEMA outbox; CREATE TABLE outbox.audit ()").await.unwrap();
@@ -138,7 +139,7 @@ async fn a_failing_step_leaves_nothing_behind() {
 }
 
 #[tokio::test]
-async fn temporary_tables_and_search_paths_of_the_session_do_not_matter() {
+async fn migrations_ignore_session_search_path_and_temp_tables() {
     let Some(database) = Database::empty("migrations_temp") else { return };
     let mut conn = database.connect().await;
     run(
@@ -154,7 +155,7 @@ async fn temporary_tables_and_search_paths_of_the_session_do_not_matter() {
 }
 
 #[tokio::test]
-async fn the_functions_for_other_languages() {
+async fn sql_functions_enqueue_and_redrive_events() {
     let Some(database) = Database::migrated("migrations_functions").await else { return };
     let mut conn = database.connect().await;
     let id: uuid::Uuid = sqlx::query_scalar(

@@ -1,4 +1,4 @@
-//! Migrations of a table that is at work: a backlog, services that go on writing, a transaction that somebody forgot.
+//! Tests of migrating a database under load, with a backlog, active writers and an idle open transaction.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -35,7 +35,7 @@ const PARKED: &str = "
        AND awaited.database = (SELECT oid FROM pg_database WHERE datname = current_database())
        AND held.relation = 'outbox.events'::regclass AND held.mode IN ('ShareRowExclusiveLock', 'AccessExclusiveLock')";
 
-/// Makes runs wait after applying `version`, without a lock timeout, until the returned session commits.
+/// Makes migration runs wait after applying `version`, without a lock timeout, until the returned session commits.
 async fn park_after(database: &Database, version: i64) -> PgConnection {
     let trigger = format!(
         "CREATE FUNCTION public.park() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS $$
@@ -49,7 +49,7 @@ async fn park_after(database: &Database, version: i64) -> PgConnection {
     gate
 }
 
-/// Starts a run and returns once it is parked, with its steps applied and not committed.
+/// Starts a migration run and returns once it is waiting, with its steps applied but not committed.
 async fn half_way(conn: &mut PgConnection, url: &str) -> (i64, JoinHandle<Result<Vec<i64>, MigrateError>>) {
     let mut runner = PgConnection::connect(url).await.unwrap();
     let process = number(&mut runner, "SELECT pg_backend_pid()::bigint").await;
@@ -62,7 +62,8 @@ async fn half_way(conn: &mut PgConnection, url: &str) -> (i64, JoinHandle<Result
     (process, runs)
 }
 
-/// Everything that a schema consists of, in an order of its own: a column that comes back stands at the end.
+/// Describes every object in the schema. The lines are sorted, because a column that is dropped and re-added changes
+/// position.
 const DESCRIPTION: &str = "
     SELECT string_agg(line, E'\\n' ORDER BY line) FROM (
       SELECT format('%s.%s %s %s %s %s', c.relname, a.attname, format_type(a.atttypid, a.atttypmod), a.attnotnull,
@@ -86,7 +87,7 @@ async fn description(conn: &mut PgConnection) -> String {
     sqlx::query_scalar(AssertSqlSafe(DESCRIPTION)).persistent(false).fetch_one(conn).await.unwrap()
 }
 
-/// Services that write some 200 events a second until they are told to end.
+/// Background writers that enqueue about 200 events per second until stopped.
 struct Services {
     writers: JoinSet<()>,
     end: Arc<AtomicBool>,
@@ -115,7 +116,7 @@ impl Services {
     }
 }
 
-/// A transaction that has written an event and stands still.
+/// Opens a transaction that writes an event and then stays idle. Returns the connection and its backend PID.
 async fn forgotten(database: &Database) -> (PgConnection, i64) {
     let mut conn = database.connect().await;
     run(&mut conn, "SET application_name = 'forgetful'; BEGIN").await.unwrap();
@@ -141,7 +142,7 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
             assert_eq!(done, later);
             run(&mut open, "ROLLBACK").await.unwrap();
         }
-        // It tells who is in the way, has changed nothing, and works afterwards.
+        // The error names the blocking session, nothing is applied, and a retry succeeds after that session commits.
         Err(MigrateError::InUse { holders, .. }) => {
             let told = [&format!("process {process} of user "), "(forgetful, idle in transaction) uses events"];
             assert!(told.iter().all(|part| holders.contains(part)), "{holders}");
@@ -155,7 +156,7 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_writer_waits_long_whichever_version_is_left() {
+async fn migrations_from_every_version_do_not_block_writers_for_long() {
     let Some(database) = Database::migrated("migrations_live").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, BACKLOG).await.unwrap();
@@ -179,7 +180,7 @@ async fn no_writer_waits_long_whichever_version_is_left() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_run_that_is_ended_half_way_is_run_again() {
+async fn interrupted_migration_rolls_back_and_can_be_rerun() {
     let Some(database) = Database::migrated("migrations_ended").await else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
@@ -192,7 +193,7 @@ async fn a_run_that_is_ended_half_way_is_run_again() {
     runs.await.unwrap().unwrap_err();
     assert_eq!(migrate::status(&mut conn, &schema).await.unwrap().applied, [first]);
 
-    // So is one whose program has gone, and twenty at once are one.
+    // A run whose client disconnects also rolls back. Then exactly one of 20 concurrent runners applies the migrations.
     let (_, runs) = half_way(&mut conn, database.url()).await;
     runs.abort();
     assert!(runs.await.unwrap_err().is_cancelled());
@@ -207,9 +208,9 @@ async fn a_run_that_is_ended_half_way_is_run_again() {
     assert!(migrate::status(&mut conn, &schema).await.unwrap().is_current());
 }
 
-/// Its machine has gone, or it stands still: nobody closes the connection, and writers wait for what it holds.
+/// If the runner's host crashes or freezes, its connection stays open and its locks block writers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_runner_that_vanishes_holds_up_writers_for_seconds() {
+async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
     let Some(database) = Database::migrated("migrations_vanished").await else { return };
     let mut conn = database.connect().await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
@@ -228,7 +229,7 @@ async fn a_runner_that_vanishes_holds_up_writers_for_seconds() {
 }
 
 #[tokio::test]
-async fn each_step_down_leaves_what_the_steps_before_have_made() {
+async fn each_down_migration_restores_previous_schema() {
     let Some(database) = Database::empty("migrations_down") else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
@@ -236,7 +237,7 @@ async fn each_step_down_leaves_what_the_steps_before_have_made() {
     let mut files: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.to_str().unwrap().ends_with(".up.sql"));
     files.sort();
-    // As each version was released: its own files and no later ones.
+    // Record each version's schema by applying the files one at a time.
     run(&mut conn, "CREATE SCHEMA outbox").await.unwrap();
     let mut released = Vec::new();
     for file in &files {

@@ -1,4 +1,5 @@
-//! An upgrade from each version, with rows in all tables: they stay what they were, and a relay of today goes on with them.
+//! Tests that upgrading from each version preserves the rows of every table, and that the current relay can process
+//! them.
 
 use outbox_core::Store as _;
 use outbox_pg::dead_letters::{self, Redriven};
@@ -8,7 +9,7 @@ use outbox_pg::{SchemaName, migrate};
 use crate::database::{Database, number, run};
 use crate::lane::{ROUTE, Reader};
 
-/// As relays, services and operators of the first version leave them. The relay that owned the route is dead.
+/// Rows as written by the first version's relays, producers and operators. The lease of the route's owner has expired.
 const ROWS: &str = r#"
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers) VALUES
       ('order', '1', 'placed', '{"n":  1.10, "n": 2}', NULL, NULL, '{"tenant": "a"}'),
@@ -30,7 +31,7 @@ const ROWS: &str = r#"
     UPDATE outbox.config_in_force SET fingerprint = 'before';
     INSERT INTO outbox.audit (action, affected, reason) VALUES ('discard', 3, 'test data')"#;
 
-/// Each row of all tables as JSON.
+/// Selects every row of every table as JSON.
 const ALL: &str = "
     SELECT 'events' AS name, to_jsonb(t) AS content FROM outbox.events AS t
     UNION ALL SELECT 'retries', to_jsonb(t) FROM outbox.retries AS t
@@ -43,7 +44,7 @@ const ALL: &str = "
     UNION ALL SELECT 'audit', to_jsonb(t) FROM outbox.audit AS t";
 
 #[tokio::test]
-async fn rows_of_each_version_outlive_the_upgrade() {
+async fn upgrade_from_every_version_preserves_rows() {
     let Some(database) = Database::migrated("migrations_rows").await else { return };
     let (schema, mut conn) = (SchemaName::default(), database.connect().await);
     let versions = migrate::status(&mut conn, &schema).await.unwrap().applied;
@@ -56,7 +57,7 @@ async fn rows_of_each_version_outlive_the_upgrade() {
         assert_eq!(number(&mut conn, "SELECT count(DISTINCT name) FROM before").await, 9);
 
         assert_eq!(migrate::up(&mut conn, &schema).await.unwrap(), versions[at + 1..]);
-        // There may be columns more.
+        // Compare by containment, because an upgrade may add columns.
         let changed = format!(
             "SELECT count(*) FROM before AS b WHERE NOT EXISTS (SELECT FROM ({ALL}) AS a WHERE a.name = b.name AND a.content @> b.content)"
         );

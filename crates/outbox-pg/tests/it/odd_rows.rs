@@ -1,4 +1,4 @@
-//! Rows that nobody who uses the library would write, and large ones.
+//! Tests of reading large rows, and unusual or malformed rows that only direct SQL can write.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ async fn read_all(reader: &mut Reader, max_bytes: usize) -> Vec<Vec<Claimed>> {
 }
 
 #[tokio::test]
-async fn one_bad_row_is_marked_and_its_neighbours_are_whole() {
+async fn malformed_row_is_flagged_without_affecting_other_rows() {
     let Some(database) = Database::migrated("odd_rows").await else { return };
     let mut conn = database.connect().await;
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
@@ -56,7 +56,7 @@ async fn one_bad_row_is_marked_and_its_neighbours_are_whole() {
         assert!(event.envelope.payload.data() == payload.as_bytes(), "changed: {:.40}", payload);
         assert_eq!(event.defect, None);
     }
-    assert!(rest[0].defect.is_none() && rest[0].envelope.headers.is_empty(), "JSON null is no headers");
+    assert!(rest[0].defect.is_none() && rest[0].envelope.headers.is_empty(), "JSON null means no headers");
     for (event, headers) in rest[1..].iter().zip(headers) {
         let defect = event.defect.as_deref().unwrap_or_default();
         assert!(defect.starts_with("headers must be a JSON object"), "{headers:.40}: {defect:?}");
@@ -66,18 +66,19 @@ async fn one_bad_row_is_marked_and_its_neighbours_are_whole() {
     let data: Vec<&[u8]> = bytes.iter().map(|event| &event.envelope.payload.data()[..]).collect();
     assert_eq!(data, [&b""[..], b"\0", b"\xff"]);
     assert!(bytes.iter().all(|event| event.defect.is_none()));
-    assert_ne!(bytes[1].key, bytes[2].key, "é as one character and as two: two aggregates");
+    assert_ne!(bytes[1].key, bytes[2].key, "composed and decomposed é are different aggregates");
 }
 
 #[tokio::test]
-async fn pages_are_bounded_in_bytes_however_rows_are_stored() {
+async fn page_byte_limit_applies_to_compressed_and_toasted_rows() {
     let Some(database) = Database::migrated("large_rows").await else { return };
     let mut conn = database.connect().await;
     let noise = "(SELECT string_agg(md5(i::text), '') FROM generate_series(1, 6250) AS i)"; // 200 kB
     let kinds = [
         ("compressed", "('\"' || repeat('x', 200000) || '\"')::json".to_owned(), "NULL"),
         ("apart", format!("('\"' || {noise} || '\"')::json"), "NULL"),
-        // Long as text, short as a map of strings: a page that these fill is not the last one.
+        // These headers are large as JSON text but small once parsed. A page that they fill must not be reported as
+        // complete.
         ("headers", "'1'".to_owned(), "('{\"a\":' || repeat(' ', 200000) || '\"b\"}')::json"),
     ];
     for (kind, payload, headers) in kinds {
@@ -88,7 +89,7 @@ async fn pages_are_bounded_in_bytes_however_rows_are_stored() {
         let mut reader = Reader::open(database.url()).await;
         let pages = read_all(&mut reader, 500_000).await;
         let sizes: Vec<_> = pages.iter().map(Vec::len).collect();
-        assert_eq!(sizes[..6], [2; 6], "{kind}: a third of 200 kB would exceed 500 kB");
+        assert_eq!(sizes[..6], [2; 6], "{kind}: a third 200 kB row would exceed 500 kB");
         assert_eq!(ids(&pages.concat()), written, "{kind}");
         let mut alone = reader.store_lane().await;
         for id in &written[..3] {
@@ -101,7 +102,7 @@ async fn pages_are_bounded_in_bytes_however_rows_are_stored() {
 }
 
 #[tokio::test]
-async fn a_row_larger_than_a_page_is_read_alone() {
+async fn row_larger_than_page_limit_is_read_alone() {
     let Some(database) = Database::migrated("row_larger_than_a_page").await else { return };
     let mut conn = database.connect().await;
     let small = insert_with(&mut conn, "small", "'1'", "NULL").await;
@@ -109,16 +110,21 @@ async fn a_row_larger_than_a_page_is_read_alone() {
     let last = insert_with(&mut conn, "small", "'2'", "NULL").await;
     let mut reader = Reader::open(database.url()).await;
     let pages: Vec<Vec<i64>> = read_all(&mut reader, 500_000).await.iter().map(|page| ids(page)).collect();
-    assert_eq!(pages[..3], [vec![small], vec![large], vec![last]], "what comes before it need not wait for it");
+    assert_eq!(
+        pages[..3],
+        [vec![small], vec![large], vec![last]],
+        "earlier rows are returned without waiting for the large row"
+    );
 }
 
-/// A server that ends transactions soon, over a slow link: what can't be read at once is read in smaller pages.
+/// With a short `transaction_timeout` and a slow network, a full page times out, so the lane must retry with smaller
+/// pages.
 #[tokio::test]
-async fn a_backlog_that_takes_longer_than_a_transaction_may_is_read_in_parts() {
+async fn read_shrinks_page_after_transaction_timeout() {
     let Some(database) = Database::migrated("transaction_timeout").await else { return };
     let mut conn = database.connect().await;
     if number(&mut conn, "SELECT current_setting('server_version_num')::bigint").await < 170_000 {
-        println!("transaction_timeout came with PostgreSQL 17");
+        println!("transaction_timeout requires PostgreSQL 17");
         return;
     }
     let text = "to_json((SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 1600)))";
@@ -126,7 +132,7 @@ async fn a_backlog_that_takes_longer_than_a_transaction_may_is_read_in_parts() {
         insert_with(&mut conn, "a", text, "NULL").await;
     }
     let proxy = FaultProxy::start(database.authority()).await.unwrap();
-    // 16 kB each 10 ms: 1.3 s for all of them.
+    // At 16 kB per 10 ms, reading all rows takes 1.3 s.
     proxy.set_mode(Mode::Latency(Duration::from_millis(10)));
     let url = format!("{}?options[transaction_timeout]=1s", proxy.url_for(database.url()));
     let mut reader = Reader::open(&url).await;
@@ -139,7 +145,7 @@ async fn a_backlog_that_takes_longer_than_a_transaction_may_is_read_in_parts() {
                 refused += 1;
             }
         }
-        assert!(refused < 10, "the same page is read over and over");
+        assert!(refused < 10, "the page size was not reduced after repeated timeouts");
     }
     assert!(refused > 0 && found.is_sorted());
 }

@@ -1,5 +1,4 @@
-//! A snapshot that somebody forgot, or that a dump needs for an hour: nothing that is deleted meanwhile can be vacuumed, and
-//! a read costs what it did before.
+//! Tests that reads do not slow down while an old snapshot, such as that of a long `pg_dump`, prevents vacuuming.
 
 use std::time::{Duration, Instant};
 
@@ -10,10 +9,10 @@ use tokio::time::interval;
 use crate::database::{number, run};
 use crate::lane::{Reader, connect, migrated, silent};
 
-/// Stands in the statement of a forward read alone.
+/// A fragment of SQL that occurs only in the forward read statement.
 const FORWARD: &str = "e.fits::int AS page";
 
-/// Events of one ordinary read.
+/// The number of events in a typical read.
 const READ: usize = 100;
 
 async fn insert(conn: &mut PgConnection, events: usize) {
@@ -24,27 +23,27 @@ async fn insert(conn: &mut PgConnection, events: usize) {
     run(conn, &sql).await.unwrap();
 }
 
-/// A transaction that has read once and stands still.
+/// Opens a transaction that takes a snapshot and then stays idle.
 async fn old_snapshot(server: &Postgres) -> PgConnection {
     let mut conn = connect(server).await;
     run(&mut conn, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT FROM outbox.events").await.unwrap();
     conn
 }
 
-/// How many pages the server's last statement that holds this text has touched, as it logs it.
+/// Returns the number of buffer pages accessed by the last logged statement that contains the given text.
 fn pages(server: &Postgres, statement: &str) -> u64 {
     let log = std::fs::read_to_string(server.log()).unwrap();
     let (_, plan) = log.rsplit_once(statement).expect("the statement was logged");
     let buffers = plan
         .lines()
         .find_map(|line| line.trim().strip_prefix("Buffers: shared "))
-        .unwrap_or_else(|| panic!("it touches no page: {plan}"));
+        .unwrap_or_else(|| panic!("the plan reports no buffer usage: {plan}"));
     let counts = buffers.split(' ').filter_map(|part| part.strip_prefix("hit=").or(part.strip_prefix("read=")));
     counts.map(|count| count.parse::<u64>().unwrap()).sum()
 }
 
 #[tokio::test]
-async fn a_read_touches_no_page_of_what_can_not_be_vacuumed() {
+async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
     let options = Options::default().with_setting("session_preload_libraries", "auto_explain");
     let options =
         options.with_setting("auto_explain.log_min_duration", "0").with_setting("auto_explain.log_analyze", "on");
@@ -69,19 +68,19 @@ async fn a_read_touches_no_page_of_what_can_not_be_vacuumed() {
         assert_eq!(events.len(), 5_000);
         reader.settle(&events).await;
     }
-    // A read looks back over the one before it.
+    // Each read rescans the range of the previous one, so do two small reads before measuring.
     touched(&mut reader).await;
     touched(&mut reader).await;
     let during = touched(&mut reader).await;
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 0);
     let all = pages(&server, "SELECT count(*) FROM outbox.events");
     println!("pages of a read: {before} before, {during} with 50 000 dead rows on {all} pages");
-    assert!(all > 500, "nothing was left behind: {all} pages");
-    // The index may have grown by a level, and the events may lie on a page more of each.
+    assert!(all > 500, "the table should still hold dead rows: {all} pages");
+    // Allow for one more index level, and for the events to span one more page in both the table and the index.
     assert!(during <= before + 6, "{before} before, {during} now");
 }
 
-/// Reads and settles for a while, 500 events coming in a second; prints how long a read took.
+/// Reads and settles 500 events per second for the given duration, then prints the read latency.
 async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Duration) {
     let mut conn = connect(server).await;
     let (mut ticks, begun) = (interval(Duration::from_millis(20)), Instant::now());
@@ -95,7 +94,7 @@ async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Du
         events += u32::try_from(page.len()).unwrap();
         reader.settle(&page).await;
     }
-    assert_eq!(events as usize, took.len() * 10, "{state}: each read brings what was committed before it");
+    assert_eq!(events as usize, took.len() * 10, "{state}: each read returns all previously committed events");
     took.sort();
     let dead = number(&mut conn, "SELECT pg_stat_get_dead_tuples('outbox.events'::regclass)").await;
     let rate = f64::from(events) / begun.elapsed().as_secs_f64();
@@ -103,10 +102,10 @@ async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Du
     println!("{state}: {rate:.0} events/s, a read takes {half:.1?} (p50), {most:.1?} (p99); {dead} dead rows");
 }
 
-/// The figures of `docs/performance.md`.
+/// Produces the figures in `docs/performance.md`.
 #[tokio::test]
 #[ignore = "slow; runs with --full"]
-async fn reads_stay_as_fast_under_an_old_snapshot() {
+async fn measure_read_latency_under_old_snapshot() {
     let full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
     let length = if full { Duration::from_secs(60) } else { Duration::from_millis(300) };
     let Some(server) = silent(Options::default().with_setting("autovacuum_naptime", "10s")) else { return };

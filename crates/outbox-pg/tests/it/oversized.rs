@@ -1,4 +1,4 @@
-//! Rows that exceed the destination's limit.
+//! Tests of rows that exceed the destination's size limit.
 
 use outbox_core::{ReadRequest, ReadScope};
 

@@ -1,4 +1,4 @@
-//! Odd payloads and names are stored as written or refused by name.
+//! Tests that unusual payloads and names are either stored unchanged or rejected with a specific error.
 
 use outbox_core::{Event as _, InvalidEvent, NewEvent, Payload};
 use outbox_pg::{EnqueueError, Outbox};
@@ -6,7 +6,7 @@ use outbox_pg::{EnqueueError, Outbox};
 use crate::database::{Database, code, number, run};
 
 #[tokio::test]
-async fn json_is_kept_byte_for_byte() {
+async fn json_payload_is_stored_byte_for_byte() {
     let Some(database) = Database::migrated("payload_json").await else { return };
     let mut conn = database.connect().await;
     let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
@@ -35,7 +35,7 @@ async fn json_is_kept_byte_for_byte() {
 }
 
 #[tokio::test]
-async fn bytes_are_kept() {
+async fn binary_payload_is_stored_unchanged() {
     let Some(database) = Database::migrated("payload_bytes").await else { return };
     let mut conn = database.connect().await;
     for data in [vec![], vec![0], (0..=255).collect::<Vec<u8>>()] {
@@ -51,11 +51,11 @@ async fn bytes_are_kept() {
 }
 
 #[tokio::test]
-async fn names_are_kept_or_refused() {
+async fn valid_names_are_stored_and_invalid_events_are_rejected() {
     let Some(database) = Database::migrated("payload_names").await else { return };
     let mut conn = database.connect().await;
     let named = |id: &str| NewEvent::new("order", id, "placed", Payload::raw_json("1"));
-    // The same letter as one character and as two: two aggregates.
+    // The composed and decomposed forms of a letter identify different aggregates.
     let long = "é".repeat(127) + "x";
     let kept = ["é", "e\u{301}", "🦀", "שלום", " a ", "a\nb", long.as_str()];
     for id in kept {
@@ -92,7 +92,7 @@ async fn names_are_kept_or_refused() {
 }
 
 #[tokio::test]
-async fn the_table_refuses_what_foreign_producers_get_wrong() {
+async fn table_constraints_reject_invalid_sql_inserts() {
     let Some(database) = Database::migrated("payload_table").await else { return };
     let mut conn = database.connect().await;
     let columns = "(aggregate_type, aggregate_id, event_type, payload, payload_bytes, created_at)";
@@ -124,7 +124,7 @@ async fn the_table_refuses_what_foreign_producers_get_wrong() {
 }
 
 #[tokio::test]
-async fn what_only_the_database_can_refuse_is_named() {
+async fn constraint_violation_names_constraint_without_leaking_payload() {
     let Some(database) = Database::migrated("payload_refused").await else { return };
     let mut conn = database.connect().await;
     let check = "ALTER TABLE outbox.events ADD CONSTRAINT house_rule CHECK (aggregate_type <> 'secret')";

@@ -1,5 +1,5 @@
-//! The plans of the statements that a relay makes all day, in the states of the tables that mislead a planner,
-//! and how many statements a read and a settle are.
+//! Tests of the query plans of the relay's frequent statements under misleading table statistics, and of the number of
+//! round trips per operation.
 
 use outbox_core::{Condition, Renewal, Standing, Store as _};
 use outbox_pg::{PgConfig, PgStore};
@@ -38,7 +38,8 @@ const BURY: (&str, &str) =
     (include_str!("../../src/store/sql/bury.sql"), "bigint[], uuid[], integer[], text[], text[]");
 const RETRY_STATES: (&str, &str) = (include_str!("../../src/store/sql/retry_states.sql"), "bigint[], uuid[]");
 
-/// The plan for these values, as the store's statements get it: planned anew each time.
+/// Returns the `EXPLAIN ANALYZE` output for these parameter values. Forces a custom plan, as the store's statements
+/// use.
 pub(crate) async fn plan(conn: &mut PgConnection, begin: &str, (sql, kinds): (&str, &str), values: &str) -> String {
     let sql = sql.replace("{schema}", "outbox");
     let begin = begin.replace("{schema}", "outbox").replace("{limit_ms}", "15000").replace("{idle_ms}", "15000");
@@ -50,15 +51,16 @@ pub(crate) async fn plan(conn: &mut PgConnection, begin: &str, (sql, kinds): (&s
     lines.join("\n")
 }
 
-/// What a plan must not hold: a statement that reads goes along the index and sorts nothing.
+/// Plan nodes that are forbidden in a read, which must use an index scan without sorting.
 pub(crate) const READS: &[&str] =
     &["JIT", "Seq Scan on events", "Seq Scan on retries", "Bitmap", "Sort", "Materialize"];
 
-/// A bitmap of exactly the ids that are written is as good as an index scan, and those alone may be sorted.
+/// Plan nodes that are forbidden in a write. Bitmap scans and sorts are allowed, because they cover only the written
+/// IDs.
 const SETTLES: &[&str] = &["JIT", "Seq Scan on events", "Seq Scan on retries"];
 
 pub(crate) fn assert_by_index(plan: &str, never: &[&str], state: &str) {
-    // A table without pages is read in no time.
+    // A sequential scan of an empty `retries` table costs nothing, so it is allowed.
     let empty = state.contains("no retries");
     for bad in never.iter().filter(|bad| !(empty && bad.contains("retries"))) {
         assert!(!plan.contains(bad), "{state}: {bad}\n{plan}");
@@ -91,10 +93,10 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
         assert_by_index(&read, READS, state);
         let counts = read.split("actual rows=").skip(1).map(|node| node.split([' ', '.']).next().unwrap());
         let most = counts.map(|rows| rows.parse::<u32>().unwrap()).max();
-        // The retries are merged from the start on: those of the 2000 known events are passed by.
+        // The merge join scans `retries` from the start, so it also passes the rows of the 2,000 known events.
         assert!(
             most.is_some_and(|most| most <= if from == 0 { 3000 } else { 1000 }),
-            "{state}: rows beyond the limit were looked at\n{read}"
+            "{state}: rows beyond the limit were scanned\n{read}"
         );
     }
     let keys = format!("0, {known}, 1000, 16777216, {high}, ARRAY[{key}], 100000");
@@ -107,7 +109,7 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
     for settle in [SETTLE_RANGE, SETTLE_HISTORY_RANGE] {
         let ranged = plan(conn, BEGIN_WRITE, settle, "decode(repeat('00', 16000), 'hex'), 100001, 101000").await;
         assert_by_index(&ranged, SETTLES, state);
-        assert!(!ranged.contains("SubPlan"), "{state}: an event id is looked for\n{ranged}");
+        assert!(!ranged.contains("SubPlan"), "{state}: event IDs are matched by a subplan\n{ranged}");
     }
     let retried = format!("{ids}, {event_ids}, {ids}, {event_ids}");
     assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_RETRIED, &retried).await, SETTLES, state);
@@ -129,10 +131,10 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
 }
 
 #[tokio::test]
-async fn statements_go_by_index_whatever_the_statistics_say() {
+async fn statements_use_index_regardless_of_statistics() {
     let Some(database) = Database::migrated("plans").await else { return };
     let mut conn = database.connect().await;
-    // The statistics stay as the test leaves them.
+    // Disable autovacuum so that only the test changes the statistics.
     for table in ["events", "retries"] {
         run(&mut conn, &format!("ALTER TABLE outbox.{table} SET (autovacuum_enabled = off)")).await.unwrap();
     }
@@ -153,7 +155,7 @@ async fn statements_go_by_index_whatever_the_statistics_say() {
 }
 
 #[tokio::test]
-async fn a_limit_limits_whatever_the_planner_may_not_use() {
+async fn read_limit_holds_with_planner_methods_disabled() {
     let Some(database) = Database::migrated("limits").await else { return };
     let mut conn = database.connect().await;
     fill(&mut conn, 2000).await;
@@ -172,20 +174,20 @@ async fn a_limit_limits_whatever_the_planner_may_not_use() {
         reader.settle(&events).await;
     }
     let left: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.events").fetch_one(&mut conn).await.unwrap();
-    assert_eq!(left, 2000 - 40, "a settle deletes what was confirmed and nothing else");
+    assert_eq!(left, 2000 - 40, "settling deletes only the acknowledged events");
     reader.store.close().await;
     run(&mut conn, &format!("DROP ROLE \"{role}\"")).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_read_is_three_messages_and_one_of_a_trickle_is_one_as_a_settle() {
+async fn reads_and_settles_use_expected_number_of_round_trips() {
     let Some(server) = silent(Options::default().with_setting("log_statement", "all")) else { return };
     let mut conn = migrated(&server).await;
     for _ in 0..10 {
         insert(&mut conn, "a").await;
     }
     let mut reader = Reader::open(&server.url()).await;
-    // As the server logs them: one line for each message of the client that holds statements.
+    // The server logs one line for each client message that contains statements.
     let messages = || {
         let log = std::fs::read_to_string(server.log()).unwrap();
         log.lines().filter(|line| line.contains("LOG:  execute ") || line.contains("LOG:  statement: ")).count()
@@ -196,10 +198,11 @@ async fn a_read_is_three_messages_and_one_of_a_trickle_is_one_as_a_settle() {
     let after_read = messages();
     reader.settle(&events).await;
     let after_settle = messages();
-    // Note and begin with its settings and snapshot, read, commit.
+    // A read takes three messages: the watermark sample together with `BEGIN`, the query, and `COMMIT`.
     assert_eq!((after_read - before, after_settle - after_read), (3, 1));
 
-    // The last read has found all there was. Now events come one by one: at first a note finds out whether there is one.
+    // The reader has caught up, and events now arrive one at a time. Initially it samples the watermark in a separate
+    // message to see whether there is a new event.
     let mut trickle = Vec::new();
     for _ in 0..4 {
         insert(&mut conn, "a").await;
@@ -211,7 +214,7 @@ async fn a_read_is_three_messages_and_one_of_a_trickle_is_one_as_a_settle() {
     }
     assert_eq!(trickle, [(1, 1), (2, 1), (1, 1), (1, 1)]);
 
-    // Copies for the history cost no message.
+    // Writing history needs no extra round trip.
     let keeping = PgStore::new(&PgConfig::new(server.url()), "keeping").unwrap().with_history();
     let confirmed: Vec<_> = events.iter().map(confirmed).collect();
     keeping.settle(ROUTE, &confirmed).await.unwrap();
@@ -221,7 +224,7 @@ async fn a_read_is_three_messages_and_one_of_a_trickle_is_one_as_a_settle() {
 }
 
 #[tokio::test]
-async fn a_renewal_is_one_statement_and_tells_how_the_relay_stands() {
+async fn lease_renewal_is_one_statement_and_returns_bucket_share() {
     let Some(server) = silent(Options::default().with_setting("log_statement", "all")) else { return };
     let mut conn = migrated(&server).await;
     insert(&mut conn, "a").await;
@@ -234,6 +237,6 @@ async fn a_renewal_is_one_statement_and_tells_how_the_relay_stands() {
     let before = (logged("execute "), logged("statement: "));
     let standing = reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap();
     assert_eq!(standing, Renewal::Held(Standing { relays: 1, share: 64, free: 0 }));
-    // The statement, between the message that begins its transaction and the one that ends it.
+    // Expect one statement, plus the two messages that begin and commit its transaction.
     assert_eq!((logged("execute ") - before.0, logged("statement: ") - before.1), (1, 2));
 }

@@ -1,5 +1,5 @@
-//! The plans of the statements of a route with a filter: along the index, within the ids that they may look at, and
-//! past another route's backlog once it was passed.
+//! Tests of the query plans of filtered routes. Reads must use the index, stay within their ID range, and not rescan
+//! another route's backlog.
 
 use sqlx::PgConnection;
 
@@ -24,9 +24,9 @@ const SWEEP: (&str, &str) = (
 );
 
 const EVENTS: u32 = 200_000;
-/// One event in a thousand is a cart's.
+/// Filter parameters that select cart events, which are one in 1,000.
 const CARTS: &str = "'{cart}', '{%}', '{}', '{}', '{}', '{}', -1";
-/// What is left by routes of each shape: nothing but these carts.
+/// Filter parameters for a catch-all route after earlier routes of each filter shape. Only cart events remain.
 const LEFT_OVER: &str = "'{%}', '{%}', '{invoice,box%}', '{late,%.late}', '{order,order}', '{chan%,paid}', -1";
 const REACH: i64 = 100_000;
 
@@ -39,7 +39,7 @@ async fn fill(conn: &mut PgConnection) {
     run(conn, &sql).await.unwrap();
 }
 
-/// Rows that the scan of `events` has looked at.
+/// Returns the number of rows that the index scan of `events` examined.
 fn looked_at(plan: &str) -> u32 {
     let scan = plan.split("events_pkey on events").nth(1).unwrap_or_else(|| panic!("no index scan\n{plan}"));
     let number = |text: &str, name: &str| {
@@ -64,32 +64,36 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
             };
             let page = read(conn, from, 1000).await;
             assert_by_index(&page, READS, state);
-            assert_eq!(looked_at(&page), u32::try_from(REACH).unwrap(), "{state}: no more than its reach\n{page}");
+            assert_eq!(
+                looked_at(&page),
+                u32::try_from(REACH).unwrap(),
+                "{state}: the scan stops at the end of its ID range\n{page}"
+            );
             let page = read(conn, from, 10).await;
-            assert_eq!(looked_at(&page), 10_000, "{state}: no more than its page\n{page}");
+            assert_eq!(looked_at(&page), 10_000, "{state}: the scan stops when the page is full\n{page}");
             let unwanted = format!("{from}, ARRAY[{}]", "hashtextextended('0', hashtextextended('cart', 0))");
             let page = without(conn, from, 10, &unwanted).await;
             assert_by_index(&page, READS, state);
-            assert_eq!(looked_at(&page), 12_000, "{state}: past what is unwanted\n{page}");
+            assert_eq!(looked_at(&page), 12_000, "{state}: the scan skips unwanted keys\n{page}");
             let page = read(conn, end, 1000).await;
-            assert_eq!(looked_at(&page), 0, "{state}: what was passed is not looked at\n{page}");
+            assert_eq!(looked_at(&page), 0, "{state}: rows below the cursor are not scanned\n{page}");
         }
         let key = "hashtextextended('0', hashtextextended('cart', 0))";
         let keys = format!("{from}, '{{}}', 1000, 16777216, {end}, ARRAY[{key}], 100000, {filter}");
         let keys = plan(conn, BEGIN, KEYS, &keys).await;
         assert_by_index(&keys, READS, state);
-        assert_eq!(looked_at(&keys), 100_000, "{state}: no more than its span\n{keys}");
+        assert_eq!(looked_at(&keys), 100_000, "{state}: the scan stops at the end of its span\n{keys}");
         let sweep = plan(conn, BEGIN, SWEEP, &format!("{from}, {end}, 10000, {filter}")).await;
         assert_by_index(&sweep, READS, state);
-        assert_eq!(looked_at(&sweep), 10_000, "{state}: no more than its page\n{sweep}");
+        assert_eq!(looked_at(&sweep), 10_000, "{state}: the scan stops when the page is full\n{sweep}");
     }
 }
 
 #[tokio::test]
-async fn filtered_statements_go_by_index_whatever_the_statistics_say() {
+async fn filtered_statements_use_index_regardless_of_statistics() {
     let Some(database) = Database::migrated("plans_matching").await else { return };
     let mut conn = database.connect().await;
-    // The statistics stay as the test leaves them.
+    // Disable autovacuum so that only the test changes the statistics.
     for table in ["events", "retries"] {
         run(&mut conn, &format!("ALTER TABLE outbox.{table} SET (autovacuum_enabled = off)")).await.unwrap();
     }

@@ -1,4 +1,4 @@
-//! Ownership and the fence when several want the same at once; delays on the database's clock; the relay's rights.
+//! Tests of ownership and fencing under concurrency, delays on the database clock, and the relay role's privileges.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,12 +37,12 @@ async fn end_leases(conn: &mut PgConnection) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_that_join_at_once_one_gets_the_route() {
+async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
     let Some(database) = Database::migrated("claims").await else { return };
     let stores: Vec<_> = (0..8).map(|_| store(&database)).collect();
     let mut conn = database.connect().await;
     let mut last_token = 0;
-    // The first round makes the buckets too, the third finds leases that have ended.
+    // The first round also creates the bucket rows, and the third finds expired leases.
     for round in 0..6 {
         let mut claims = JoinSet::new();
         for store in &stores {
@@ -54,7 +54,7 @@ async fn of_many_that_join_at_once_one_gets_the_route() {
             let Acquisition::Owned(ownership) = claim else { panic!("{claim:?}") };
             members.push(ownership);
         }
-        // Whoever came first took what was free; the others wait for their share.
+        // The first relay to join acquires all free buckets. The others wait for a rebalance.
         let owners: Vec<&Ownership> = members.iter().filter(|member| !member.tokens.is_empty()).collect();
         let [owner] = owners.as_slice() else { panic!("round {round}: {owners:?}") };
         let first = owner.tokens[&0];
@@ -73,7 +73,7 @@ async fn of_many_that_join_at_once_one_gets_the_route() {
 }
 
 #[tokio::test]
-async fn a_renewal_under_way_decides_a_take_over() {
+async fn takeover_waits_for_outcome_of_concurrent_renewal() {
     let Some(database) = Database::migrated("renewals").await else { return };
     let (first, second) = (store(&database), store(&database));
     let (mut renewing, mut watch) = (database.connect().await, database.connect().await);
@@ -92,13 +92,13 @@ async fn a_renewal_under_way_decides_a_take_over() {
         assert_eq!(
             first.renew(&owner, &Condition::default()).await.unwrap().is_held(),
             commits,
-            "the one who lost the route is told"
+            "renewal fails for the relay that lost the route"
         );
     }
 }
 
 #[tokio::test]
-async fn a_write_back_that_waits_for_a_take_over_sees_the_new_token() {
+async fn write_back_waiting_on_takeover_sees_new_fencing_token() {
     let Some(database) = Database::migrated("fence").await else { return };
     let (mut taking, mut watch) = (database.connect().await, database.connect().await);
     for aggregate in ["a", "b", "c"] {
@@ -126,7 +126,7 @@ async fn a_write_back_that_waits_for_a_take_over_sees_the_new_token() {
     let counts = "SELECT (SELECT count(*) FROM outbox.events) = 3 AND (SELECT count(*) FROM outbox.retries) = 2 \
                   AND (SELECT count(*) FROM outbox.dead_letters) = 0";
     until(&mut watch, counts).await;
-    // And the other way round: a take-over does not wait for a write-back, it comes again.
+    // Conversely, a takeover does not wait for a write-back. It skips the locked bucket and acquires it later.
     let locked = "BEGIN; SELECT bucket FROM outbox.buckets WHERE bucket = 5 FOR SHARE";
     run(&mut taking, locked).await.unwrap();
     end_leases(&mut watch).await;
@@ -138,7 +138,7 @@ async fn a_write_back_that_waits_for_a_take_over_sees_the_new_token() {
 }
 
 #[tokio::test]
-async fn delays_and_leases_count_on_the_databases_clock() {
+async fn retry_delays_and_leases_use_database_clock() {
     let Some(database) = Database::migrated("clock").await else { return };
     let mut conn = database.connect().await;
     insert(&mut conn, "a").await;
@@ -153,7 +153,7 @@ async fn delays_and_leases_count_on_the_databases_clock() {
         let delay = delay.as_secs_f64();
         assert!((before + delay..=after + delay).contains(&due), "{before} + {delay} <= {due} <= {after} + {delay}");
     }
-    // A stranger's row says otherwise than any clock of the relay: what is due is the database's to say.
+    // External tools can write any timestamp. The database clock, not the relay's, decides whether the retry is due.
     for (when, is_due) in [("-infinity", true), ("infinity", false), ("294276-01-01", false), ("1970-01-01", true)] {
         run(&mut conn, &format!("UPDATE outbox.retries SET next_attempt_at = '{when}'")).await.unwrap();
         let mut lane = reader.store_lane().await;
@@ -174,12 +174,12 @@ async fn clock(conn: &mut PgConnection, time: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn the_rights_of_the_relays_role_suffice() {
+async fn relay_role_has_privileges_for_store_operations() {
     let Some(database) = Database::migrated("relay_rights").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
     let role = format!("relay_{}", database.name());
-    // A default that the store must not depend on.
+    // The store must not depend on the role's default isolation level.
     let create = format!(
         "CREATE ROLE \"{role}\" LOGIN IN ROLE outbox_relay; \
          ALTER ROLE \"{role}\" SET default_transaction_isolation = 'serializable'"

@@ -1,4 +1,4 @@
-//! What a relay refuses to work with, because it would lose or repeat events.
+//! Tests that the store rejects configurations that could lose or duplicate events.
 
 use std::time::Duration;
 
@@ -11,11 +11,12 @@ use crate::database::Database;
 const LEASE: Duration = Duration::from_secs(15);
 
 #[tokio::test]
-async fn a_second_route_name_waits_for_the_first() {
+async fn renamed_route_waits_until_old_route_is_released() {
     let Some(database) = Database::migrated("refusals_routes").await else { return };
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
     let other = PgStore::new(&PgConfig::new(database.url()), "two").unwrap();
-    let owned = store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned().expect("free");
+    let owned =
+        store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned().expect("the route is unowned");
     assert_eq!(other.acquire(&Selection::everything("renamed"), LEASE).await.unwrap().owned(), None);
     assert_eq!(other.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned(), None);
     store.release(&owned).await.unwrap();
@@ -24,11 +25,12 @@ async fn a_second_route_name_waits_for_the_first() {
 }
 
 #[tokio::test]
-async fn ids_from_a_cache_and_hidden_rows_are_refused() {
+async fn open_lane_rejects_sequence_cache_and_row_level_security() {
     let Some(database) = Database::migrated("refusals_reader").await else { return };
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
-    let owned = store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned().expect("free");
+    let owned =
+        store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned().expect("the route is unowned");
     assert!(store.open_lane(&owned).await.is_ok());
 
     admin.execute("ALTER SEQUENCE outbox.events_id_seq CACHE 10").await.unwrap();
@@ -52,9 +54,9 @@ async fn ids_from_a_cache_and_hidden_rows_are_refused() {
     admin.execute(sqlx::raw_sql(sqlx::AssertSqlSafe(drop))).await.unwrap();
 }
 
-/// Without that row nothing would keep two relays from claiming the events under two names at the same moment.
+/// Without the `config_in_force` row, two relays could claim the same events under different route names.
 #[tokio::test]
-async fn ownership_without_the_row_that_decides_it_is_refused() {
+async fn acquire_fails_when_config_in_force_row_is_missing() {
     let Some(database) = Database::migrated("refusals_row").await else { return };
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
@@ -66,9 +68,9 @@ async fn ownership_without_the_row_that_decides_it_is_refused() {
     assert!(store.acquire(&Selection::everything("orders"), LEASE).await.unwrap().owned().is_some());
 }
 
-/// PostgreSQL's detail of a refusal holds the row: "Failing row contains (…)".
+/// The `DETAIL` field of a constraint violation includes the row's values: "Failing row contains (…)".
 #[tokio::test]
-async fn a_refusal_shows_no_row() {
+async fn store_error_does_not_leak_failing_row() {
     let Some(database) = Database::migrated("refusals_detail").await else { return };
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     admin.execute("ALTER TABLE outbox.relays ADD CONSTRAINT house_rule CHECK (version = '')").await.unwrap();

@@ -1,4 +1,5 @@
-//! What makes ids mean something else is reported, and a new lane reads all from zero; and ids of any size.
+//! Tests that a lane reports events that invalidate its row IDs, such as a restart, and that a new lane reads from
+//! zero. Also covers very large IDs.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use outbox_testkit::services::postgres::{Mode, Options};
 use crate::database::{Database, run};
 use crate::lane::{ROUTE, Reader, confirmed, connect, forward, ids, insert, migrated, silent};
 
-/// Reads until the store answers otherwise than that it can't be reached.
+/// Retries reading until it fails with an error other than `Unavailable`, and returns that error.
 async fn next_error(reader: &mut Reader) -> (StoreErrorKind, String) {
     for _ in 0..20 {
         let error = reader.lane.read(forward(10)).await.unwrap_err();
@@ -19,7 +20,7 @@ async fn next_error(reader: &mut Reader) -> (StoreErrorKind, String) {
             return (error.kind(), error.to_string());
         }
     }
-    panic!("the server is back and can't be reached");
+    panic!("the server has restarted but is still unavailable");
 }
 
 async fn reopened(reader: &mut Reader) -> Vec<i64> {
@@ -28,7 +29,7 @@ async fn reopened(reader: &mut Reader) -> Vec<i64> {
 }
 
 #[tokio::test]
-async fn ids_that_start_again() {
+async fn lane_detects_sequence_reset() {
     let Some(database) = Database::migrated("resets").await else { return };
     let mut conn = database.connect().await;
     let mut reader = Reader::open(database.url()).await;
@@ -37,7 +38,7 @@ async fn ids_that_start_again() {
         read.push(insert(&mut conn, "a").await);
     }
     assert_eq!(reader.ids(100).await, read);
-    // The second time more ids are taken than before: the value alone would not tell.
+    // The second round allocates more IDs than the first, so the sequence value alone does not reveal the reset.
     for taken in [2, 9] {
         run(&mut conn, "TRUNCATE outbox.events RESTART IDENTITY").await.unwrap();
         for _ in 0..taken {
@@ -52,7 +53,7 @@ async fn ids_that_start_again() {
     }
     run(&mut conn, "SELECT setval('outbox.events_id_seq', 3)").await.unwrap();
     assert_eq!(next_error(&mut reader).await.0, StoreErrorKind::Restarted);
-    // Without a restart of the sequence nothing is wrong with the ids that come.
+    // `TRUNCATE` and `VACUUM FULL` are harmless as long as the sequence is not restarted.
     run(&mut conn, "SELECT setval('outbox.events_id_seq', 100); TRUNCATE outbox.events").await.unwrap();
     assert_eq!(reopened(&mut reader).await, [0; 0]);
     run(&mut conn, "TRUNCATE outbox.events").await.unwrap();
@@ -62,7 +63,7 @@ async fn ids_that_start_again() {
 }
 
 #[tokio::test]
-async fn a_server_that_restarts_or_crashes() {
+async fn lane_detects_server_restart_and_crash_recovery() {
     let Some(mut server) = silent(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
@@ -75,13 +76,13 @@ async fn a_server_that_restarts_or_crashes() {
     let mut conn = connect(&server).await;
     assert_eq!(reopened(&mut reader).await, [first]);
 
-    // One session is killed: the server ends all others and starts again under the same pid and start time.
+    // Killing one backend makes the postmaster terminate the others and recover, keeping its own PID and start time.
     let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut conn).await.unwrap();
     let mut watch = connect(&server).await;
     let killed = std::process::Command::new("kill").args(["-9", &pid.to_string()]).status().unwrap();
     assert!(killed.success());
     let again = async {
-        // It has not noticed yet while it still answers.
+        // Wait for the postmaster to notice the crash and terminate this session.
         while run(&mut watch, "SELECT 1").await.is_ok() {}
         while server.psql("SELECT 1").is_err() {
             tokio::task::yield_now().await;
@@ -95,7 +96,7 @@ async fn a_server_that_restarts_or_crashes() {
 }
 
 #[tokio::test]
-async fn ids_of_any_size_go_every_way() {
+async fn store_operations_support_full_64_bit_row_ids() {
     let Some(database) = Database::migrated("large_ids").await else { return };
     let mut conn = database.connect().await;
     let mut reader = Reader::open(database.url()).await;
@@ -133,7 +134,7 @@ async fn ids_of_any_size_go_every_way() {
             (after, reads) = (again.covered_through, reads + 1);
         }
         assert_eq!(found, [last]);
-        assert!((2..50).contains(&reads), "each looks at some ids, and gaps are crossed quickly: {reads} reads");
+        assert!((2..50).contains(&reads), "each read scans a bounded range but crosses gaps quickly: {reads} reads");
         reader.assert_quiet().await;
         let mut settled: Vec<_> = [0, 2, 3].iter().map(|index| confirmed(&events[*index])).collect();
         settled.iter_mut().for_each(|event| event.retried = true);
@@ -147,10 +148,10 @@ async fn ids_of_any_size_go_every_way() {
     }
 }
 
-/// Its lock table names none of the primary's writers and its rows lag behind, so that whatever it said of them would
-/// let events be passed over; and a promotion keeps the sessions and the time of its start.
+/// A replica does not see the locks of the primary's writers, and its rows lag behind, so reading from it could skip
+/// events. Promotion must also be detected, although it preserves sessions and the server's start time.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_tells_nothing_before_its_promotion() {
+async fn store_rejects_replica_until_it_is_promoted() {
     let Some(mut primary) = silent(Options::default()) else { return };
     let mut conn = migrated(&primary).await;
     let standby = primary.start_standby(&format!("127.0.0.1:{}", primary.port())).unwrap();

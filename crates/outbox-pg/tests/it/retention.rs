@@ -1,4 +1,5 @@
-//! Retention takes final rows alone, and a partition that nobody has made in time costs nobody anything.
+//! Tests that retention deletes only history and dead letters, and that a missing history partition does not block
+//! delivery.
 
 use std::time::Duration;
 
@@ -9,7 +10,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use crate::database::{Database, event, number, run};
 use crate::lane::{Reader, until};
 
-/// Rows of all tables, all of them years old.
+/// Inserts rows that are several years old into each event table.
 const OLD: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, created_at)
     SELECT 'order', n, 'changed', '1', '2020-01-01' FROM generate_series(1, 3000) AS n;
@@ -25,7 +26,7 @@ const OLD: &str = "
     INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, published_at)
     SELECT n, gen_random_uuid(), 'order', n, 'changed', '1', '2020-01-01', 0, '2020-01-01' FROM generate_series(1, 1000) AS n";
 
-/// A sum over all that a table holds.
+/// Returns the row count and a checksum of a table's contents.
 async fn contents(conn: &mut PgConnection, table: &str) -> String {
     let sql = format!(
         "SELECT count(*) || ' ' || md5(coalesce(string_agg(t::text, ',' ORDER BY id), '')) FROM outbox.{table} AS t"
@@ -33,10 +34,10 @@ async fn contents(conn: &mut PgConnection, table: &str) -> String {
     sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(conn).await.unwrap()
 }
 
-/// However old they are, events that wait for a broker, for a retry, for an operator or for their time stay,
-/// and so do dead letters unless it is said how long they are kept.
+/// Pending, retrying, blocked and scheduled events are kept regardless of age. Dead letters are kept unless a retention
+/// period is configured for them.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_final_rows_go() {
+async fn retention_deletes_only_history_and_dead_letters() {
     let Some(database) = Database::migrated("retention_final").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, OLD).await.unwrap();
@@ -86,7 +87,7 @@ async fn retention_retries_while_the_maintenance_lock_is_taken() {
     running.abort();
 }
 
-/// Writes and publishes so many events, each by itself.
+/// Enqueues, reads and settles the given number of events, one at a time.
 async fn publish(conn: &mut PgConnection, reader: &mut Reader, events: i64) {
     for _ in 0..events {
         Outbox::default().enqueue(conn, &event("written")).await.unwrap();
@@ -96,9 +97,9 @@ async fn publish(conn: &mut PgConnection, reader: &mut Reader, events: i64) {
     }
 }
 
-/// The last partition ends while nobody makes new ones.
+/// The last partition's range ends while no relay is creating new partitions.
 #[tokio::test]
-async fn a_partition_that_is_missing_stops_nobody_and_is_made_later() {
+async fn missing_partition_does_not_block_settling_and_is_created_later() {
     const LAST: &str = "
         CREATE TABLE outbox.history_last (LIKE outbox.history INCLUDING CONSTRAINTS);
         ALTER TABLE outbox.history ATTACH PARTITION outbox.history_last FOR VALUES FROM ('2020-01-01Z') TO ('2220-01-01Z')";

@@ -1,4 +1,4 @@
-//! The rights of section "roles" of the docs suffice, and are no more than that.
+//! Tests that each documented database role has the privileges it needs and no others.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,7 +8,8 @@ use sqlx::PgConnection;
 
 use crate::database::{Database, code, event, number, run};
 
-/// A session of this role. Roles are the server's, so tests share them; making them again is part of the test.
+/// Opens a session as the given role. Roles are global to the server, so tests share them, and creating them must be
+/// idempotent.
 async fn session(database: &Database, role: &str) -> PgConnection {
     let mut conn = database.connect().await;
     run(&mut conn, &format!("SET SESSION AUTHORIZATION {role}")).await.unwrap();
@@ -30,7 +31,7 @@ async fn denied(conn: &mut PgConnection, sql: &str) {
 }
 
 #[tokio::test]
-async fn a_producer_writes_events_and_nothing_else() {
+async fn producer_role_can_only_enqueue_and_cancel_events() {
     let Some(database) = prepared("roles_producer").await else { return };
     let mut conn = session(&database, "outbox_producer").await;
     Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap();
@@ -44,7 +45,7 @@ async fn a_producer_writes_events_and_nothing_else() {
     let scheduled = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                      VALUES ('a', 'b', 'c', '1', now())";
     run(&mut conn, scheduled).await.unwrap();
-    // It cancels what it knows, and finds out about nothing else.
+    // A producer can cancel an event whose ID it knows, but cannot read or change any others.
     denied(&mut conn, &format!("{scheduled} RETURNING event_id")).await;
     denied(&mut conn, "SELECT event_id FROM outbox.scheduled").await;
     denied(&mut conn, "DELETE FROM outbox.scheduled").await;
@@ -67,7 +68,7 @@ async fn a_producer_writes_events_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_relay_moves_events_and_never_changes_them() {
+async fn relay_role_can_move_events_but_not_modify_them() {
     let Some(database) = prepared("roles_relay").await else { return };
     Outbox::default().enqueue(&mut database.connect().await, &event("one")).await.unwrap();
     let mut conn = session(&database, "outbox_relay").await;
@@ -112,7 +113,7 @@ async fn a_relay_moves_events_and_never_changes_them() {
 }
 
 #[tokio::test]
-async fn an_operator_and_a_relay_cancel_scheduled_events() {
+async fn operator_and_relay_roles_can_cancel_scheduled_events() {
     let Some(database) = prepared("roles_scheduled").await else { return };
     let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
     for role in ["outbox_operator", "outbox_relay"] {
@@ -126,7 +127,7 @@ async fn an_operator_and_a_relay_cancel_scheduled_events() {
 }
 
 #[tokio::test]
-async fn a_reader_sees_all_and_changes_nothing() {
+async fn reader_role_can_read_all_tables_but_not_write() {
     let Some(database) = prepared("roles_reader").await else { return };
     let mut conn = session(&database, "outbox_reader").await;
     run(&mut conn, "SELECT * FROM outbox.all_events").await.unwrap();
@@ -141,12 +142,12 @@ async fn a_reader_sees_all_and_changes_nothing() {
     assert!(error.to_string().contains("GRANT outbox_producer"), "{error}");
 }
 
-/// Two applications of one database that do not trust each other.
+/// Simulates two applications that share a database but do not trust each other.
 #[tokio::test]
-async fn who_has_a_right_to_one_outbox_has_none_to_another() {
+async fn roles_of_one_outbox_cannot_access_another() {
     let Some(database) = prepared("roles_two").await else { return };
     let mut admin = database.connect().await;
-    // Roles are the server's: these are of this test alone.
+    // Roles are global to the server, so derive unique names from the test database's name.
     let (other, owner) = (SchemaName::new(database.name()).unwrap(), format!("owner_of_{}", database.name()));
     let create = format!("CREATE ROLE {owner}; GRANT CREATE ON DATABASE {} TO {owner}", database.name());
     run(&mut admin, &create).await.unwrap();
@@ -170,7 +171,7 @@ async fn who_has_a_right_to_one_outbox_has_none_to_another() {
 }
 
 #[tokio::test]
-async fn roles_may_call_their_functions_where_nobody_may_by_default() {
+async fn roles_can_call_functions_when_public_execute_is_revoked() {
     let Some(database) = Database::empty("roles_functions") else { return };
     let (mut admin, schema) = (database.connect().await, SchemaName::default());
     run(&mut admin, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await.unwrap();

@@ -1,4 +1,4 @@
-//! Several routes over one database: reads beside other routes' events, gaps in the ids, and the routes in force.
+//! Tests of several routes in one database: filtered reads, gaps in row IDs, and the active route configuration.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -39,7 +39,7 @@ async fn insert(conn: &mut PgConnection, aggregate_type: &str, events: u32) {
     run(conn, &sql).await.unwrap();
 }
 
-/// Reads until a read is complete: the ids, and how many reads it took.
+/// Reads until the lane has caught up. Returns the row IDs and the number of reads.
 async fn read_all(lane: &mut dyn Lane) -> (Vec<i64>, usize) {
     let (mut found, mut reads) = (Vec::new(), 0);
     loop {
@@ -49,13 +49,13 @@ async fn read_all(lane: &mut dyn Lane) -> (Vec<i64>, usize) {
         if batch.complete {
             return (found, reads);
         }
-        assert!(reads < 1000, "no end");
+        assert!(reads < 1000, "the lane never caught up");
     }
 }
 
-/// An ALTER that writes the table anew leaves nothing in snapshots from before its commit.
+/// After an `ALTER TABLE` that rewrites the table, snapshots taken before its commit see the table as empty.
 #[tokio::test]
-async fn a_table_that_is_written_anew_hides_no_event() {
+async fn table_rewrite_does_not_hide_events() {
     let Some(database) = Database::migrated("written_anew").await else { return };
     let (mut conn, store) = (database.connect().await, store(database.url()));
     let mut carts = lane(&store, &routes(), "carts").await;
@@ -71,10 +71,10 @@ async fn a_table_that_is_written_anew_hides_no_event() {
     assert_eq!(read_all(&mut *carts).await.0, [0; 0]);
 }
 
-/// Rows that are restored keep their ids, and a sequence can be set back: what lies above it is read all the same, however
-/// far, beside what other routes have there.
+/// Restored rows keep their IDs, and a sequence can be reset. A filtered route must still read rows at any distance
+/// above the sequence value.
 #[tokio::test]
-async fn ids_far_above_the_sequence_are_read() {
+async fn ids_far_above_sequence_value_are_read() {
     let Some(database) = Database::migrated("above_sequence").await else { return };
     let mut conn = database.connect().await;
     let store = store(database.url());
@@ -89,7 +89,7 @@ async fn ids_far_above_the_sequence_are_read() {
         run(&mut conn, "ALTER SEQUENCE outbox.events_id_seq RESTART").await.unwrap();
         let mut carts = store.open_lane(&owned).await.unwrap();
         assert_eq!(read_all(&mut *carts).await.0, read);
-        // Both what comes by the sequence and what somebody writes above it.
+        // The lane finds both IDs from the sequence and IDs assigned manually above it.
         insert(&mut conn, "cart", 1).await;
         assert_eq!(read_all(&mut *carts).await.0, [1]);
         let by_hand = format!(
@@ -105,9 +105,9 @@ async fn ids_far_above_the_sequence_are_read() {
     }
 }
 
-/// Ids that were handed out and never committed, or long deleted, are crossed in few reads however many they are.
+/// Rollbacks and deletions can leave arbitrarily large gaps in the row IDs.
 #[tokio::test]
-async fn a_wide_gap_in_the_ids_is_crossed_in_few_reads() {
+async fn large_id_gap_is_crossed_in_few_reads() {
     let Some(database) = Database::migrated("gap").await else { return };
     let mut conn = database.connect().await;
     insert(&mut conn, "cart", 1).await;
@@ -120,10 +120,10 @@ async fn a_wide_gap_in_the_ids_is_crossed_in_few_reads() {
     assert!(reads < 40, "{reads} reads");
 }
 
-/// What another route has published lies dead in the table while an old snapshot holds vacuum back: a reader that has
-/// passed it does not walk over it again.
+/// While an old snapshot blocks vacuum, the events that another route published remain as dead rows. A lane that has
+/// passed them must not scan them again.
 #[tokio::test]
-async fn another_routes_dead_rows_cost_a_reader_nothing_once_passed() {
+async fn cursor_advances_past_dead_rows_of_other_routes() {
     let Some(server) = silent(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut old = begin(&server).await;
@@ -143,7 +143,7 @@ async fn another_routes_dead_rows_cost_a_reader_nothing_once_passed() {
         let batch = lane.read(forward(1000)).await.unwrap();
         fastest = fastest.min(began.elapsed());
         assert!(batch.complete && batch.events.is_empty());
-        assert_eq!(batch.covered_through, 300_000, "past rows of which none is visible");
+        assert_eq!(batch.covered_through, 300_000, "the cursor advances past dead rows");
     }
     println!("a poll behind 300 000 dead rows takes {fastest:?}");
     insert(&mut conn, "cart", 1).await;
@@ -151,10 +151,10 @@ async fn another_routes_dead_rows_cost_a_reader_nothing_once_passed() {
     old.close().await.unwrap();
 }
 
-/// A long writer of the own route, and a backlog of another one that grows meanwhile: its events come at its commit, in
-/// order and once, though the look-back for them is longer than one read reaches.
+/// Another route's backlog grows while a long transaction writes to this route. After the commit, its events must be
+/// read once and in order, although the look-back exceeds the ID range of a single read.
 #[tokio::test]
-async fn a_long_writer_is_looked_back_for_across_another_routes_backlog() {
+async fn late_commit_is_found_across_backlog_of_other_route() {
     let Some(server) = silent(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let store = store(&server.url());
@@ -171,7 +171,7 @@ async fn a_long_writer_is_looked_back_for_across_another_routes_backlog() {
         assert_eq!(read_all(&mut *lane).await.0, [id]);
         passed = id;
     }
-    // Long enough to be kept aside: then it no longer holds back what is passed for good.
+    // Wait until the lane tracks the writer as long-running, so that it no longer holds back the low watermark.
     while began.elapsed() < Duration::from_millis(2_500) {
         assert_eq!(read_all(&mut *lane).await.0, [0; 0]);
     }
@@ -189,7 +189,7 @@ async fn a_long_writer_is_looked_back_for_across_another_routes_backlog() {
         }
     }
     assert_eq!(found, expected);
-    // Behind a page that was full the others lie above the cursor again.
+    // A full page rewinds the cursor, so the remaining events are above it and do not count as late.
     assert!(late >= 1, "{late}");
     for _ in 0..3 {
         assert_eq!(read_all(&mut *lane).await.0, [0; 0], "an event was read twice");
@@ -197,9 +197,10 @@ async fn a_long_writer_is_looked_back_for_across_another_routes_backlog() {
     assert!(lane.sweep(0).await.unwrap().unknown.is_empty());
 }
 
-/// Many relays of two lists of routes ask at once, over and over: never do routes of both lists have owners.
+/// Relays with two different route configurations race to acquire buckets. Only one configuration may have owners at a
+/// time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_lists_of_routes_are_never_in_force_together() {
+async fn different_route_configurations_are_never_active_together() {
     let Some(database) = Database::migrated("in_force").await else { return };
     let lists = [routes(), Routes::new([("carts", filter(&["cart", "bag"])), ("rest", filter(&[]))]).unwrap()];
     let stores: Vec<_> = (0..4).map(|_| store(database.url())).collect();
@@ -214,7 +215,7 @@ async fn two_lists_of_routes_are_never_in_force_together() {
                 claims.spawn(async move { (Arc::clone(&store), store.acquire(&selection, LEASE).await.unwrap()) });
             }
         }
-        // With buckets or without: who has joined may get some.
+        // Include members without buckets, because they may acquire some later.
         let joined = |(store, won)| match won {
             Acquisition::Owned(ownership) => Some((store, ownership)),
             Acquisition::Lost | Acquisition::OtherRoutes { .. } => None,
@@ -225,7 +226,7 @@ async fn two_lists_of_routes_are_never_in_force_together() {
         let buckets: usize = owned.iter().map(|(_, owned)| owned.tokens.len()).sum();
         assert!([64, 128].contains(&buckets), "round {round}: {buckets} of two routes");
         rounds_of[usize::from(of_first == 0)] += 1;
-        // Who has just joined has told nothing yet, and who stands by has.
+        // A relay that has just joined has not stored a condition yet, whereas a standby relay has.
         let members = "SELECT DISTINCT config_fingerprint FROM outbox.relays WHERE condition IS NULL";
         let fingerprints = number(&mut conn, &format!("SELECT count(*) FROM ({members}) AS of_members")).await;
         assert_eq!(fingerprints, 1, "round {round}");
@@ -239,13 +240,13 @@ async fn two_lists_of_routes_are_never_in_force_together() {
 }
 
 #[tokio::test]
-async fn routes_that_can_not_be_read_are_waited_for_too() {
+async fn unreadable_active_routes_keep_other_relays_on_standby() {
     let Some(database) = Database::migrated("unreadable").await else { return };
     let (first, second) = (store(database.url()), store(database.url()));
     let routes = routes();
     first.acquire(&routes.selection("carts").unwrap(), LEASE).await.unwrap().owned().unwrap();
     let mut conn = database.connect().await;
-    // As a newer program could write.
+    // Simulate a format written by a newer version.
     run(&mut conn, "UPDATE outbox.config_in_force SET routes = '{\"of\": \"the future\"}'").await.unwrap();
     let other = Routes::everything("all");
     let waits = second.acquire(&other.selection("all").unwrap(), LEASE).await.unwrap();
@@ -253,7 +254,7 @@ async fn routes_that_can_not_be_read_are_waited_for_too() {
 }
 
 #[tokio::test]
-async fn too_few_connections_for_the_routes_are_refused_with_their_number() {
+async fn too_low_max_connections_is_rejected_with_required_minimum() {
     let Some(database) = Database::migrated("too_few").await else { return };
     let store = PgStore::new(&PgConfig::new(database.url()).with_max_connections(5), "test").unwrap();
     let routes = routes();

@@ -1,5 +1,5 @@
-//! Scheduled events get their place when they are due: in order whoever promotes them, also beside one who stands still, and
-//! at no cost for what is not due.
+//! Tests of promoting scheduled events into the outbox: ordering, stalled relays, rejected events, and the cost of
+//! events that are not yet due.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,7 +15,7 @@ use crate::lane::ROUTE;
 const PROMOTE: &str = include_str!("../../src/store/sql/promote.sql");
 const DUE: &str = include_str!("../../src/store/sql/promote_due.sql");
 
-/// Events whose aggregate has an earlier one behind them.
+/// Counts the events that were promoted after a later event of the same aggregate.
 const DISORDERED: &str = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER (PARTITION BY aggregate_id ORDER BY id) \
                             AS before FROM outbox.events) AS e WHERE created_at < before";
 
@@ -27,7 +27,7 @@ async fn promote(store: &PgStore) -> u64 {
     store.promote(ROUTE).await.unwrap().events
 }
 
-/// So many events of ten aggregates, one due each second from `from` on, written in no order.
+/// Schedules `count` events across ten aggregates, due one second apart starting at `from`, inserted in random order.
 async fn schedule(conn: &mut PgConnection, count: u32, from: &str) {
     let sql = format!(
         "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
@@ -37,23 +37,23 @@ async fn schedule(conn: &mut PgConnection, count: u32, from: &str) {
     run(conn, &sql).await.unwrap();
 }
 
-/// The message of a relay up to where its server would commit.
+/// Renders one of the relay's multi-statement queries without its final `COMMIT`.
 fn halted(message: &str) -> String {
     let message = message.replace("{schema}", "outbox").replace("{from}", "timestamptz '-infinity'");
     let message = message.replace("{most}", "1000").replace("{after}", "0");
     message.trim_end().strip_suffix(";\nCOMMIT").unwrap().to_owned()
 }
 
-/// What its server would do by itself is taken apart here: one promotion stands still before its commit.
+/// Simulates a slow promotion by running the relay's statements without their `COMMIT`.
 #[tokio::test]
-async fn a_slow_promotion_holds_up_no_relay_and_breaks_no_order() {
+async fn slow_promotion_does_not_block_other_relays_or_break_order() {
     let Some(database) = Database::migrated("scheduled_slow").await else { return };
     let (mut conn, mut slow) = (database.connect().await, database.connect().await);
     schedule(&mut conn, 2500, "now() - interval '1 day'").await;
     let store = store(&database);
     for end in ["ROLLBACK", "COMMIT"] {
         run(&mut slow, &halted(PROMOTE)).await.unwrap();
-        assert_eq!(promote(&store).await, 0, "the slow one is at it");
+        assert_eq!(promote(&store).await, 0, "the slow promotion holds the lock");
         run(&mut slow, end).await.unwrap();
     }
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 1000);
@@ -63,7 +63,7 @@ async fn a_slow_promotion_holds_up_no_relay_and_breaks_no_order() {
 }
 
 #[tokio::test]
-async fn an_event_that_is_being_cancelled_waits_for_the_end_of_that_alone() {
+async fn uncommitted_cancel_delays_only_its_own_event() {
     let Some(database) = Database::migrated("scheduled_cancel").await else { return };
     let (mut conn, mut producer) = (database.connect().await, database.connect().await);
     let (outbox, store) = (Outbox::default(), store(&database));
@@ -86,7 +86,7 @@ async fn an_event_that_is_being_cancelled_waits_for_the_end_of_that_alone() {
 }
 
 #[tokio::test]
-async fn the_last_time_that_postgresql_knows_is_listed() {
+async fn event_scheduled_at_maximum_timestamp_is_listed() {
     let Some(database) = Database::migrated("scheduled_last").await else { return };
     let mut conn = database.connect().await;
     let last = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
@@ -96,9 +96,9 @@ async fn the_last_time_that_postgresql_knows_is_listed() {
     assert!(listed[0].due_at > SystemTime::now(), "{listed:?}");
 }
 
-/// An error before anything is sent leaves the transaction as it was.
+/// Validation fails before any SQL is sent, so the transaction remains usable.
 #[tokio::test]
-async fn a_time_that_is_too_far_away_costs_no_transaction() {
+async fn out_of_range_due_time_does_not_abort_transaction() {
     let Some(database) = Database::migrated("scheduled_far").await else { return };
     let mut conn = database.connect().await;
     let (outbox, day) = (Outbox::default(), Duration::from_secs(86_400));
@@ -113,11 +113,11 @@ async fn a_time_that_is_too_far_away_costs_no_transaction() {
     assert_eq!(promote(&store(&database)).await, 1);
     assert_eq!(event_types(&mut conn).await, ["at once"]);
     let young = "SELECT count(*) FROM outbox.events WHERE created_at > now() - interval '1 minute'";
-    assert_eq!(number(&mut conn, young).await, 1, "it has not waited since 1969");
+    assert_eq!(number(&mut conn, young).await, 1, "a due time in the past is clamped to now");
 }
 
 #[tokio::test]
-async fn an_event_that_the_table_refuses_holds_up_no_other() {
+async fn rejected_scheduled_event_does_not_block_others() {
     let Some(database) = Database::migrated("scheduled_refused").await else { return };
     let mut conn = database.connect().await;
     let own_rule = "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type NOT LIKE 'bad%')";
@@ -135,13 +135,14 @@ async fn an_event_that_the_table_refuses_holds_up_no_other() {
     assert_eq!((promote(&store).await, promote(&store).await), (2, 0));
 }
 
-/// A trigger of somebody's own may raise any code, and take its time: fewer are moved at once then, and not none.
+/// A user-defined trigger can raise any SQLSTATE and can be slow. After a timeout, promotion continues with smaller
+/// batches.
 #[tokio::test]
 #[ignore = "slow; runs with --full"]
-async fn a_trigger_that_refuses_some_and_is_slow_holds_up_no_others() {
+async fn promotion_progresses_despite_slow_or_failing_trigger() {
     let Some(database) = Database::migrated("scheduled_trigger").await else { return };
     let mut conn = database.connect().await;
-    // A thousand of them take longer than a statement may.
+    // With this trigger, a batch of 1,000 events exceeds the statement timeout.
     let own = "CREATE FUNCTION own_check() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                  IF NEW.event_type = 'bad' THEN RAISE EXCEPTION 'not this one' USING ERRCODE = '45000'; END IF;
                  IF NEW.event_type = 'worse' THEN DELETE FROM not_there; END IF;
@@ -163,10 +164,11 @@ async fn a_trigger_that_refuses_some_and_is_slow_holds_up_no_others() {
     assert!(promotion.events >= 100 && promotion.more, "{promotion:?}");
 }
 
-/// A lock ends a move like a slow trigger does. What waits for it is not passed by: its aggregate's next one would overtake it.
+/// A table lock makes promotion time out, as a slow trigger does. The waiting events must not be skipped, or later
+/// events of their aggregates would overtake them.
 #[tokio::test]
 #[ignore = "slow; runs with --full"]
-async fn a_lock_on_the_outbox_changes_no_order() {
+async fn table_lock_does_not_reorder_promoted_events() {
     let Some(database) = Database::migrated("scheduled_locked_outbox").await else { return };
     let mut conn = database.connect().await;
     schedule(&mut conn, 20, "now() - interval '1 hour'").await;
@@ -184,9 +186,9 @@ async fn a_lock_on_the_outbox_changes_no_order() {
     );
 }
 
-/// They are not moved one by one for it.
+/// A rejected event must not make the store promote the remaining events one at a time.
 #[tokio::test]
-async fn thousands_behind_one_that_is_refused_take_few_moves() {
+async fn events_after_rejected_event_are_promoted_in_large_batches() {
     let Some(database) = Database::migrated("scheduled_midnight").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
@@ -203,9 +205,9 @@ async fn thousands_behind_one_that_is_refused_take_few_moves() {
     assert_eq!(number(&mut conn, order).await, 0);
 }
 
-/// A call tries no more than a hundred that are refused: the next one goes on behind them.
+/// One call tries at most 100 rejected events, and the next call resumes after them.
 #[tokio::test]
-async fn an_event_behind_many_that_are_refused_comes_too() {
+async fn event_after_many_rejected_events_is_promoted() {
     let Some(database) = Database::migrated("scheduled_refusals").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
@@ -214,7 +216,7 @@ async fn an_event_behind_many_that_are_refused_comes_too() {
     run(&mut conn, bad).await.unwrap();
     Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("good")).await.unwrap();
     let store = store(&database);
-    // Once they are known, the next one does not wait for them.
+    // Once the store knows the rejected events, they no longer delay a new event.
     for calls in [vec![(0, true), (1, false)], vec![(1, false)]] {
         for (moved, more) in calls {
             let promotion = store.promote(ROUTE).await.unwrap();
@@ -227,9 +229,9 @@ async fn an_event_behind_many_that_are_refused_comes_too() {
     }
 }
 
-/// On another connection, the next move could start before the failed one has released the advisory lock.
+/// On another connection, the next promotion could start before the failed one has released the advisory lock.
 #[tokio::test]
-async fn a_failed_move_is_rolled_back_on_its_connection() {
+async fn failed_promotion_is_rolled_back_on_same_connection() {
     let Some(database) = Database::migrated("scheduled_rollback").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
@@ -243,10 +245,10 @@ async fn a_failed_move_is_rolled_back_on_its_connection() {
 }
 
 #[tokio::test]
-async fn large_events_move_a_few_at_a_time() {
+async fn promotion_batches_are_limited_by_bytes() {
     let Some(database) = Database::migrated("scheduled_large").await else { return };
     let mut conn = database.connect().await;
-    // Bytes count as they are stored.
+    // Disable compression, because the limit applies to the stored size.
     run(&mut conn, "ALTER TABLE outbox.scheduled ALTER payload_bytes SET STORAGE EXTERNAL").await.unwrap();
     let large = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload_bytes, due_at) \
                  SELECT 'scan', i, 'made', decode(repeat('00', 9000000), 'hex'), now() FROM generate_series(1, 3) AS i";
@@ -255,9 +257,9 @@ async fn large_events_move_a_few_at_a_time() {
     assert_eq!(number(&mut conn, "SELECT count(DISTINCT xmin::text) FROM outbox.events").await, 2, "transactions");
 }
 
-/// What is due later is not looked at, whatever the statistics say.
+/// The check for due events must use the index regardless of the table statistics.
 #[tokio::test]
-async fn what_is_not_due_costs_nothing() {
+async fn due_check_does_not_scan_future_events() {
     let Some(database) = Database::migrated("scheduled_plan").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.scheduled SET (autovacuum_enabled = off)").await.unwrap();
@@ -281,7 +283,7 @@ async fn assert_cheap(conn: &mut PgConnection, state: &str) {
     run(conn, "ROLLBACK").await.unwrap();
     let plan = plan.join("\n");
     assert!(plan.contains("scheduled_due_at"), "{state}\n{plan}");
-    // The first line is that of the whole.
+    // The first `Buffers` line is the total for the whole plan.
     let buffers = plan.lines().find_map(|line| line.trim().strip_prefix("Buffers: shared ")).unwrap();
     let pages: u32 =
         buffers.split(' ').filter_map(|part| part.split_once('=')).map(|(_, n)| n.parse::<u32>().unwrap()).sum();

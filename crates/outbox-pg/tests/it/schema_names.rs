@@ -1,4 +1,4 @@
-//! Any legal schema name works, any other is refused by a rule.
+//! Tests that any valid schema name works and that invalid names are rejected.
 
 use outbox_core::Store as _;
 use outbox_pg::{Outbox, PgConfig, PgStore, Role, SchemaName, migrate};
@@ -7,7 +7,7 @@ use crate::database::{Database, event, number, run};
 use crate::lane::{ROUTE, Reader};
 
 #[tokio::test]
-async fn odd_names_work_and_hurt_nobody() {
+async fn unusual_schema_names_work_without_sql_injection() {
     let Some(database) = Database::empty("schema_names") else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "CREATE TABLE victim (id int); INSERT INTO victim VALUES (1)").await.unwrap();

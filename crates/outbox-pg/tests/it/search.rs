@@ -1,4 +1,4 @@
-//! Event search: paging across tables and history partitions, time budgets and truncation.
+//! Tests of event search: paging across tables and history partitions, time budgets and truncation.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use sqlx::PgConnection;
 
 use crate::database::{Database, run};
 
-/// Follows the cursor, through its text form, to the end. Also returns how many pages were cut short.
+/// Fetches all pages, round-tripping the cursor through its text form. Also returns how many pages hit the time budget.
 async fn all(conn: &mut PgConnection, mut search: Search) -> (Vec<Record>, usize) {
     let (mut records, mut cut_short) = (Vec::new(), 0);
     loop {

@@ -1,4 +1,4 @@
-//! The status tells what is in the tables, and stays cheap.
+//! Tests that the status query reports the contents of the tables and estimates large counts.
 
 use outbox_core::BreakerState;
 use outbox_pg::status::{COUNT_LIMIT, Count, StatusError, pending, status};
@@ -11,7 +11,7 @@ const fn exactly(rows: u64) -> Count {
 }
 
 #[tokio::test]
-async fn it_tells_what_is_there() {
+async fn status_reports_backlog_retries_and_owners() {
     let Some(database) = Database::migrated("status").await else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
@@ -46,7 +46,7 @@ async fn it_tells_what_is_there() {
     assert_eq!((told.retries, told.blocked, told.dead_letters), (exactly(1), exactly(1), exactly(1)));
     let [owned, free, waits] = told.owners.as_slice() else { panic!("{:?}", told.owners) };
     assert_eq!((owned.buckets, owned.name.as_deref(), owned.deaths), (60, Some("one"), 1));
-    // As a relay of before tells it, and one without buckets.
+    // The owner has no condition, like a relay of an older version. The second relay has a condition but no buckets.
     assert_eq!((&owned.condition, owned.told_ago), (&None, None));
     assert_eq!(
         (waits.buckets, waits.name.as_deref(), waits.fingerprint.as_deref()),
@@ -58,7 +58,7 @@ async fn it_tells_what_is_there() {
     assert_eq!((free.buckets, free.owner, free.lease_left), (4, None, None));
     let last = pending(&mut conn, &schema, 2).await.unwrap();
     assert_eq!(last.count, exactly(1));
-    // The route was renamed: what nobody owns of it is no alarm.
+    // After a route is renamed, the unowned buckets of its old name are not reported.
     for (name, owners) in [("orders", 3), ("renamed", 2)] {
         let put = format!("UPDATE outbox.config_in_force SET routes = '[{{\"name\": \"{name}\"}}]'");
         run(&mut conn, &put).await.unwrap();
@@ -67,7 +67,7 @@ async fn it_tells_what_is_there() {
 }
 
 #[tokio::test]
-async fn a_large_backlog_is_estimated() {
+async fn large_backlog_count_is_estimated() {
     let Some(database) = Database::migrated("status_backlog").await else { return };
     let mut conn = database.connect().await;
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
@@ -79,7 +79,7 @@ async fn a_large_backlog_is_estimated() {
 }
 
 #[tokio::test]
-async fn what_can_not_be_told_is_named() {
+async fn status_reports_missing_schema_and_privileges() {
     let Some(database) = Database::empty("status_named") else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;

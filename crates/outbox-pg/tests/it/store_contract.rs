@@ -1,4 +1,4 @@
-//! The PostgreSQL store keeps the contract of a store.
+//! Runs the store conformance suite against the PostgreSQL store.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -91,7 +91,7 @@ impl StoreHarness for Postgres {
         let mut ids = Vec::new();
         for (event, due) in events {
             let id = Outbox::default().enqueue_at(&mut transaction, due, &event).await.unwrap();
-            // A time that has passed would be now.
+            // `enqueue_at` clamps past times to now, so set the exact due time afterwards.
             let micros = due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
             let due = format!("timestamptz 'epoch' + {micros} * interval '1 microsecond'");
             let moved = format!("UPDATE outbox.scheduled SET due_at = {due} WHERE event_id = '{id}'");
@@ -173,7 +173,7 @@ impl StoreHarness for Postgres {
     }
 
     async fn insert_with_id(&self, id: i64, event: NewEvent) -> Option<EventId> {
-        // Written as producers do, in a transaction that then moves it: never visible under the other id.
+        // Enqueue normally and change the row ID in the same transaction, so that the original ID is never visible.
         let mut conn = self.0.connect().await;
         let mut conn = conn.begin().await.unwrap();
         let event_id = Outbox::default().enqueue(&mut conn, &event).await.unwrap();

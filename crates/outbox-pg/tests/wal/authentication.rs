@@ -1,4 +1,4 @@
-//! TLS, login methods and minimal privileges.
+//! Tests of TLS, authentication methods and minimal privileges for WAL capture.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};

@@ -1,4 +1,4 @@
-//! Unsafe setups are refused.
+//! Tests that WAL capture rejects unsafe configurations.
 
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::Start;

@@ -1,4 +1,4 @@
-//! Promotion of a standby, with and without slot synchronization.
+//! Tests of standby promotion, with and without replication slot synchronization.
 
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ fn standby_of(primary: &Fixture) -> Fixture {
 
 #[tokio::test]
 #[ignore = "takes a base backup"]
-async fn failover_without_a_synchronized_slot_is_a_gap() {
+async fn failover_without_synchronized_slot_halts_capture() {
     let Some(primary) = Fixture::initialized().await else { return };
     let standby = standby_of(&primary);
     assert!(standby.admin().status().await.unwrap_err().to_string().contains("replica"));
@@ -33,7 +33,7 @@ async fn failover_between_source_commit_and_copy_loses_nothing() {
     primary.set("synchronized_standby_slots", "standby").await;
     primary.init().await;
 
-    // Only the worker keeps its copy of a slot until the original has caught up with it.
+    // Use the sync worker, because only it keeps the standby's copy of a slot until the primary's slot has caught up.
     standby.set("sync_replication_slots", "on").await;
     let capture = primary.capture();
     eventually("a synchronized slot", async || {

@@ -1,4 +1,4 @@
-//! Crashes, freezes, lost replies and backpressure.
+//! Tests of WAL capture under crashes, freezes, lost responses and backpressure.
 
 use std::time::Duration;
 
@@ -55,7 +55,7 @@ async fn relay_that_lost_the_slot_cannot_copy() {
 }
 
 #[tokio::test]
-async fn connections_to_different_servers_are_not_a_gap() {
+async fn replication_connection_to_wrong_server_does_not_record_gap() {
     let (Some(pg), Some(other)) = (Fixture::initialized().await, Fixture::initialized().await) else { return };
     other.sql(&insert("foreign")).await;
     pg.sql("SELECT pg_drop_replication_slot('app')").await;

@@ -15,7 +15,7 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 
 const DEADLINE: Duration = Duration::from_secs(120);
 
-/// An `idle_checkpoint` that leaves copies as the only writes.
+/// An `idle_checkpoint` interval so long that capture writes only when it copies events.
 pub(crate) const NEVER: Duration = Duration::from_hours(1);
 
 pub(crate) const TABLE: &str = "CREATE TABLE outboxevent (id uuid DEFAULT gen_random_uuid(), \
@@ -60,7 +60,7 @@ impl Fixture {
         }
     }
 
-    /// A migrated server on which `ddl` has run.
+    /// Starts a server, applies the migrations and runs `ddl`.
     pub(crate) async fn with(options: Options, ddl: &str) -> Option<Self> {
         let fixture = Self::on(require_or_skip("pg", Postgres::start(options))?);
         migrate::up(&mut fixture.session("").await, &SchemaName::default()).await.unwrap();
@@ -101,7 +101,7 @@ impl Fixture {
         (proxy, url)
     }
 
-    /// A separate connection on which `sql` has run. Dropping it releases its locks.
+    /// Opens a separate connection and runs `sql` on it. Dropping the connection releases its locks.
     pub(crate) async fn session(&self, sql: &str) -> PgConnection {
         let mut conn = PgConfig::new(self.server.url()).connect().await.unwrap();
         conn.execute(AssertSqlSafe(sql)).await.unwrap();
@@ -141,7 +141,7 @@ impl Fixture {
         self.sql("SELECT string_agg(event_type, ' ' ORDER BY id) FROM outbox.events").await
     }
 
-    /// Waits for the last of these event types, then compares all of them.
+    /// Waits for the last of these space-separated event types, then asserts that the outbox holds exactly these.
     pub(crate) async fn expect(&self, event_types: &str) {
         self.until(&format!("outbox.events WHERE event_type = '{}'", event_types.rsplit(' ').next().unwrap())).await;
         assert_eq!(self.event_types().await, event_types);

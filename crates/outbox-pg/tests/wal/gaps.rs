@@ -1,11 +1,11 @@
-//! Changes that can lose events halt capture until an operator accepts them.
+//! Tests that changes that can lose events halt capture until an operator accepts the gap.
 
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{CaptureErrorKind, CaptureState, TableMapping};
 
 use crate::fixture::{Fixture, TABLE, insert, logical};
 
-/// Expects a gap, and that an event written during the halt is copied once the gap is accepted.
+/// Asserts that capture halts with a gap, and that an event written meanwhile is copied once the gap is accepted.
 async fn halts_then_resumes(pg: &Fixture, reason: &str, expected: &str) {
     let capture = pg.capture();
     capture.halts_with(reason).await;
@@ -35,7 +35,7 @@ async fn halts_then_resumes(pg: &Fixture, reason: &str, expected: &str) {
 }
 
 #[tokio::test]
-async fn lost_slot_or_restored_position_is_a_gap() {
+async fn lost_slot_or_restored_position_halts_capture() {
     let Some(pg) = Fixture::initialized().await else { return };
     for (change, reason, expected) in [
         ("UPDATE outbox.capture_position SET lsn = 'FF/0'", "beyond the end of the WAL", "before during"),
@@ -54,7 +54,7 @@ async fn lost_slot_or_restored_position_is_a_gap() {
 }
 
 #[tokio::test]
-async fn invalidated_slot_is_a_gap() {
+async fn invalidated_slot_halts_capture() {
     let Some(pg) = Fixture::initialized().await else { return };
     pg.set("max_slot_wal_keep_size", "1MB").await;
     assert!(pg.admin().status().await.unwrap().safe_bytes.is_some());
@@ -65,7 +65,7 @@ async fn invalidated_slot_is_a_gap() {
 }
 
 #[tokio::test]
-async fn changed_publication_is_a_gap_even_if_changed_back() {
+async fn changed_publication_halts_capture_even_if_reverted() {
     let Some(pg) = Fixture::initialized().await else { return };
     let replace = format!("ALTER TABLE outboxevent RENAME TO former; {TABLE}");
     for (change, repair) in [
@@ -124,7 +124,7 @@ async fn accept_refuses_tables_that_would_not_be_captured() {
 }
 
 #[tokio::test]
-async fn slot_lost_during_a_harmless_gap_is_named_and_needs_force() {
+async fn slot_lost_during_lossless_gap_is_reported_and_requires_force() {
     let Some(pg) = Fixture::initialized().await else { return };
     let capture = pg.capture();
     pg.caught_up().await;
@@ -149,7 +149,7 @@ async fn slot_lost_during_a_harmless_gap_is_named_and_needs_force() {
 
 #[tokio::test]
 async fn transaction_that_the_server_cannot_send_is_skipped_with_an_audit_row() {
-    // Printing a value of this type fails, as it does for 540 MB of bytea.
+    // The output function of this type fails, as it does for a 540 MB `bytea` value.
     let ddl = format!(
         "{TABLE}; CREATE TYPE unprintable;
          CREATE FUNCTION unprintable_in(cstring) RETURNS unprintable LANGUAGE internal STRICT AS 'int4in';

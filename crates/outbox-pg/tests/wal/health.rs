@@ -1,4 +1,4 @@
-//! Capture that cannot work reports the cause.
+//! Tests that WAL capture reports the cause when it cannot make progress.
 
 use outbox_pg::operator::Operator;
 use outbox_testkit::proxy::Mode;
@@ -6,7 +6,7 @@ use outbox_testkit::services::postgres::Mode as Shutdown;
 
 use crate::fixture::{Fixture, Running, eventually, insert};
 
-/// Expects the cause from both the task and the status.
+/// Asserts that both the task's health and the stored status report the cause.
 async fn reports(pg: &Fixture, capture: &Running, cause: &str) {
     eventually(cause, async || capture.health.problem().is_some_and(|error| error.to_string().contains(cause))).await;
     let problem = pg.admin().status().await.unwrap().problem.unwrap();

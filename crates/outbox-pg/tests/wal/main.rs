@@ -1,6 +1,6 @@
 //! Tests of WAL capture. Each starts its own server; `OUTBOX_TEST_PG_BIN` selects the version.
 #![cfg(feature = "wal")]
-#![allow(clippy::unwrap_used, reason = "a test may fail, also in its helper functions")]
+#![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
 mod authentication;
 mod checks;

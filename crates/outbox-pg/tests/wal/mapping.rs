@@ -1,4 +1,4 @@
-//! Which rows and messages become events, in which order and with which values.
+//! Tests of how captured rows and logical messages are mapped to events, and of their order.
 
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{Start, TableMapping};
@@ -41,7 +41,7 @@ async fn committed_inserts_are_copied_in_commit_order() {
 }
 
 #[tokio::test]
-async fn columns_are_mapped_whatever_the_session_defaults() {
+async fn column_mapping_ignores_session_defaults() {
     let ddl = r#"CREATE DOMAIN blob AS bytea;
         CREATE TABLE "Odd ""T" (n serial, a text, k int, t text, body text, at timestamp, h jsonb, tenant int);
         CREATE TABLE blobs (id text, aggregatetype text, aggregateid text, type text, payload blob, mime text);
@@ -132,7 +132,7 @@ async fn only_transactional_messages_with_the_prefix_are_copied() {
 }
 
 #[tokio::test]
-async fn bad_rows_become_defects_in_their_place() {
+async fn invalid_rows_are_copied_in_order_as_defective_events() {
     let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD at timestamptz, ALTER payload TYPE text");
     let Some(mut pg) = Fixture::with(logical(), &ddl).await else { return };
     pg.config.tables[0].created_at = Some("at".to_owned());

@@ -1,4 +1,4 @@
-//! The fuzz targets' properties, on their seeds with each byte corrupted in turn.
+//! Runs the fuzz targets' checks on their seed inputs, corrupting each byte in turn.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Servers with restricted administrators, database defaults and changes of ownership.
+//! Tests of capture setup without a superuser, with database-level settings, and after changes of ownership.
 
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::Start;
@@ -46,7 +46,7 @@ async fn transaction_timeout_does_not_end_a_backfill() {
 }
 
 #[tokio::test]
-async fn change_of_owner_is_not_a_gap() {
+async fn owner_change_does_not_halt_capture() {
     let ddl = format!("{TABLE}; CREATE ROLE first; CREATE ROLE second; ALTER TABLE outboxevent OWNER TO second");
     let Some(pg) = Fixture::with(logical(), &ddl).await else { return };
     pg.init().await;

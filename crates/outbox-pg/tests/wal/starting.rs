@@ -1,4 +1,4 @@
-//! Backfill, handover from another slot, and removal.
+//! Tests of starting capture with a backfill or a handover from another slot, and of removing it.
 
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{CaptureAdmin, CaptureState, InitProgress, Start};
@@ -7,7 +7,7 @@ use tokio::sync::Notify;
 
 use crate::fixture::{Fixture, NEVER, Running, TABLE, insert, logical};
 
-/// Cancels `init` at a step.
+/// Runs `init` and cancels it at the step that `at` selects.
 async fn interrupt(pg: &Fixture, start: &Start, at: fn(&InitProgress) -> bool) {
     let (admin, operator, reached) = (pg.admin(), Operator::default(), Notify::new());
     tokio::select! {
