@@ -7,25 +7,27 @@ use std::time::Duration;
 /// Timers that restart after each wakeup synchronize on shared events, such as a notification, a VM pause or a server
 /// restart. A beat returns to its own offset immediately and fires at most once per interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(alias = "interval")]
 pub struct Beat {
     interval: Duration,
-    place: Duration,
+    offset: Duration,
 }
 
 impl Beat {
     /// Creates a schedule whose offset is chosen by `random`, from 0 to 1.
     #[must_use]
     pub fn new(interval: Duration, random: f64) -> Self {
-        Self { interval, place: interval.mul_f64(random.clamp(0.0, 1.0)) }
+        Self { interval, offset: interval.mul_f64(random.clamp(0.0, 1.0)) }
     }
 
     /// Returns the time until the next beat, given the time since the first interval began. The result is positive and
     /// at most one interval.
+    #[doc(alias = "time_until_next")]
     #[must_use]
-    pub fn pause(&self, passed: Duration) -> Duration {
-        let since_one = passed + self.interval.saturating_sub(self.place);
-        let into = since_one.as_nanos() % self.interval.as_nanos().max(1);
-        self.interval.saturating_sub(Duration::from_nanos(u64::try_from(into).unwrap_or(u64::MAX)))
+    pub fn pause(&self, elapsed: Duration) -> Duration {
+        let since_beat = elapsed + self.interval.saturating_sub(self.offset);
+        let phase = since_beat.as_nanos() % self.interval.as_nanos().max(1);
+        self.interval.saturating_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or(u64::MAX)))
     }
 }
 

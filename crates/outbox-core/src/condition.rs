@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde::{Deserialize, Serialize};
 
-use crate::error::clean;
+use crate::error::sanitize;
 
 /// The maximum length of each text field, in bytes. Kept short because the condition is written with every lease
 /// renewal.
@@ -39,6 +39,7 @@ impl BreakerState {
 /// The JSON field names are stable.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
+#[doc(alias = "health")]
 pub struct Condition {
     /// How the relay's routes differ from the active ones, if that keeps it on standby.
     pub difference: Option<String>,
@@ -67,7 +68,7 @@ impl Condition {
         let texts =
             [&mut short.difference, &mut short.database_error, &mut short.destination_error, &mut short.paused_topic];
         for text in texts.into_iter().flatten() {
-            *text = clean(std::mem::take(text), MAX_TEXT_BYTES);
+            *text = sanitize(std::mem::take(text), MAX_TEXT_BYTES);
         }
         // Serialization cannot fail: the struct contains only strings, numbers, booleans and a unit enum.
         let json = serde_json::to_string(&short).unwrap_or_else(|_| "{}".to_owned());

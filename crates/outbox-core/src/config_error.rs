@@ -35,8 +35,8 @@ impl<E> Errors<E> {
 
 impl<E: fmt::Display> fmt::Display for Errors<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, error) in self.0.iter().enumerate() {
-            let separator = if place == 0 { "" } else { "; " };
+        for (index, error) in self.0.iter().enumerate() {
+            let separator = if index == 0 { "" } else { "; " };
             write!(f, "{separator}{error}")?;
         }
         Ok(())
@@ -75,12 +75,12 @@ mod tests {
 
     #[test]
     fn display_joins_errors_with_semicolons() {
-        let refuse = || {
+        let validate = || {
             let window = "must be at least 1, got 0".to_owned();
             Err(vec![ConfigError::new("url", "is missing"), ConfigError::new("window", window)])
         };
-        let build = || -> Result<(), Errors<ConfigError>> { Ok(refuse()?) };
-        let said: Box<dyn Error + Send + Sync> = build().unwrap_err().into();
-        assert_eq!(said.to_string(), "url: is missing; window: must be at least 1, got 0");
+        let build = || -> Result<(), Errors<ConfigError>> { Ok(validate()?) };
+        let error: Box<dyn Error + Send + Sync> = build().unwrap_err().into();
+        assert_eq!(error.to_string(), "url: is missing; window: must be at least 1, got 0");
     }
 }

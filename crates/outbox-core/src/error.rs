@@ -70,7 +70,7 @@ impl PublishError {
     pub fn new(kind: ErrorKind, detail: impl Into<String>) -> Self {
         Self {
             kind,
-            detail: clean(detail.into(), MAX_ERROR_BYTES),
+            detail: sanitize(detail.into(), MAX_ERROR_BYTES),
             topic: None,
             is_ambiguous: false,
             is_deferred: false,
@@ -125,7 +125,7 @@ impl PublishError {
     /// Replaces the message and its causes, for example to redact them, and keeps the classification.
     #[must_use]
     pub fn with_detail(self, detail: impl Into<String>) -> Self {
-        Self { detail: clean(detail.into(), MAX_ERROR_BYTES), source: None, ..self }
+        Self { detail: sanitize(detail.into(), MAX_ERROR_BYTES), source: None, ..self }
     }
 
     /// Whether the error is [ambiguous](Self::ambiguous).
@@ -159,7 +159,7 @@ impl PublishError {
             }
             cause = error.source();
         }
-        clean(text, MAX_ERROR_BYTES)
+        sanitize(text, MAX_ERROR_BYTES)
     }
 }
 
@@ -176,17 +176,17 @@ impl Error for PublishError {
 }
 
 /// The suffix of a truncated message. It is ASCII because some database encodings cannot store an ellipsis character.
-const CUT: &str = "...";
+const TRUNCATION_SUFFIX: &str = "...";
 
 /// Replaces control characters with spaces and truncates the text to `max_bytes`.
-pub(crate) fn clean(mut text: String, max_bytes: usize) -> String {
+pub(crate) fn sanitize(mut text: String, max_bytes: usize) -> String {
     if text.contains(char::is_control) {
         text = text.replace(char::is_control, " ");
     }
     if text.len() > max_bytes {
-        let cut = text.floor_char_boundary(max_bytes.saturating_sub(CUT.len()));
+        let cut = text.floor_char_boundary(max_bytes.saturating_sub(TRUNCATION_SUFFIX.len()));
         text.truncate(cut);
-        text.push_str(CUT);
+        text.push_str(TRUNCATION_SUFFIX);
     }
     text
 }

@@ -82,6 +82,7 @@ pub struct ReadRequest {
 /// these with [`ReadScope::Keys`] too. A forward read need not return or track them if it reports [how
 /// far](ReadBatch::passed_over) it skipped.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[doc(alias = "skip_hint")]
 pub struct Unwanted {
     /// Ordering keys as in [`Claimed::key`]. Usually empty; at most 100.
     pub keys: Vec<u64>,
@@ -125,6 +126,7 @@ pub struct SweepPage {
 /// If a read is dropped or fails, its events are read again. The request's `forget` and `dropped` lists still apply,
 /// because they are processed before anything can fail.
 #[async_trait]
+#[doc(alias = "cursor")]
 pub trait Lane: fmt::Debug + Send {
     /// Reads in one snapshot: a late event and its successor are seen together.
     ///
@@ -147,6 +149,7 @@ pub trait Lane: fmt::Debug + Send {
     /// unknown events in ID order, which preserves the order of gained aggregates. That includes dropped events, so the
     /// relay must stop requesting them by key. It must report unreported drops as forgotten, as it does for events of
     /// released buckets.
+    #[doc(alias = "set_buckets")]
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets);
 
     /// Declares the largest payload that the destination accepts. To bound memory, the lane may return a larger event without

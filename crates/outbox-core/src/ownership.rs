@@ -24,6 +24,7 @@ pub struct Ownership {
     /// For each bucket, the number of consecutive owners that stopped without releasing it; absent if zero. Reset by a
     /// full release or by [`Store::forget_deaths`](crate::Store::forget_deaths). Releasing individual buckets preserves
     /// the count for their next owner.
+    #[doc(alias = "crashes")]
     pub deaths: BTreeMap<u16, u32>,
 }
 
@@ -98,6 +99,7 @@ impl Renewal {
 
 /// A relay's membership and share of a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(alias = "membership")]
 pub struct Standing {
     /// The number of live relays on this route that have the same route configuration, including this one.
     pub relays: usize,

@@ -14,11 +14,11 @@ mod tests {
 
     #[test]
     fn percent_sign_requires_two_hex_digits() {
-        for whole in ["", "a", "%2f", "a%2Fb%25", "%00"] {
-            assert!(is_percent_encoded(whole), "{whole}");
+        for valid in ["", "a", "%2f", "a%2Fb%25", "%00"] {
+            assert!(is_percent_encoded(valid), "{valid}");
         }
-        for torn in ["%", "%z", "%zz", "%2", "a%2g", "%%25", "%25%", "%é"] {
-            assert!(!is_percent_encoded(torn), "{torn}");
+        for invalid in ["%", "%z", "%zz", "%2", "a%2g", "%%25", "%25%", "%é"] {
+            assert!(!is_percent_encoded(invalid), "{invalid}");
         }
     }
 }

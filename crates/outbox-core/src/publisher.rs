@@ -108,6 +108,7 @@ impl Default for Capabilities {
 // deleted. Not `Copy`: a later version may add the broker's message ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "acknowledgement")]
 pub struct Receipt {
     /// The broker reported this event ID as a duplicate.
     pub duplicate: bool,

@@ -53,6 +53,7 @@ pub enum Change {
     },
     /// The relay survived sending the event: resets its crash count and makes it due now. Used attempts are kept; if
     /// there are none, the retry row is removed.
+    #[doc(alias = "reset_crashes")]
     Acquit,
     /// Keeps the failed event in the outbox, blocking its aggregate until an operator acts.
     Block,
@@ -122,6 +123,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error. Buckets may still have been acquired; retry the call.
+    #[doc(alias = "acquire_more")]
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError>;
 
     /// Extends the lease, stores the route's condition for operators and returns the relay's standing, in one
@@ -137,6 +139,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails on a database error. The buckets may or may not have been released; acquire no more until a retry
     /// succeeds.
+    #[doc(alias = "release_buckets")]
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
     /// Releases all buckets and leaves the route, so the next relay need not wait for the lease to expire. The next
@@ -168,6 +171,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error. The events may or may not have been deleted; retry the call. Returns
     /// [`StoreErrorKind::HistoryRefused`](crate::StoreErrorKind::HistoryRefused) if only the history insert failed, in
     /// which case nothing was deleted.
+    #[doc(alias = "delete")]
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError>;
 
     /// Moves due scheduled events into the outbox, ordered by due time. `route` is used as in [`Store::settle`]. Only
@@ -195,6 +199,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error; retry the call.
+    #[doc(alias = "reset_crashes")]
     async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
     /// Returns the stored state of these waiting events, in order, including operator changes.

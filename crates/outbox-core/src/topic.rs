@@ -140,7 +140,7 @@ impl TopicTemplate {
         }
         let parsed = Self { text: template.to_owned(), parts, syntax };
         if parsed.is_static() {
-            parsed.bounded(template.to_owned())?;
+            parsed.check_length(template.to_owned())?;
         }
         Ok(parsed)
     }
@@ -179,7 +179,7 @@ impl TopicTemplate {
                 Part::Field { field, tokens: true } => self.push_tokens(&mut topic, field.value(event)?, &escape),
             }
         }
-        self.bounded(topic)
+        self.check_length(topic)
     }
 
     /// Returns the template's literal text, for validation against a broker's character set.
@@ -190,7 +190,7 @@ impl TopicTemplate {
         })
     }
 
-    fn bounded(&self, topic: String) -> Result<String, TopicError> {
+    fn check_length(&self, topic: String) -> Result<String, TopicError> {
         let (bytes, max_bytes) = (topic.len(), self.syntax.max_bytes);
         if bytes > max_bytes { Err(TopicError::TooLong { bytes, max_bytes }) } else { Ok(topic) }
     }
@@ -201,8 +201,8 @@ impl TopicTemplate {
         if name.split('.').any(str::is_empty) {
             return escape(topic, name);
         }
-        for (place, token) in name.split('.').enumerate() {
-            if place > 0 {
+        for (index, token) in name.split('.').enumerate() {
+            if index > 0 {
                 topic.push(self.syntax.separator.unwrap_or('.'));
             }
             escape(topic, token);

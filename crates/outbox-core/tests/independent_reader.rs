@@ -27,7 +27,7 @@ fn python_sdk_decodes_both_modes_over_http_kafka_and_amqp() {
         let format = format.parse::<Format>().unwrap().with_source("https://example.com/orders?x=%20").unwrap();
         for (title, event) in golden::events() {
             sent.push(message(&format, protocol, prefix, &event));
-            expected.push((format!("{title}, {} over {protocol}", format.as_str()), read_as(&format, &event)));
+            expected.push((format!("{title}, {} over {protocol}", format.as_str()), expected_result(&format, &event)));
         }
     }
     let Some(read) = read_or_skip(&sent) else { return };
@@ -55,7 +55,7 @@ fn message(format: &Format, protocol: &'static str, prefix: &str, event: &Envelo
 }
 
 /// Returns the result expected from the SDK. Characters that CloudEvents forbids are percent-encoded; see `wire.rs`.
-fn read_as(format: &Format, event: &Envelope) -> Value {
+fn expected_result(format: &Format, event: &Envelope) -> Value {
     let subject = if event.aggregate_id == "a\nb%" { "a%0Ab%25" } else { &event.aggregate_id };
     let mut attributes = json!({
         "specversion": "1.0",

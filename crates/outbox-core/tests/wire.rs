@@ -144,12 +144,12 @@ fn event_headers_are_omitted_only_when_they_collide_with_format_headers() {
         assert!(message.system.iter().all(|(system, value)| value != "own" || system.ends_with("traceparent")));
         message.own == [(name, "own")]
     };
-    let check = |format: &str, prefix: &str, travels: &[&str], left_out: &[&str]| {
+    let check = |format: &str, prefix: &str, kept: &[&str], omitted: &[&str]| {
         let format: Format = format.parse().unwrap();
-        for name in travels {
+        for name in kept {
             assert!(own(&format, prefix, name), "{format:?} {prefix} {name} should be kept");
         }
-        for name in left_out {
+        for name in omitted {
             assert!(!own(&format, prefix, name), "{format:?} {prefix} {name} should be omitted");
         }
     };
@@ -157,8 +157,8 @@ fn event_headers_are_omitted_only_when_they_collide_with_format_headers() {
     check("debezium", "", &["event-id", "ce-id", "traceparent"], &["id", "Id", "eventtype", "Content-Type"]);
     for mode in ["cloudevents", "cloudevents-structured"] {
         check(mode, "ce-", &["id", "traceparent", "ce", "cedar-x", "c"], &["ce-id", "CE-Any", "ce_id", "content-type"]);
-        let beside = ["traceparent", "ce-id", "cloudEvents", "cloudEventsX:id", "żółć-a"];
-        check(mode, "cloudEvents:", &beside, &["cloudEvents:id", "CLOUDEVENTS_new"]);
+        let non_attributes = ["traceparent", "ce-id", "cloudEvents", "cloudEventsX:id", "żółć-a"];
+        check(mode, "cloudEvents:", &non_attributes, &["cloudEvents:id", "CLOUDEVENTS_new"]);
     }
     check("cloudevents", "", &["tenant"], &["subject", "ID"]);
 }

@@ -89,8 +89,8 @@ impl fmt::Display for Filter {
         if written.peek().is_none() {
             return f.write_str("everything");
         }
-        for (place, (name, patterns)) in written.enumerate() {
-            write!(f, "{}{name} = {patterns:?}", if place > 0 { ", " } else { "" })?;
+        for (index, (name, patterns)) in written.enumerate() {
+            write!(f, "{}{name} = {patterns:?}", if index > 0 { ", " } else { "" })?;
         }
         Ok(())
     }

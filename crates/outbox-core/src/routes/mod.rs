@@ -75,7 +75,7 @@ pub enum InvalidRoutes {
         patterns: usize,
     },
     /// Earlier routes match every event that this route matches.
-    #[error("is unreachable: {by} {verb} everything that it matches", by = taken_by(.by), verb = if .by.len() == 1 { "takes" } else { "take" })]
+    #[error("is unreachable: {by} {verb} everything that it matches", by = join_quoted(.by), verb = if .by.len() == 1 { "takes" } else { "take" })]
     Unreachable {
         /// The zero-based route index.
         route: usize,
@@ -95,7 +95,7 @@ impl InvalidRoutes {
     }
 }
 
-fn taken_by(names: &[String]) -> String {
+fn join_quoted(names: &[String]) -> String {
     let quoted: Vec<String> = names.iter().map(|name| format!("`{name}`")).collect();
     quoted.join(" and ")
 }
@@ -130,7 +130,7 @@ impl Routes {
             let patterns = filter.aggregate_type.len().max(filter.event_type.len());
             if patterns > MAX_PATTERNS {
                 errors.push(InvalidRoutes::Patterns { route, patterns });
-            } else if let Some(by) = hidden_by(filter, &routes[..route]) {
+            } else if let Some(by) = shadowed_by(filter, &routes[..route]) {
                 errors.push(InvalidRoutes::Unreachable { route, by });
             }
         }
@@ -158,6 +158,7 @@ impl Routes {
 
     /// Returns the index of the first route that matches these types, if any.
     #[must_use]
+    #[doc(alias = "index_of")]
     pub fn place_of(&self, aggregate_type: &str, event_type: &str) -> Option<usize> {
         self.0.iter().position(|route| route.filter.matches(aggregate_type, event_type))
     }
@@ -172,7 +173,7 @@ impl Routes {
     /// routes.
     #[must_use]
     pub fn splits(&self) -> Vec<(usize, usize)> {
-        let divide = |first: &Filter, second: &Filter| {
+        let may_split = |first: &Filter, second: &Filter| {
             // No split is possible if the first route matches every event type that the second one matches.
             let covered = |theirs: &Pattern| first.event_type.iter().any(|ours| ours.covers(theirs));
             let whole =
@@ -181,7 +182,7 @@ impl Routes {
         };
         let later_of = |place: usize| (place + 1..self.0.len()).map(move |later| (place, later));
         let pairs = (0..self.0.len()).flat_map(later_of);
-        pairs.filter(|(first, second)| divide(&self.0[*first].filter, &self.0[*second].filter)).collect()
+        pairs.filter(|(first, second)| may_split(&self.0[*first].filter, &self.0[*second].filter)).collect()
     }
 
     /// Describes in one line how these routes differ from the active ones.
@@ -215,7 +216,7 @@ impl TryFrom<Vec<Named>> for Routes {
 }
 
 /// Returns the earlier routes that together shadow this filter, or `None` if some event can still reach it.
-fn hidden_by(filter: &Filter, earlier: &[Named]) -> Option<Vec<String>> {
+fn shadowed_by(filter: &Filter, earlier: &[Named]) -> Option<Vec<String>> {
     /// For each earlier route, returns which patterns in `own` it covers.
     fn covered(own: &[Pattern], earlier: &[Named], of: fn(&Filter) -> &[Pattern]) -> Vec<Vec<bool>> {
         let covers = |ours: &[Pattern], own: &Pattern| ours.is_empty() || ours.iter().any(|ours| ours.covers(own));
@@ -268,12 +269,14 @@ impl Selection {
 
     /// The zero-based route index.
     #[must_use]
+    #[doc(alias = "index")]
     pub const fn place(&self) -> usize {
         self.place
     }
 
     /// Whether the route receives events of these types.
     #[must_use]
+    #[doc(alias = "matches")]
     pub fn takes(&self, aggregate_type: &str, event_type: &str) -> bool {
         self.routes.place_of(aggregate_type, event_type) == Some(self.place)
     }

@@ -139,7 +139,7 @@ impl CloudEvents {
             CloudEventsMode::Binary if !is_structured(event.payload.content_type()) => {
                 let named = |(name, value)| (Cow::Owned(format!("{prefix}{name}")), value);
                 let system = attributes.into_iter().map(named).collect::<Vec<_>>();
-                let own = beside_attributes(event, prefix, &system);
+                let own = non_attribute_headers(event, prefix, &system);
                 let content_type = Cow::Borrowed(event.payload.content_type());
                 Message { body: event.payload.data().clone(), content_type, system, own }
             }
@@ -147,7 +147,7 @@ impl CloudEvents {
                 body: json_envelope(&attributes, &event.payload).into(),
                 content_type: Cow::Borrowed(STRUCTURED_CONTENT_TYPE),
                 system: Vec::new(),
-                own: beside_attributes(event, prefix, &[]),
+                own: non_attribute_headers(event, prefix, &[]),
             },
         }
     }
@@ -158,7 +158,7 @@ impl CloudEvents {
             ("specversion", Cow::Borrowed("1.0")),
             ("id", Cow::Owned(event.event_id.to_string())),
             ("source", Cow::Owned(self.source.clone())),
-            ("type", allowed(&event.event_type)),
+            ("type", encode_attribute(&event.event_type)),
         ];
         // The specification forbids empty optional attributes, so empty values are omitted.
         let mut optional = |name, value: Cow<'a, str>| {
@@ -166,28 +166,28 @@ impl CloudEvents {
                 attributes.push((name, value));
             }
         };
-        optional("subject", allowed(&event.aggregate_id));
+        optional("subject", encode_attribute(&event.aggregate_id));
         let time = rfc3339_micros(event.created_at);
         if !time.starts_with(['+', '-']) {
             optional("time", Cow::Owned(time));
         }
-        optional("partitionkey", allowed(&event.aggregate_id));
-        optional("aggregatetype", allowed(&event.aggregate_type));
+        optional("partitionkey", encode_attribute(&event.aggregate_id));
+        optional("aggregatetype", encode_attribute(&event.aggregate_type));
         for name in ["traceparent", "tracestate"] {
-            optional(name, event.header(name).map_or(Cow::Borrowed(""), allowed));
+            optional(name, event.header(name).map_or(Cow::Borrowed(""), encode_attribute));
         }
         attributes
     }
 }
 
 /// Percent-encodes the value if it contains characters that CloudEvents forbids in attributes.
-fn allowed(value: &str) -> Cow<'_, str> {
+fn encode_attribute(value: &str) -> Cow<'_, str> {
     let forbidden = |c: char| c.is_control() || matches!(c, '\u{fdd0}'..='\u{fdef}') || u32::from(c) & 0xfffe == 0xfffe;
     if value.contains(forbidden) { percent_encode(value, |c| !forbidden(c)) } else { Cow::Borrowed(value) }
 }
 
 /// Returns the event's own headers, except those that a consumer would read as CloudEvents attributes.
-fn beside_attributes<'a>(
+fn non_attribute_headers<'a>(
     event: &'a Envelope,
     prefix: &str,
     system: &[(Cow<'static, str>, Cow<'a, str>)],
@@ -210,7 +210,7 @@ fn json_envelope(attributes: &[(&'static str, Cow<'_, str>)], payload: &Payload)
         Payload::Bytes { .. } => None,
     };
     let mut out = Vec::with_capacity(if json.is_some() { data.len() } else { data.len().div_ceil(3) * 4 } + 512);
-    let content_type = ("datacontenttype", allowed(payload.content_type()));
+    let content_type = ("datacontenttype", encode_attribute(payload.content_type()));
     for (name, value) in attributes.iter().chain((!content_type.1.is_empty()).then_some(&content_type)) {
         out.extend_from_slice(if out.is_empty() { b"{\"" } else { b",\"" });
         out.extend_from_slice(name.as_bytes());
@@ -240,23 +240,23 @@ fn check_source(source: &str) -> Result<(), InvalidSource> {
     if source.len() > MAX_SOURCE_BYTES {
         return Err(InvalidSource::Long { bytes: source.len() });
     }
-    let refuse = |found| Err(InvalidSource::Character { found });
+    let reject = |found| Err(InvalidSource::Character { found });
     let mut fragment = false;
     for (at, c) in source.char_indices() {
         match c {
             '%' => {
                 let digits = source.as_bytes().get(at + 1..at + 3);
                 if !digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit)) {
-                    return refuse(c);
+                    return reject(c);
                 }
             }
-            '#' if fragment => return refuse(c),
+            '#' if fragment => return reject(c),
             '#' => fragment = true,
             'a'..='z' | 'A'..='Z' | '0'..='9' | '-' | '.' | '_' | '~' => {}
             ':' | '/' | '?' | '@' | '!' | '$' | '&' | '\'' | '(' | ')' | '*' | '+' | ',' | ';' | '=' => {}
             // This also rejects `[` and `]`. They are valid only around an IPv6 address, which is a poor source
             // identifier.
-            _ => return refuse(c),
+            _ => return reject(c),
         }
     }
     let first = &source[..source.find(['/', '?', '#']).unwrap_or(source.len())];

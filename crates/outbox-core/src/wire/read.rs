@@ -20,7 +20,7 @@ use crate::timestamp::parse_rfc3339;
 use crate::{EventId, Headers};
 
 /// The content type prefix of a CloudEvents batch. The relay never publishes batches in this form.
-const BATCH: &str = "application/cloudevents-batch";
+const BATCH_CONTENT_TYPE: &str = "application/cloudevents-batch";
 
 /// An event decoded by a consumer.
 ///
@@ -112,9 +112,11 @@ pub(super) fn message(
     body: Bytes,
     attribute_prefix: &str,
 ) -> Result<Received, Unreadable> {
-    let mut parts = Parts(headers);
+    let mut parts = RemainingHeaders(headers);
     let content_type = parts.take("content-type")?.unwrap_or_default();
-    let is_batch = content_type.get(..BATCH.len()).is_some_and(|start| start.eq_ignore_ascii_case(BATCH));
+    let is_batch = content_type
+        .get(..BATCH_CONTENT_TYPE.len())
+        .is_some_and(|start| start.eq_ignore_ascii_case(BATCH_CONTENT_TYPE));
     match format {
         Format::Plain => {
             let [event_id, event_type, aggregate_type, aggregate_id, created_at] = PLAIN;
@@ -142,8 +144,8 @@ pub(super) fn message(
         }
         Format::CloudEvents(_) => {
             let attributes = Attributes::from_headers(&mut parts, attribute_prefix)?;
-            let told = attributes.datacontenttype.clone().unwrap_or_default();
-            let content_type = if content_type.is_empty() { told } else { content_type };
+            let declared_type = attributes.datacontenttype.clone().unwrap_or_default();
+            let content_type = if content_type.is_empty() { declared_type } else { content_type };
             attributes.event(|name| header(&format!("{attribute_prefix}{name}")), parts, content_type, body)
         }
         Format::Debezium => Err(Unreadable::new(
@@ -154,9 +156,9 @@ pub(super) fn message(
 }
 
 /// The message headers that have not been consumed yet.
-struct Parts(BTreeMap<String, Vec<u8>>);
+struct RemainingHeaders(BTreeMap<String, Vec<u8>>);
 
-impl Parts {
+impl RemainingHeaders {
     /// Removes a header and returns its value. The lookup is case-insensitive and prefers an exact match.
     fn take(&mut self, name: &str) -> Result<Option<String>, Unreadable> {
         let found = find_header(&self.0, name).map(|(name, _)| name.clone());
@@ -186,18 +188,18 @@ struct Attributes<'a> {
     traceparent: Option<String>,
     tracestate: Option<String>,
     datacontenttype: Option<String>,
-    #[serde(borrow, deserialize_with = "also_null")]
+    #[serde(borrow, deserialize_with = "deserialize_with_null")]
     data: Option<&'a RawValue>,
     data_base64: Option<String>,
 }
 
 /// Deserializes `"data": null` as the JSON payload `null` rather than as a missing payload.
-fn also_null<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
+fn deserialize_with_null<'de: 'a, 'a, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'a RawValue>, D::Error> {
     <&'a RawValue>::deserialize(deserializer).map(Some)
 }
 
 impl Attributes<'_> {
-    fn from_headers(parts: &mut Parts, prefix: &str) -> Result<Self, Unreadable> {
+    fn from_headers(parts: &mut RemainingHeaders, prefix: &str) -> Result<Self, Unreadable> {
         let mut take = |name: &str| parts.take(&format!("{prefix}{name}"));
         // Discard these two attributes so that they are not returned as the event's own headers.
         let _ = (take("source")?, take("partitionkey")?);
@@ -218,19 +220,20 @@ impl Attributes<'_> {
 
     /// Returns the content type and payload of a structured-mode message.
     fn data(&self, body: &Bytes) -> Result<(String, Bytes), Unreadable> {
-        let told = self.datacontenttype.clone();
+        let declared_type = self.datacontenttype.clone();
         match (self.data, &self.data_base64) {
             // `json` borrows from `body`, so `slice_ref` does not copy it.
-            (Some(json), None) => {
-                Ok((told.unwrap_or_else(|| "application/json".to_owned()), body.slice_ref(json.get().as_bytes())))
-            }
+            (Some(json), None) => Ok((
+                declared_type.unwrap_or_else(|| "application/json".to_owned()),
+                body.slice_ref(json.get().as_bytes()),
+            )),
             (None, Some(text)) => {
                 let bytes = STANDARD.decode(text);
-                let refused =
+                let invalid =
                     |error| Unreadable::new("`data_base64` in the body", "is not valid base64").with_source(error);
-                Ok((told.unwrap_or_default(), bytes.map_err(refused)?.into()))
+                Ok((declared_type.unwrap_or_default(), bytes.map_err(invalid)?.into()))
             }
-            (None, None) => Ok((told.unwrap_or_default(), Bytes::new())),
+            (None, None) => Ok((declared_type.unwrap_or_default(), Bytes::new())),
             (Some(_), Some(_)) => Err(Unreadable::new("the body", "has both `data` and `data_base64`")),
         }
     }
@@ -238,7 +241,7 @@ impl Attributes<'_> {
     fn event(
         self,
         named: impl Fn(&str) -> String,
-        parts: Parts,
+        parts: RemainingHeaders,
         content_type: String,
         payload: Bytes,
     ) -> Result<Received, Unreadable> {

@@ -25,7 +25,7 @@ def read(message):
     return amqp.from_amqp(amqp.AMQPMessage({"content-type": content_type}, headers, body), JSONFormat())
 
 
-def told(event):
+def to_json(event):
     attributes = dict(event.get_attributes())
     if "time" in attributes:
         time = attributes["time"].astimezone(timezone.utc)
@@ -36,4 +36,4 @@ def told(event):
     return {"attributes": attributes, "data": data}
 
 
-json.dump([told(read(message)) for message in json.load(sys.stdin)], sys.stdout)
+json.dump([to_json(read(message)) for message in json.load(sys.stdin)], sys.stdout)
