@@ -67,8 +67,8 @@ async fn blocked_and_retrying_events_are_listed_by_page_and_selector() {
         "an event awaiting a retry is not blocked"
     );
 
-    let mut waiting = async |selector: &Selector, put_off: &str| {
-        run(&mut conn, &format!("UPDATE outbox.retries SET next_attempt_at = {put_off}")).await.unwrap();
+    let mut waiting = async |selector: &Selector, next_attempt: &str| {
+        run(&mut conn, &format!("UPDATE outbox.retries SET next_attempt_at = {next_attempt}")).await.unwrap();
         retries::list(&mut conn, &schema, selector, 0, 100).await.unwrap()
     };
     let found = waiting(&none, "now() + interval '1 hour'").await;
@@ -78,10 +78,10 @@ async fn blocked_and_retrying_events_are_listed_by_page_and_selector() {
     );
     assert_eq!(found[0].due_in.unwrap().as_secs() / 60, 59);
     assert!(waiting(&of_type("even"), "now()").await.is_empty());
-    for (put_off, due_in) in
+    for (next_attempt, due_in) in
         [("now()", Some(Duration::ZERO)), ("'-infinity'", Some(Duration::ZERO)), ("'infinity'", None)]
     {
-        assert_eq!(waiting(&Selector::default(), put_off).await[0].due_in, due_in, "{put_off}");
+        assert_eq!(waiting(&Selector::default(), next_attempt).await[0].due_in, due_in, "{next_attempt}");
     }
 }
 
@@ -132,11 +132,11 @@ async fn concurrent_operators_change_each_event_once() {
             sqlx::query_scalar("SELECT count(*) FROM outbox.retries").fetch_one(&mut conn).await.unwrap();
         let (mut one, mut two, mut three) =
             (database.connect().await, database.connect().await, database.connect().await);
-        let (all, nobody) = (Selector::default(), Operator::default());
+        let (all, anonymous) = (Selector::default(), Operator::default());
         let (retried, skipped, again) = tokio::join!(
-            retry(&mut one, &schema, &all, &nobody, 0),
-            skip(&mut two, &schema, &all, &nobody, 0),
-            retry(&mut three, &schema, &all, &nobody, 0),
+            retry(&mut one, &schema, &all, &anonymous, 0),
+            skip(&mut two, &schema, &all, &anonymous, 0),
+            retry(&mut three, &schema, &all, &anonymous, 0),
         );
         let (freed, skipped) = (retried.unwrap().affected + again.unwrap().affected, skipped.unwrap().affected);
         assert_eq!(i64::try_from(freed + skipped).unwrap(), blocked, "round {round}");

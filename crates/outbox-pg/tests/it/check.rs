@@ -7,18 +7,18 @@ use outbox_pg::migrate;
 use crate::database::{Database, run};
 
 /// Filters out the durability warnings that every test server produces.
-fn is_ours(text: &str) -> bool {
+fn is_relevant(text: &str) -> bool {
     !text.contains("fsync is off") && !text.contains("synchronous_commit is off")
 }
 
 async fn findings(conn: &mut sqlx::PgConnection) -> Vec<(Severity, String)> {
     let facts = facts(conn, &SchemaName::default()).await.unwrap();
-    let found = facts.findings().into_iter().filter(|finding| is_ours(&finding.text));
+    let found = facts.findings().into_iter().filter(|finding| is_relevant(&finding.text));
     found.map(|finding| (finding.severity, finding.text)).collect()
 }
 
 #[track_caller]
-fn only(found: &[(Severity, String)], severity: Severity, part: &str) {
+fn assert_single_finding(found: &[(Severity, String)], severity: Severity, part: &str) {
     let [(found_severity, text)] = found else { panic!("expected exactly one finding: {found:?}") };
     assert!(*found_severity == severity && text.contains(part), "{found:?}");
 }
@@ -27,35 +27,35 @@ fn only(found: &[(Severity, String)], severity: Severity, part: &str) {
 async fn check_reports_each_schema_and_setting_problem() {
     let Some(database) = Database::empty("check") else { return };
     let mut conn = database.connect().await;
-    only(&findings(&mut conn).await, Severity::Error, "lacks migrations");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "lacks migrations");
     migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
     assert_eq!(findings(&mut conn).await, []);
 
     run(&mut conn, "ALTER SEQUENCE outbox.events_id_seq CACHE 50").await.unwrap();
-    only(&findings(&mut conn).await, Severity::Error, "CACHE 50");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "CACHE 50");
     run(&mut conn, "ALTER SEQUENCE outbox.events_id_seq CACHE 1").await.unwrap();
 
     run(&mut conn, "ALTER SEQUENCE outbox.events_id_seq CYCLE").await.unwrap();
-    only(&findings(&mut conn).await, Severity::Error, "CACHE 1 and CYCLE");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "CACHE 1 and CYCLE");
     run(&mut conn, "ALTER SEQUENCE outbox.events_id_seq NO CYCLE").await.unwrap();
 
     run(&mut conn, "ALTER TABLE outbox.events DROP CONSTRAINT events_pkey").await.unwrap();
-    only(&findings(&mut conn).await, Severity::Error, "no primary key");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "no primary key");
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT events_pkey PRIMARY KEY (id)").await.unwrap();
 
     run(&mut conn, "CREATE RULE \"No more\" AS ON INSERT TO outbox.events DO INSTEAD NOTHING").await.unwrap();
-    only(&findings(&mut conn).await, Severity::Error, "DROP RULE \"No more\" ON");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "DROP RULE \"No more\" ON");
     run(&mut conn, "DROP RULE \"No more\" ON outbox.events").await.unwrap();
 
     let swallow = "CREATE FUNCTION swallow() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RETURN NULL; END'";
     run(&mut conn, swallow).await.unwrap();
     let trigger = "CREATE TRIGGER swallow BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION swallow()";
     run(&mut conn, trigger).await.unwrap();
-    only(&findings(&mut conn).await, Severity::Warning, "the trigger swallow runs before each row");
+    assert_single_finding(&findings(&mut conn).await, Severity::Warning, "the trigger swallow runs before each row");
     run(&mut conn, "DROP FUNCTION swallow CASCADE").await.unwrap();
 
     run(&mut conn, "ALTER TABLE outbox.events SET UNLOGGED").await.unwrap();
-    only(&findings(&mut conn).await, Severity::Warning, "events is unlogged");
+    assert_single_finding(&findings(&mut conn).await, Severity::Warning, "events is unlogged");
     run(&mut conn, "ALTER TABLE outbox.events SET LOGGED").await.unwrap();
 
     run(&mut conn, "SET synchronous_commit = off").await.unwrap();
@@ -63,17 +63,17 @@ async fn check_reports_each_schema_and_setting_problem() {
     assert!(all.iter().any(|finding| finding.to_string().starts_with("warning: synchronous_commit is off")));
 
     run(&mut conn, "SET default_transaction_read_only = on").await.unwrap();
-    only(&findings(&mut conn).await, Severity::Error, "read only");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "read only");
     run(&mut conn, "SET default_transaction_read_only = off").await.unwrap();
 
     let newer = "INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
     run(&mut conn, newer).await.unwrap();
-    only(&findings(&mut conn).await, Severity::Warning, "newer release");
+    assert_single_finding(&findings(&mut conn).await, Severity::Warning, "newer release");
     run(&mut conn, "DELETE FROM outbox._sqlx_migrations WHERE version = 99990101000000").await.unwrap();
 
     for table in ["dead_letters", "events"] {
         run(&mut conn, &format!("DROP TABLE outbox.{table} CASCADE")).await.unwrap();
-        only(&findings(&mut conn).await, Severity::Error, &format!("{table} is missing"));
+        assert_single_finding(&findings(&mut conn).await, Severity::Error, &format!("{table} is missing"));
     }
 }
 
@@ -95,7 +95,7 @@ async fn missing_privileges_are_reported_with_working_grants() {
     for right in &before.missing_rights {
         run(&mut admin, &right.grant).await.unwrap();
     }
-    only(&findings(&mut conn).await, Severity::Error, "row-level security on \"outbox\".events");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "row-level security on \"outbox\".events");
     run(&mut admin, "ALTER TABLE outbox.events DISABLE ROW LEVEL SECURITY").await.unwrap();
     assert_eq!(findings(&mut conn).await, []);
 
@@ -124,7 +124,7 @@ async fn check_rejects_logical_replication_subscriber() {
     );
     run(&mut conn, "SET allow_system_table_mods = on").await.unwrap();
     run(&mut conn, &table).await.unwrap();
-    only(&findings(&mut conn).await, Severity::Error, "logical subscription");
+    assert_single_finding(&findings(&mut conn).await, Severity::Error, "logical subscription");
     run(&mut conn, &format!("DROP SUBSCRIPTION {name}")).await.unwrap();
 }
 
@@ -134,7 +134,11 @@ async fn public_security_definer_functions_are_reported_with_a_working_fix() {
     let mut conn = database.connect().await;
     run(&mut conn, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA outbox TO PUBLIC").await.unwrap();
     let found = findings(&mut conn).await;
-    only(&found, Severity::Warning, "outbox.cancel(uuid), outbox.extend_history(boolean), outbox.purge_history(");
+    assert_single_finding(
+        &found,
+        Severity::Warning,
+        "outbox.cancel(uuid), outbox.extend_history(boolean), outbox.purge_history(",
+    );
     let text = &found[0].1;
     run(&mut conn, &text[text.find("REVOKE").unwrap()..]).await.unwrap();
     assert_eq!(findings(&mut conn).await, []);

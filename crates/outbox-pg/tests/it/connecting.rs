@@ -10,11 +10,11 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Options};
 
 use crate::database::number;
-use crate::lane::{migrated, silent};
+use crate::lane::{dedicated_server, migrated};
 
 #[tokio::test]
 async fn host_list_follows_the_primary_through_a_failover() {
-    let Some(mut primary) = silent(Options::default()) else { return };
+    let Some(mut primary) = dedicated_server(Options::default()) else { return };
     let address = format!("127.0.0.1:{}", primary.port());
     let standby = primary.start_standby(&address).unwrap();
     let hung = FaultProxy::start(&address).await.unwrap();
@@ -34,7 +34,7 @@ async fn host_list_follows_the_primary_through_a_failover() {
 
 #[tokio::test]
 async fn url_is_resolved_on_every_connect_and_an_echoed_password_is_redacted() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     migrated(&server).await;
     let url = Arc::new(Mutex::new(format!("postgres://postgres:s3cret@127.0.0.1:{}/s3cret", server.port())));
     let current = Arc::clone(&url);
@@ -51,7 +51,7 @@ async fn url_is_resolved_on_every_connect_and_an_echoed_password_is_redacted() {
 
 #[tokio::test]
 async fn self_signed_certificate_is_trusted_or_rejected_with_working_fix() {
-    let Some(mut server) = silent(Options::default()) else { return };
+    let Some(mut server) = dedicated_server(Options::default()) else { return };
     let data = std::path::PathBuf::from(server.psql("SHOW data_directory").unwrap().trim());
     server.psql("ALTER SYSTEM SET ssl = on").unwrap();
     let base = format!("{}?sslmode=require&sslrootcert={}", server.url(), data.display());
@@ -77,7 +77,7 @@ async fn self_signed_certificate_is_trusted_or_rejected_with_working_fix() {
 
 #[tokio::test]
 async fn tls_errors_state_requirement_and_working_fix() {
-    let Some(mut server) = silent(Options::default()) else { return };
+    let Some(mut server) = dedicated_server(Options::default()) else { return };
     let (authority, url, ca_file) = (Authority::new(), server.url(), server.log().with_file_name("ca.pem"));
     std::fs::write(&ca_file, authority.pem()).unwrap();
     let config = |mode: &str| PgConfig::new(format!("{url}?sslmode={mode}"));
@@ -113,7 +113,7 @@ async fn tls_errors_state_requirement_and_working_fix() {
 
 #[tokio::test]
 async fn unix_socket_ignores_sslmode() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     let directory = server.psql("SHOW unix_socket_directories").unwrap();
     for mode in ["require", "verify-ca", "verify-full"] {
         let url = format!("host={} port={} user=postgres sslmode={mode}", directory.trim(), server.port());
@@ -124,7 +124,7 @@ async fn unix_socket_ignores_sslmode() {
 
 #[tokio::test]
 async fn only_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
-    let Some(mut server) = silent(Options::default()) else { return };
+    let Some(mut server) = dedicated_server(Options::default()) else { return };
     Identity::version_1().install(&mut server);
     PgConfig::new(server.url()).connect().await.unwrap();
     let required = PgConfig::new(format!("{}?sslmode=require", server.url()));
@@ -134,7 +134,7 @@ async fn only_prefer_falls_back_to_plaintext_after_a_failed_handshake() {
 
 #[tokio::test]
 async fn rejected_password_is_replaced_from_the_callback() {
-    let Some(mut server) = silent(Options::default()) else { return };
+    let Some(mut server) = dedicated_server(Options::default()) else { return };
     server.psql("CREATE ROLE app LOGIN PASSWORD 'first-token'").unwrap();
     let rules = "local all all trust\nhost all app 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
     std::fs::write(server.psql("SHOW hba_file").unwrap().trim(), rules).unwrap();

@@ -28,11 +28,11 @@ async fn number(conn: &mut PgConnection, sql: &'static str) -> i64 {
 }
 
 /// Redrives all dead letters page by page and returns their number.
-async fn redrive_all(conn: &mut PgConnection, most: u32) -> u64 {
-    let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
+async fn redrive_all(conn: &mut PgConnection, page_size: u32) -> u64 {
+    let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     let (mut affected, mut next) = (0, Some(0));
     while let Some(after) = next {
-        let done = redrive(conn, &schema, &all, &nobody, Redriven::SameId, after, most).await.unwrap();
+        let done = redrive(conn, &schema, &all, &anonymous, Redriven::SameId, after, page_size).await.unwrap();
         (affected, next) = (affected + done.affected, done.next);
     }
     affected
@@ -40,7 +40,7 @@ async fn redrive_all(conn: &mut PgConnection, most: u32) -> u64 {
 
 const EVENTS: &str = "SELECT count(*) FROM outbox.events";
 /// Counts the events that are out of order. Each payload holds the event's original row ID.
-const DISORDERED: &str = "SELECT count(*) FROM (SELECT payload::text::int AS old, lag(payload::text::int) OVER (ORDER BY id) \
+const OUT_OF_ORDER: &str = "SELECT count(*) FROM (SELECT payload::text::int AS old, lag(payload::text::int) OVER (ORDER BY id) \
                             AS before FROM outbox.events) AS e WHERE old <= before";
 
 // Three operators use different page sizes, and there are more dead letters than one transaction may change.
@@ -52,19 +52,19 @@ async fn concurrent_redrives_enqueue_each_event_once_in_order() {
     let (first, second, third) =
         tokio::join!(redrive_all(&mut one, 100), redrive_all(&mut two, u32::MAX), redrive_all(&mut three, 33));
     assert_eq!(first + second + third, u64::from(count));
-    assert_eq!((number(&mut one, EVENTS).await, number(&mut one, DISORDERED).await), (i64::from(count), 0));
+    assert_eq!((number(&mut one, EVENTS).await, number(&mut one, OUT_OF_ORDER).await), (i64::from(count), 0));
     assert_eq!(number(&mut one, "SELECT sum(affected)::bigint FROM outbox.audit").await, i64::from(count));
 }
 
 #[tokio::test]
 async fn only_operator_role_can_discard_dead_letters() {
     let Some(database) = prepared("dead_rights", 3).await else { return };
-    let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
+    let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = database.connect().await;
     run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
     for role in ["outbox_relay", "outbox_reader"] {
         run(&mut conn, &format!("SET SESSION AUTHORIZATION {role}")).await.unwrap();
-        let denied = discard(&mut conn, &schema, &all, &nobody, 0).await.unwrap_err();
+        let denied = discard(&mut conn, &schema, &all, &anonymous, 0).await.unwrap_err();
         assert_eq!(denied.as_database_error().unwrap().code().unwrap(), "42501", "{role}");
         run(&mut conn, "RESET SESSION AUTHORIZATION").await.unwrap();
     }
@@ -74,8 +74,8 @@ async fn only_operator_role_can_discard_dead_letters() {
     let (letter, body) = show(&mut conn, &schema, listed[0].event_id).await.unwrap().remove(0);
     assert_eq!((letter.event_id, body.payload.as_deref()), (listed[0].event_id, Some("1")));
     let one = Selector::default().with_event_ids([listed[0].event_id]);
-    let sent = redrive(&mut conn, &schema, &one, &nobody, Redriven::NewId, 0, 10).await.unwrap();
-    assert_eq!((sent.affected, discard(&mut conn, &schema, &all, &nobody, 0).await.unwrap().affected), (1, 2));
+    let sent = redrive(&mut conn, &schema, &one, &anonymous, Redriven::NewId, 0, 10).await.unwrap();
+    assert_eq!((sent.affected, discard(&mut conn, &schema, &all, &anonymous, 0).await.unwrap().affected), (1, 2));
     let other = "INSERT INTO outbox.audit (who, action, affected) VALUES ('another', '', 1)";
     run(&mut conn, other).await.unwrap_err();
     let denied = run(&mut conn, "DELETE FROM outbox.audit").await.unwrap_err();
@@ -86,7 +86,7 @@ async fn only_operator_role_can_discard_dead_letters() {
 #[tokio::test]
 async fn redrive_and_skip_pages_are_limited_by_bytes() {
     let Some(database) = prepared("dead_large", 10).await else { return };
-    let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
+    let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = database.connect().await;
     let enlarge = "ALTER TABLE outbox.dead_letters ALTER payload_bytes SET STORAGE EXTERNAL; \
                    UPDATE outbox.dead_letters SET payload = NULL, payload_bytes = repeat('x', 4194304)::bytea; \
@@ -94,7 +94,7 @@ async fn redrive_and_skip_pages_are_limited_by_bytes() {
     run(&mut conn, enlarge).await.unwrap();
     let (mut pages, mut next) = (Vec::new(), Some(0));
     while let Some(after) = next {
-        let done = redrive(&mut conn, &schema, &all, &nobody, Redriven::SameId, after, u32::MAX).await.unwrap();
+        let done = redrive(&mut conn, &schema, &all, &anonymous, Redriven::SameId, after, u32::MAX).await.unwrap();
         pages.push(done.affected);
         next = done.next;
     }
@@ -103,6 +103,6 @@ async fn redrive_and_skip_pages_are_limited_by_bytes() {
     let block = "INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, blocked) \
                  SELECT id, event_id, bucket, aggregate_type, aggregate_id, true FROM outbox.events";
     run(&mut conn, block).await.unwrap();
-    let skipped = blocked::skip(&mut conn, &schema, &all, &nobody, 0).await.unwrap();
+    let skipped = blocked::skip(&mut conn, &schema, &all, &anonymous, 0).await.unwrap();
     assert!(skipped.affected == 4 && skipped.next.is_some(), "{skipped:?}");
 }

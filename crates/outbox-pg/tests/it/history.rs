@@ -30,7 +30,7 @@ async fn contents(conn: &mut PgConnection, table: &str) -> Vec<String> {
     sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_all(conn).await.unwrap()
 }
 
-fn keeping(database: &Database) -> PgStore {
+fn history_store(database: &Database) -> PgStore {
     PgStore::new(&PgConfig::new(database.url()), "keeping").unwrap().with_history()
 }
 
@@ -43,7 +43,7 @@ async fn history_row_is_exact_copy_of_event() {
                    SELECT id, event_id, bucket, aggregate_type, aggregate_id, 3 FROM outbox.events WHERE id = 2";
     run(&mut conn, retried).await.unwrap();
     let written = contents(&mut conn, "events").await;
-    let mut reader = Reader::over(keeping(&database)).await;
+    let mut reader = Reader::with_store(history_store(&database)).await;
     let events = reader.read(10).await.events;
     reader.settle(&events).await;
     reader.settle(&events).await;
@@ -62,13 +62,13 @@ async fn concurrent_settles_copy_each_event_to_history_once() {
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                 SELECT 'order', i, 'placed', '1' FROM generate_series(1, 2000) AS i";
     run(&mut conn, fill).await.unwrap();
-    let mut reader = Reader::over(keeping(&database)).await;
+    let mut reader = Reader::with_store(history_store(&database)).await;
     let events: Vec<_> = reader.read(2_000).await.events.iter().map(confirmed).collect();
-    let (one, two) = (keeping(&database), keeping(&database));
+    let (one, two) = (history_store(&database), history_store(&database));
     let backwards: Vec<_> = events.iter().rev().copied().collect();
-    let strange: Vec<_> =
+    let mismatched: Vec<_> =
         events.iter().map(|event| Confirmed { event_id: EventId::from_uuid(Uuid::nil()), ..*event }).collect();
-    one.settle(ROUTE, &strange).await.unwrap();
+    one.settle(ROUTE, &mismatched).await.unwrap();
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 2_000);
     let (first, second) = tokio::join!(one.settle(ROUTE, &events), two.settle(ROUTE, &backwards));
     first.and(second).unwrap();
@@ -82,7 +82,7 @@ async fn event_id_reused_month_later_is_republished_and_deduplicated_by_inbox() 
     let Some(database) = Database::migrated("history_same_id").await else { return };
     let (mut conn, inbox) = (database.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
-    let mut reader = Reader::over(keeping(&database)).await;
+    let mut reader = Reader::with_store(history_store(&database)).await;
     let written = event("paid").with_event_id(EventId::from_uuid(Uuid::now_v7()));
     for expected in [Arrival::First, Arrival::Duplicate] {
         Outbox::default().enqueue(&mut conn, &written).await.unwrap();
@@ -142,16 +142,16 @@ async fn history_partitions_cover_upcoming_days_without_gaps() {
 #[tokio::test(flavor = "multi_thread")]
 async fn history_search_finds_rows_during_partition_move() {
     let Some(database) = Database::migrated("history_moved").await else { return };
-    let (mut conn, mut looking) = (database.connect().await, database.connect().await);
+    let (mut conn, mut searcher) = (database.connect().await, database.connect().await);
     run(&mut conn, EVENTS).await.unwrap();
-    let mut reader = Reader::over(keeping(&database)).await;
+    let mut reader = Reader::with_store(history_store(&database)).await;
     let events = reader.read(10).await.events;
     reader.settle(&events).await;
     let mut moving = conn.begin().await.unwrap();
     assert!(extend(&mut moving, false).await.unwrap());
     let found = tokio::spawn(async move {
         let limit = Duration::from_secs(60);
-        history::find(&mut looking, &SchemaName::default(), &Selector::default(), 0, 10, limit).await
+        history::find(&mut searcher, &SchemaName::default(), &Selector::default(), 0, 10, limit).await
     });
     let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'outbox.history_default'::regclass";
     while number(&mut moving, waits).await == 0 {
@@ -165,7 +165,7 @@ async fn history_search_finds_rows_during_partition_move() {
 #[tokio::test]
 async fn replay_enqueues_nothing_if_found_rows_have_moved() {
     let Some(database) = Database::migrated("history_elsewhere").await else { return };
-    let (mut conn, schema, all, nobody) =
+    let (mut conn, schema, all, anonymous) =
         (database.connect().await, SchemaName::default(), Selector::default(), Operator::default());
     let fill = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts) \
                 SELECT i, gen_random_uuid(), 'order', i, 'placed', '1', now(), 0 FROM generate_series(1, 9) AS i";
@@ -173,10 +173,10 @@ async fn replay_enqueues_nothing_if_found_rows_have_moved() {
     let limit = Duration::from_secs(60);
     let found = history::find(&mut conn, &schema, &all, 0, 10, limit).await.unwrap();
     run(&mut conn, "UPDATE outbox.history SET attempts = 1 WHERE id > 5").await.unwrap();
-    let moved = history::replay(&mut conn, &schema, &all, &nobody, Redriven::SameId, &found).await.unwrap();
+    let moved = history::replay(&mut conn, &schema, &all, &anonymous, Redriven::SameId, &found).await.unwrap();
     assert_eq!((moved, number(&mut conn, "SELECT count(*) FROM outbox.events").await), (None, 0));
     let found = history::find(&mut conn, &schema, &all, 0, 10, limit).await.unwrap();
-    let moved = history::replay(&mut conn, &schema, &all, &nobody, Redriven::SameId, &found).await.unwrap();
+    let moved = history::replay(&mut conn, &schema, &all, &anonymous, Redriven::SameId, &found).await.unwrap();
     assert_eq!((moved, number(&mut conn, "SELECT count(*) FROM outbox.events").await), (Some(9), 9));
 }
 
@@ -229,13 +229,13 @@ async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches
         "SELECT count(*) FROM pg_constraint WHERE conrelid = 'outbox.history_default'::regclass AND contype = 'c'";
     assert_eq!(number(&mut conn, left).await, 0);
 
-    let (mut page, mut pieces, mut removed) = (Some(0_i64), 0, 0);
+    let (mut page, mut batches, mut removed) = (Some(0_i64), 0, 0);
     while let Some(from) = page {
         let purge = "SELECT events, next FROM outbox.purge_history(now() - interval '7 days', $1)";
         let (events, next): (i64, Option<i64>) = sqlx::query_as(purge).bind(from).fetch_one(&mut conn).await.unwrap();
-        (removed, pieces, page) = (removed + events, pieces + 1, next);
+        (removed, batches, page) = (removed + events, batches + 1, next);
     }
-    assert!(removed == 50_001 && pieces > 2, "{removed} in {pieces}");
+    assert!(removed == 50_001 && batches > 2, "{removed} in {batches}");
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 50_000);
 }
 
@@ -246,21 +246,21 @@ async fn missing_retention_privileges_are_reported_with_working_grants() {
     assert_eq!(missing_rights(&mut conn, &schema).await.unwrap(), [""; 0]);
     let role = format!("keeper_{}", database.name());
     run(&mut conn, &format!("CREATE ROLE \"{role}\"; GRANT USAGE ON SCHEMA outbox TO \"{role}\"")).await.unwrap();
-    let mut keeper = database.connect().await;
-    run(&mut keeper, &format!("SET SESSION AUTHORIZATION \"{role}\"")).await.unwrap();
-    let missing = missing_rights(&mut keeper, &schema).await.unwrap();
+    let mut maintainer = database.connect().await;
+    run(&mut maintainer, &format!("SET SESSION AUTHORIZATION \"{role}\"")).await.unwrap();
+    let missing = missing_rights(&mut maintainer, &schema).await.unwrap();
     assert_eq!(missing.len(), 2, "{missing:?}");
     for statement in missing {
         run(&mut conn, &statement).await.unwrap();
     }
-    assert_eq!(missing_rights(&mut keeper, &schema).await.unwrap(), [""; 0]);
+    assert_eq!(missing_rights(&mut maintainer, &schema).await.unwrap(), [""; 0]);
     // The functions are `SECURITY DEFINER`, so they must not resolve table names to the caller's temporary tables.
-    run(&mut keeper, "CREATE TEMP TABLE history_default AS SELECT timestamptz '2020-01-01' AS published_at")
+    run(&mut maintainer, "CREATE TEMP TABLE history_default AS SELECT timestamptz '2020-01-01' AS published_at")
         .await
         .unwrap();
-    extend_all(&mut keeper, false).await;
-    run(&mut keeper, "SELECT outbox.purge_history(now(), 0)").await.unwrap();
-    assert_eq!(number(&mut keeper, "SELECT count(*) FROM pg_temp.history_default").await, 1);
-    run(&mut keeper, "DROP TABLE pg_temp.history_default").await.unwrap();
+    extend_all(&mut maintainer, false).await;
+    run(&mut maintainer, "SELECT outbox.purge_history(now(), 0)").await.unwrap();
+    assert_eq!(number(&mut maintainer, "SELECT count(*) FROM pg_temp.history_default").await, 1);
+    run(&mut maintainer, "DROP TABLE pg_temp.history_default").await.unwrap();
     run(&mut conn, &format!("DROP OWNED BY \"{role}\"; DROP ROLE \"{role}\"")).await.unwrap();
 }

@@ -18,7 +18,7 @@ pub(crate) const WAITING: &str = "SELECT EXISTS (SELECT FROM pg_locks AS l JOIN 
                                   WHERE NOT l.granted AND a.datname = current_database())";
 
 /// Starts a server for a single test. Commits from other tests could hide errors in the low watermark calculation.
-pub(crate) fn silent(options: Options) -> Option<Postgres> {
+pub(crate) fn dedicated_server(options: Options) -> Option<Postgres> {
     require_or_skip("pg", Postgres::start(options))
 }
 
@@ -41,10 +41,10 @@ pub(crate) struct Reader {
 
 impl Reader {
     pub(crate) async fn open(url: &str) -> Self {
-        Self::over(PgStore::new(&PgConfig::new(url), "test").unwrap()).await
+        Self::with_store(PgStore::new(&PgConfig::new(url), "test").unwrap()).await
     }
 
-    pub(crate) async fn over(store: PgStore) -> Self {
+    pub(crate) async fn with_store(store: PgStore) -> Self {
         let store = Arc::new(store);
         let ownership =
             store.acquire(&Selection::everything(ROUTE), Duration::from_secs(600)).await.unwrap().owned().unwrap();
@@ -70,7 +70,7 @@ impl Reader {
     }
 
     /// Opens another lane with the same ownership.
-    pub(crate) async fn store_lane(&self) -> Box<dyn Lane> {
+    pub(crate) async fn open_another_lane(&self) -> Box<dyn Lane> {
         self.store.open_lane(&self.ownership).await.unwrap()
     }
 
@@ -79,7 +79,7 @@ impl Reader {
     }
 
     /// Asserts that further reads return no events and that a full sweep finds no missed events.
-    pub(crate) async fn assert_quiet(&mut self) {
+    pub(crate) async fn assert_no_unread_events(&mut self) {
         for _ in 0..3 {
             assert_eq!(self.ids(100).await, [0; 0], "an event was read twice, or late");
         }
@@ -127,13 +127,13 @@ pub(crate) async fn begin(server: &Postgres) -> PgConnection {
 }
 
 /// Polls until the query returns true. Panics after 30 seconds.
-pub(crate) async fn until(conn: &mut PgConnection, sql: &'static str) {
-    let asked = async {
+pub(crate) async fn wait_until(conn: &mut PgConnection, sql: &'static str) {
+    let poll = async {
         while !sqlx::query_scalar::<_, bool>(sql).persistent(false).fetch_one(&mut *conn).await.unwrap() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), asked)
+    tokio::time::timeout(Duration::from_secs(30), poll)
         .await
         .unwrap_or_else(|_| panic!("timed out waiting for: {sql}"));
 }

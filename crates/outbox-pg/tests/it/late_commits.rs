@@ -7,17 +7,17 @@ use outbox_testkit::services::postgres::{Options, Postgres};
 use sqlx::PgConnection;
 
 use crate::database::run;
-use crate::lane::{Reader, begin, connect, ids, insert, migrated, silent, until};
+use crate::lane::{Reader, begin, connect, dedicated_server, ids, insert, migrated, wait_until};
 
 async fn start() -> Option<(Postgres, PgConnection, Reader)> {
-    let server = silent(Options::default())?;
+    let server = dedicated_server(Options::default())?;
     let conn = migrated(&server).await;
     let reader = Reader::open(&server.url()).await;
     Some((server, conn, reader))
 }
 
 /// Reads until the lane tracks the open writer as long-running. Asserts that other commits are read without delay.
-async fn until_aside(reader: &mut Reader, conn: &mut PgConnection, others: &mut usize) {
+async fn read_until_writer_is_long_running(reader: &mut Reader, conn: &mut PgConnection, others: &mut usize) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !format!("{:?}", reader.lane).contains("aside: 1") {
         assert!(Instant::now() < deadline, "{:?}", reader.lane);
@@ -41,7 +41,7 @@ async fn lower_id_committed_after_higher_id_is_read_as_late() {
     run(&mut slow, "COMMIT").await.unwrap();
     let batch = reader.read(100).await;
     assert_eq!((ids(&batch.events), batch.late), (vec![late], 1));
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
@@ -55,7 +55,7 @@ async fn insert_paused_in_before_trigger_is_not_skipped() {
     run(&mut gate, "SELECT pg_advisory_lock(1)").await.unwrap();
     let mut slow = connect(&server).await;
     let slow = tokio::spawn(async move { insert(&mut slow, "gated").await });
-    until(&mut conn, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)").await;
+    wait_until(&mut conn, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)").await;
     for _ in 0..3 {
         let passed = insert(&mut conn, "b").await;
         assert_eq!(reader.ids(100).await, [passed]);
@@ -65,7 +65,7 @@ async fn insert_paused_in_before_trigger_is_not_skipped() {
     let successor = insert(&mut conn, "gated").await;
     let batch = reader.read(100).await;
     assert_eq!((ids(&batch.events), batch.late), (vec![late, successor], 1));
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
@@ -87,7 +87,7 @@ async fn events_are_not_skipped_when_transaction_and_row_id_order_differ() {
     }
     run(&mut first, "COMMIT").await.unwrap();
     assert_eq!(reader.ids(100).await, [late]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
@@ -106,7 +106,7 @@ async fn events_of_long_running_writer_are_read_once_in_order() {
         if prepared {
             run(&mut slow, "PREPARE TRANSACTION 'slow'").await.unwrap();
         }
-        until_aside(&mut reader, &mut conn, &mut others).await;
+        read_until_writer_is_long_running(&mut reader, &mut conn, &mut others).await;
         assert!(others >= 2);
         if prepared {
             let refused = migrate::down(&mut conn, &SchemaName::default(), 0).await.unwrap_err();
@@ -129,7 +129,7 @@ async fn events_of_long_running_writer_are_read_once_in_order() {
             }
             assert_eq!(pages, late);
         }
-        reader.assert_quiet().await;
+        reader.assert_no_unread_events().await;
         assert!(format!("{:?}", reader.lane).contains("aside: 0"), "{:?}", reader.lane);
     }
 }
@@ -139,12 +139,12 @@ async fn rolled_back_long_running_writer_yields_no_events() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     insert(&mut slow, "a").await;
-    until_aside(&mut reader, &mut conn, &mut 0).await;
+    read_until_writer_is_long_running(&mut reader, &mut conn, &mut 0).await;
     run(&mut slow, "ROLLBACK").await.unwrap();
     let next = insert(&mut conn, "a").await;
     let batch = reader.read(100).await;
     assert_eq!((ids(&batch.events), batch.late), (vec![next], 0));
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
@@ -157,7 +157,7 @@ async fn late_commit_of_prepared_copy_is_read_in_order() {
         .unwrap();
     // Send more rows than `COPY` buffers, so that the server starts inserting them.
     copy.send("order\tcopied\tchanged\t{}\n".repeat(3000).as_bytes()).await.unwrap();
-    until(&mut conn, "SELECT last_value >= 1000 FROM outbox.events_id_seq").await;
+    wait_until(&mut conn, "SELECT last_value >= 1000 FROM outbox.events_id_seq").await;
     let passed = insert(&mut conn, "b").await;
     assert_eq!(reader.ids(100).await, [passed]);
     copy.finish().await.unwrap();
@@ -178,7 +178,7 @@ async fn late_commit_of_prepared_copy_is_read_in_order() {
         }
     }
     assert!(copied.len() == 3000 && copied.is_sorted_by(|a, b| a < b), "{} events", copied.len());
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
@@ -190,11 +190,11 @@ async fn exclusive_table_lock_does_not_cause_skipped_events() {
     let second = insert(&mut slow, "a").await;
     let waiting = tokio::spawn(async move { insert(&mut conn, "a").await });
     let mut watch = connect(&server).await;
-    until(&mut watch, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'relation' AND NOT granted)").await;
+    wait_until(&mut watch, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'relation' AND NOT granted)").await;
     assert_eq!(reader.ids(100).await, [first]);
     assert_eq!(reader.ids(100).await, [0; 0]);
     run(&mut slow, "COMMIT").await.unwrap();
     let third = waiting.await.unwrap();
     assert_eq!(reader.ids(100).await, [second, third]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }

@@ -61,8 +61,8 @@ async fn concurrent_runners_apply_migrations_once() {
         });
     }
     let results = runners.join_all().await;
-    let did: Vec<_> = results.into_iter().map(Result::unwrap).filter(|done| !done.is_empty()).collect();
-    assert_eq!(did.len(), 1, "exactly one runner applies the migrations");
+    let applied: Vec<_> = results.into_iter().map(Result::unwrap).filter(|done| !done.is_empty()).collect();
+    assert_eq!(applied.len(), 1, "exactly one runner applies the migrations");
     assert!(migrate::status(&mut database.connect().await, &SchemaName::default()).await.unwrap().is_current());
 }
 
@@ -172,15 +172,15 @@ async fn sql_functions_enqueue_and_redrive_events() {
                    headers, created_at, 10, 'failed', 'no' FROM d";
     run(&mut conn, moved).await.unwrap();
     let state = "SELECT state || attempts FROM outbox.all_events WHERE event_id = $1";
-    let stated: String = sqlx::query_scalar(state).bind(id).fetch_one(&mut conn).await.unwrap();
-    assert_eq!(stated, "dead10");
+    let actual: String = sqlx::query_scalar(state).bind(id).fetch_one(&mut conn).await.unwrap();
+    assert_eq!(actual, "dead10");
     for expected in [true, false] {
         let redriven: bool =
             sqlx::query_scalar("SELECT outbox.redrive($1)").bind(id).fetch_one(&mut conn).await.unwrap();
         assert_eq!(redriven, expected);
     }
-    let stated: String = sqlx::query_scalar(state).bind(id).fetch_one(&mut conn).await.unwrap();
-    assert_eq!(stated, "pending0");
+    let actual: String = sqlx::query_scalar(state).bind(id).fetch_one(&mut conn).await.unwrap();
+    assert_eq!(actual, "pending0");
     let row: (i64, String, String) = sqlx::query_as("SELECT id, payload::text, headers::text FROM outbox.events")
         .fetch_one(&mut conn)
         .await

@@ -50,7 +50,7 @@ async fn park_after(database: &Database, version: i64) -> PgConnection {
 }
 
 /// Starts a migration run and returns once it is waiting, with its steps applied but not committed.
-async fn half_way(conn: &mut PgConnection, url: &str) -> (i64, JoinHandle<Result<Vec<i64>, MigrateError>>) {
+async fn start_parked_run(conn: &mut PgConnection, url: &str) -> (i64, JoinHandle<Result<Vec<i64>, MigrateError>>) {
     let mut runner = PgConnection::connect(url).await.unwrap();
     let process = number(&mut runner, "SELECT pg_backend_pid()::bigint").await;
     let runs = tokio::spawn(async move { migrate::up(&mut runner, &SchemaName::default()).await });
@@ -117,7 +117,7 @@ impl Services {
 }
 
 /// Opens a transaction that writes an event and then stays idle. Returns the connection and its backend PID.
-async fn forgotten(database: &Database) -> (PgConnection, i64) {
+async fn idle_writer(database: &Database) -> (PgConnection, i64) {
     let mut conn = database.connect().await;
     run(&mut conn, "SET application_name = 'forgetful'; BEGIN").await.unwrap();
     Outbox::default().enqueue(&mut conn, &event("forgotten")).await.unwrap();
@@ -136,7 +136,7 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
     let undone = migrate::down(conn, &schema, version).await.unwrap();
     assert!(undone.iter().rev().eq(later));
 
-    let (mut open, process) = forgotten(database).await;
+    let (mut open, process) = idle_writer(database).await;
     match migrate::up(conn, &schema).await {
         Ok(done) => {
             assert_eq!(done, later);
@@ -144,8 +144,8 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
         }
         // The error names the blocking session, nothing is applied, and a retry succeeds after that session commits.
         Err(MigrateError::InUse { holders, .. }) => {
-            let told = [&format!("process {process} of user "), "(forgetful, idle in transaction) uses events"];
-            assert!(told.iter().all(|part| holders.contains(part)), "{holders}");
+            let expected = [&format!("process {process} of user "), "(forgetful, idle in transaction) uses events"];
+            assert!(expected.iter().all(|part| holders.contains(part)), "{holders}");
             assert_eq!(migrate::status(conn, &schema).await.unwrap().pending, later);
             run(&mut open, "COMMIT").await.unwrap();
             assert_eq!(migrate::up(conn, &schema).await.unwrap(), later);
@@ -188,13 +188,13 @@ async fn interrupted_migration_rolls_back_and_can_be_rerun() {
     let first = versions[0];
     migrate::down(&mut conn, &schema, first).await.unwrap();
     let mut open = park_after(&database, *versions.last().unwrap()).await;
-    let (process, runs) = half_way(&mut conn, database.url()).await;
+    let (process, runs) = start_parked_run(&mut conn, database.url()).await;
     assert_eq!(number(&mut conn, &format!("SELECT pg_terminate_backend({process})::int::bigint")).await, 1);
     runs.await.unwrap().unwrap_err();
     assert_eq!(migrate::status(&mut conn, &schema).await.unwrap().applied, [first]);
 
     // A run whose client disconnects also rolls back. Then exactly one of 20 concurrent runners applies the migrations.
-    let (_, runs) = half_way(&mut conn, database.url()).await;
+    let (_, runs) = start_parked_run(&mut conn, database.url()).await;
     runs.abort();
     assert!(runs.await.unwrap_err().is_cancelled());
     run(&mut open, "COMMIT").await.unwrap();
@@ -203,8 +203,8 @@ async fn interrupted_migration_rolls_back_and_can_be_rerun() {
         let mut conn = database.connect().await;
         runners.spawn(async move { migrate::up(&mut conn, &SchemaName::default()).await.unwrap() });
     }
-    let did: Vec<_> = runners.join_all().await.into_iter().filter(|done| !done.is_empty()).collect();
-    assert_eq!(did.len(), 1, "{did:?}");
+    let applied: Vec<_> = runners.join_all().await.into_iter().filter(|done| !done.is_empty()).collect();
+    assert_eq!(applied.len(), 1, "{applied:?}");
     assert!(migrate::status(&mut conn, &schema).await.unwrap().is_current());
 }
 
@@ -217,7 +217,7 @@ async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
     migrate::down(&mut conn, &SchemaName::default(), versions[0]).await.unwrap();
     let network = FaultProxy::start(database.authority()).await.unwrap();
     let mut open = park_after(&database, *versions.last().unwrap()).await;
-    let (_, runs) = half_way(&mut conn, &network.url_for(database.url())).await;
+    let (_, runs) = start_parked_run(&mut conn, &network.url_for(database.url())).await;
     network.set_mode(Mode::Blackhole);
     run(&mut open, "COMMIT").await.unwrap();
     // The proxy never closes the connection, so only the server's idle timeout can release the locks.

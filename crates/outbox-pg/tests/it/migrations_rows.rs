@@ -75,7 +75,7 @@ async fn upgrade_from_every_version_preserves_rows() {
         assert_eq!(types, ["placed", "photo", "paid", "expired", "refused"], "from {version}");
         assert_eq!(events.iter().map(|event| event.retrying.is_some()).collect::<Vec<_>>()[..3], [false, true, false]);
         reader.settle(&events).await;
-        reader.assert_quiet().await;
+        reader.assert_no_unread_events().await;
         reader.release().await;
         reader.store.close().await;
     }

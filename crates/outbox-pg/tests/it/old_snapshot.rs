@@ -7,7 +7,7 @@ use sqlx::PgConnection;
 use tokio::time::interval;
 
 use crate::database::{number, run};
-use crate::lane::{Reader, connect, migrated, silent};
+use crate::lane::{Reader, connect, dedicated_server, migrated};
 
 /// A fragment of SQL that occurs only in the forward read statement.
 const FORWARD: &str = "e.fits::int AS page";
@@ -47,7 +47,7 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
     let options = Options::default().with_setting("session_preload_libraries", "auto_explain");
     let options =
         options.with_setting("auto_explain.log_min_duration", "0").with_setting("auto_explain.log_analyze", "on");
-    let Some(server) = silent(options.with_setting("auto_explain.log_buffers", "on")) else { return };
+    let Some(server) = dedicated_server(options.with_setting("auto_explain.log_buffers", "on")) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     let mut touched = async |reader: &mut Reader| {
@@ -84,22 +84,22 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
 async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Duration) {
     let mut conn = connect(server).await;
     let (mut ticks, begun) = (interval(Duration::from_millis(20)), Instant::now());
-    let (mut took, mut events) = (Vec::new(), 0_u32);
+    let (mut latencies, mut events) = (Vec::new(), 0_u32);
     while begun.elapsed() < length {
         ticks.tick().await;
         insert(&mut conn, 10).await;
         let read = Instant::now();
         let page = reader.read(1_000).await.events;
-        took.push(read.elapsed());
+        latencies.push(read.elapsed());
         events += u32::try_from(page.len()).unwrap();
         reader.settle(&page).await;
     }
-    assert_eq!(events as usize, took.len() * 10, "{state}: each read returns all previously committed events");
-    took.sort();
+    assert_eq!(events as usize, latencies.len() * 10, "{state}: each read returns all previously committed events");
+    latencies.sort();
     let dead = number(&mut conn, "SELECT pg_stat_get_dead_tuples('outbox.events'::regclass)").await;
     let rate = f64::from(events) / begun.elapsed().as_secs_f64();
-    let (half, most) = (took[took.len() / 2], took[took.len() * 99 / 100]);
-    println!("{state}: {rate:.0} events/s, a read takes {half:.1?} (p50), {most:.1?} (p99); {dead} dead rows");
+    let (p50, p99) = (latencies[latencies.len() / 2], latencies[latencies.len() * 99 / 100]);
+    println!("{state}: {rate:.0} events/s, a read takes {p50:.1?} (p50), {p99:.1?} (p99); {dead} dead rows");
 }
 
 /// Produces the figures in `docs/performance.md`.
@@ -108,7 +108,7 @@ async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Du
 async fn measure_read_latency_under_old_snapshot() {
     let full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
     let length = if full { Duration::from_secs(60) } else { Duration::from_millis(300) };
-    let Some(server) = silent(Options::default().with_setting("autovacuum_naptime", "10s")) else { return };
+    let Some(server) = dedicated_server(Options::default().with_setting("autovacuum_naptime", "10s")) else { return };
     migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     measure(&mut reader, &server, "before", length).await;

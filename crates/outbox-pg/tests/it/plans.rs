@@ -7,7 +7,7 @@ use outbox_testkit::services::postgres::Options;
 use sqlx::{AssertSqlSafe, PgConnection};
 
 use crate::database::{Database, run};
-use crate::lane::{ROUTE, Reader, confirmed, ids, insert, migrated, silent};
+use crate::lane::{ROUTE, Reader, confirmed, dedicated_server, ids, insert, migrated};
 
 pub(crate) const BEGIN: &str = include_str!("../../src/reader/sql/read_begin.sql");
 const BEGIN_WRITE: &str = include_str!("../../src/db/sql/begin_write.sql");
@@ -57,7 +57,7 @@ pub(crate) const READS: &[&str] =
 
 /// Plan nodes that are forbidden in a write. Bitmap scans and sorts are allowed, because they cover only the written
 /// IDs.
-const SETTLES: &[&str] = &["JIT", "Seq Scan on events", "Seq Scan on retries"];
+const FORBIDDEN_IN_WRITES: &[&str] = &["JIT", "Seq Scan on events", "Seq Scan on retries"];
 
 pub(crate) fn assert_by_index(plan: &str, never: &[&str], state: &str) {
     // A sequential scan of an empty `retries` table costs nothing, so it is allowed.
@@ -105,29 +105,33 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
     assert_by_index(&plan(conn, BEGIN, SPAN, &format!("0, {high}, 99999")).await, READS, state);
     let ids = range(100_001, 101_000);
     let event_ids = "array_fill(gen_random_uuid(), ARRAY[1000])";
-    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE, &format!("{ids}, {event_ids}")).await, SETTLES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE, &format!("{ids}, {event_ids}")).await, FORBIDDEN_IN_WRITES, state);
     for settle in [SETTLE_RANGE, SETTLE_HISTORY_RANGE] {
         let ranged = plan(conn, BEGIN_WRITE, settle, "decode(repeat('00', 16000), 'hex'), 100001, 101000").await;
-        assert_by_index(&ranged, SETTLES, state);
+        assert_by_index(&ranged, FORBIDDEN_IN_WRITES, state);
         assert!(!ranged.contains("SubPlan"), "{state}: event IDs are matched by a subplan\n{ranged}");
     }
     let retried = format!("{ids}, {event_ids}, {ids}, {event_ids}");
-    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_RETRIED, &retried).await, SETTLES, state);
-    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_HISTORY, &retried).await, SETTLES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_RETRIED, &retried).await, FORBIDDEN_IN_WRITES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_HISTORY, &retried).await, FORBIDDEN_IN_WRITES, state);
     let copied = format!("{ids}, {event_ids}, '{{}}', '{{}}'");
-    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_HISTORY, &copied).await, SETTLES, state);
-    assert_by_index(&plan(conn, BEGIN_WRITE, LOCKED, &retried).await, SETTLES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, SETTLE_HISTORY, &copied).await, FORBIDDEN_IN_WRITES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, LOCKED, &retried).await, FORBIDDEN_IN_WRITES, state);
     let of = |value: &str| format!("array_fill({value}, ARRAY[1000])");
     let (text, number) = (of("'x'::text"), of("1"));
     let (delay, no) = (of("1.0::float8"), of("false"));
     let values = format!("{ids}, {event_ids}, {number}, {number}, {delay}, {text}, {text}, {no}");
-    assert_by_index(&plan(conn, BEGIN_WRITE, RETRY, &values).await, SETTLES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, RETRY, &values).await, FORBIDDEN_IN_WRITES, state);
     let values = format!("{ids}, {event_ids}, {number}, {text}, {text}");
-    assert_by_index(&plan(conn, BEGIN_WRITE, BURY, &values).await, SETTLES, state);
-    assert_by_index(&plan(conn, BEGIN_WRITE, ACQUIT, &format!("{ids}, {event_ids}")).await, SETTLES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, BURY, &values).await, FORBIDDEN_IN_WRITES, state);
+    assert_by_index(&plan(conn, BEGIN_WRITE, ACQUIT, &format!("{ids}, {event_ids}")).await, FORBIDDEN_IN_WRITES, state);
     let gone = plan(conn, BEGIN_WRITE, RETRY_GONE, &format!("{ids}, {event_ids}")).await;
     assert!(!gone.contains("Seq Scan on retries"), "{state}\n{gone}");
-    assert_by_index(&plan(conn, BEGIN_WRITE, RETRY_STATES, &format!("{ids}, {event_ids}")).await, SETTLES, state);
+    assert_by_index(
+        &plan(conn, BEGIN_WRITE, RETRY_STATES, &format!("{ids}, {event_ids}")).await,
+        FORBIDDEN_IN_WRITES,
+        state,
+    );
 }
 
 #[tokio::test]
@@ -181,7 +185,7 @@ async fn read_limit_holds_with_planner_methods_disabled() {
 
 #[tokio::test]
 async fn reads_and_settles_use_expected_number_of_round_trips() {
-    let Some(server) = silent(Options::default().with_setting("log_statement", "all")) else { return };
+    let Some(server) = dedicated_server(Options::default().with_setting("log_statement", "all")) else { return };
     let mut conn = migrated(&server).await;
     for _ in 0..10 {
         insert(&mut conn, "a").await;
@@ -215,17 +219,17 @@ async fn reads_and_settles_use_expected_number_of_round_trips() {
     assert_eq!(trickle, [(1, 1), (2, 1), (1, 1), (1, 1)]);
 
     // Writing history needs no extra round trip.
-    let keeping = PgStore::new(&PgConfig::new(server.url()), "keeping").unwrap().with_history();
+    let history_store = PgStore::new(&PgConfig::new(server.url()), "keeping").unwrap().with_history();
     let confirmed: Vec<_> = events.iter().map(confirmed).collect();
-    keeping.settle(ROUTE, &confirmed).await.unwrap();
+    history_store.settle(ROUTE, &confirmed).await.unwrap();
     let before = messages();
-    keeping.settle(ROUTE, &confirmed).await.unwrap();
+    history_store.settle(ROUTE, &confirmed).await.unwrap();
     assert_eq!(messages() - before, 1);
 }
 
 #[tokio::test]
 async fn lease_renewal_is_one_statement_and_returns_bucket_share() {
-    let Some(server) = silent(Options::default().with_setting("log_statement", "all")) else { return };
+    let Some(server) = dedicated_server(Options::default().with_setting("log_statement", "all")) else { return };
     let mut conn = migrated(&server).await;
     insert(&mut conn, "a").await;
     let reader = Reader::open(&server.url()).await;

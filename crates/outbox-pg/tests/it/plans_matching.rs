@@ -28,7 +28,7 @@ const EVENTS: u32 = 200_000;
 const CARTS: &str = "'{cart}', '{%}', '{}', '{}', '{}', '{}', -1";
 /// Filter parameters for a catch-all route after earlier routes of each filter shape. Only cart events remain.
 const LEFT_OVER: &str = "'{%}', '{%}', '{invoice,box%}', '{late,%.late}', '{order,order}', '{chan%,paid}', -1";
-const REACH: i64 = 100_000;
+const SCAN_RANGE: i64 = 100_000;
 
 async fn fill(conn: &mut PgConnection) {
     let sql = format!(
@@ -40,7 +40,7 @@ async fn fill(conn: &mut PgConnection) {
 }
 
 /// Returns the number of rows that the index scan of `events` examined.
-fn looked_at(plan: &str) -> u32 {
+fn rows_scanned(plan: &str) -> u32 {
     let scan = plan.split("events_pkey on events").nth(1).unwrap_or_else(|| panic!("no index scan\n{plan}"));
     let number = |text: &str, name: &str| {
         let digits = text.split(name).nth(1)?.trim_start().split([' ', '.', '\n']).next()?;
@@ -56,7 +56,8 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
     for filter in [CARTS, LEFT_OVER] {
         for (statement, most_bytes) in [(FORWARD, 16_777), (FORWARD_SIZED, 16_777_216)] {
             let without = async |conn: &mut PgConnection, after: i64, limit: u32, unwanted: &str| {
-                let values = format!("{after}, '{{}}', {limit}, {most_bytes}, {}, {filter}, {unwanted}", after + REACH);
+                let values =
+                    format!("{after}, '{{}}', {limit}, {most_bytes}, {}, {filter}, {unwanted}", after + SCAN_RANGE);
                 plan(conn, BEGIN, statement, &values).await
             };
             let read = async |conn: &mut PgConnection, after: i64, limit: u32| {
@@ -65,27 +66,27 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
             let page = read(conn, from, 1000).await;
             assert_by_index(&page, READS, state);
             assert_eq!(
-                looked_at(&page),
-                u32::try_from(REACH).unwrap(),
+                rows_scanned(&page),
+                u32::try_from(SCAN_RANGE).unwrap(),
                 "{state}: the scan stops at the end of its ID range\n{page}"
             );
             let page = read(conn, from, 10).await;
-            assert_eq!(looked_at(&page), 10_000, "{state}: the scan stops when the page is full\n{page}");
+            assert_eq!(rows_scanned(&page), 10_000, "{state}: the scan stops when the page is full\n{page}");
             let unwanted = format!("{from}, ARRAY[{}]", "hashtextextended('0', hashtextextended('cart', 0))");
             let page = without(conn, from, 10, &unwanted).await;
             assert_by_index(&page, READS, state);
-            assert_eq!(looked_at(&page), 12_000, "{state}: the scan skips unwanted keys\n{page}");
+            assert_eq!(rows_scanned(&page), 12_000, "{state}: the scan skips unwanted keys\n{page}");
             let page = read(conn, end, 1000).await;
-            assert_eq!(looked_at(&page), 0, "{state}: rows below the cursor are not scanned\n{page}");
+            assert_eq!(rows_scanned(&page), 0, "{state}: rows below the cursor are not scanned\n{page}");
         }
         let key = "hashtextextended('0', hashtextextended('cart', 0))";
         let keys = format!("{from}, '{{}}', 1000, 16777216, {end}, ARRAY[{key}], 100000, {filter}");
         let keys = plan(conn, BEGIN, KEYS, &keys).await;
         assert_by_index(&keys, READS, state);
-        assert_eq!(looked_at(&keys), 100_000, "{state}: the scan stops at the end of its span\n{keys}");
+        assert_eq!(rows_scanned(&keys), 100_000, "{state}: the scan stops at the end of its span\n{keys}");
         let sweep = plan(conn, BEGIN, SWEEP, &format!("{from}, {end}, 10000, {filter}")).await;
         assert_by_index(&sweep, READS, state);
-        assert_eq!(looked_at(&sweep), 10_000, "{state}: the scan stops when the page is full\n{sweep}");
+        assert_eq!(rows_scanned(&sweep), 10_000, "{state}: the scan stops when the page is full\n{sweep}");
     }
 }
 

@@ -11,7 +11,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::task::JoinSet;
 
 use crate::database::{Database, run};
-use crate::lane::{ROUTE, Reader, WAITING, forward, ids, insert, until};
+use crate::lane::{ROUTE, Reader, WAITING, forward, ids, insert, wait_until};
 
 const LEASE: Duration = Duration::from_secs(600);
 
@@ -32,7 +32,7 @@ fn change(event: &Claimed, change: Change) -> WriteBack {
     }
 }
 
-async fn end_leases(conn: &mut PgConnection) {
+async fn expire_leases(conn: &mut PgConnection) {
     run(conn, "UPDATE outbox.relays SET lease_end = clock_timestamp() - interval '1 millisecond'").await.unwrap();
 }
 
@@ -67,7 +67,7 @@ async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
                 stores[1].release(member).await.unwrap();
             }
         } else {
-            end_leases(&mut conn).await;
+            expire_leases(&mut conn).await;
         }
     }
 }
@@ -79,14 +79,14 @@ async fn takeover_waits_for_outcome_of_concurrent_renewal() {
     let (mut renewing, mut watch) = (database.connect().await, database.connect().await);
     let owner = first.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned().unwrap();
     for commits in [true, false] {
-        end_leases(&mut watch).await;
+        expire_leases(&mut watch).await;
         let renew = "BEGIN; UPDATE outbox.relays SET lease_end = clock_timestamp() + interval '1 hour'";
         run(&mut renewing, renew).await.unwrap();
         let claim = tokio::spawn({
             let second = Arc::clone(&second);
             async move { second.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned() }
         });
-        until(&mut watch, WAITING).await;
+        wait_until(&mut watch, WAITING).await;
         run(&mut renewing, if commits { "COMMIT" } else { "ROLLBACK" }).await.unwrap();
         assert_eq!(claim.await.unwrap().is_none(), commits);
         assert_eq!(
@@ -118,18 +118,18 @@ async fn write_back_waiting_on_takeover_sees_new_fencing_token() {
             let changes = if commits { changes.to_vec() } else { changes[..2].to_vec() };
             async move { store.write_back(&ownership, &changes).await.unwrap() }
         });
-        until(&mut watch, WAITING).await;
+        wait_until(&mut watch, WAITING).await;
         run(&mut taking, if commits { "COMMIT" } else { "ROLLBACK" }).await.unwrap();
         let statuses = write.await.unwrap();
         assert!(statuses.iter().all(|status| *status == expected), "{statuses:?}");
     }
     let counts = "SELECT (SELECT count(*) FROM outbox.events) = 3 AND (SELECT count(*) FROM outbox.retries) = 2 \
                   AND (SELECT count(*) FROM outbox.dead_letters) = 0";
-    until(&mut watch, counts).await;
+    wait_until(&mut watch, counts).await;
     // Conversely, a takeover does not wait for a write-back. It skips the locked bucket and acquires it later.
     let locked = "BEGIN; SELECT bucket FROM outbox.buckets WHERE bucket = 5 FOR SHARE";
     run(&mut taking, locked).await.unwrap();
-    end_leases(&mut watch).await;
+    expire_leases(&mut watch).await;
     let owned = reader.store.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned().unwrap();
     assert_eq!(owned.buckets(), Buckets::ALL.difference(Buckets::NONE.with(5)));
     run(&mut taking, "COMMIT").await.unwrap();
@@ -156,7 +156,7 @@ async fn retry_delays_and_leases_use_database_clock() {
     // External tools can write any timestamp. The database clock, not the relay's, decides whether the retry is due.
     for (when, is_due) in [("-infinity", true), ("infinity", false), ("294276-01-01", false), ("1970-01-01", true)] {
         run(&mut conn, &format!("UPDATE outbox.retries SET next_attempt_at = '{when}'")).await.unwrap();
-        let mut lane = reader.store_lane().await;
+        let mut lane = reader.open_another_lane().await;
         let again = lane.read(forward(10)).await.unwrap().events;
         let due_in = again[0].retrying.unwrap().due_in;
         assert_eq!(due_in.is_zero(), is_due, "{when}: {due_in:?}");
@@ -200,7 +200,7 @@ async fn relay_role_has_privileges_for_store_operations() {
     let waiting = [(events[0].envelope.id, events[0].envelope.event_id)];
     reader.store.retry_states(ROUTE, &waiting).await.unwrap();
     reader.settle(&events).await;
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
     assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
     reader.release().await;
     reader.store.close().await;

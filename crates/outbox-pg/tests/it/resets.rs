@@ -10,7 +10,7 @@ use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::postgres::{Mode, Options};
 
 use crate::database::{Database, run};
-use crate::lane::{ROUTE, Reader, confirmed, connect, forward, ids, insert, migrated, silent};
+use crate::lane::{ROUTE, Reader, confirmed, connect, dedicated_server, forward, ids, insert, migrated};
 
 /// Retries reading until it fails with an error other than `Unavailable`, and returns that error.
 async fn next_error(reader: &mut Reader) -> (StoreErrorKind, String) {
@@ -49,7 +49,7 @@ async fn lane_detects_sequence_reset() {
             assert!(kind == StoreErrorKind::Restarted && detail.contains("reset"), "{kind:?} {detail}");
         }
         assert_eq!(reopened(&mut reader).await, (1..=taken).collect::<Vec<i64>>());
-        reader.assert_quiet().await;
+        reader.assert_no_unread_events().await;
     }
     run(&mut conn, "SELECT setval('outbox.events_id_seq', 3)").await.unwrap();
     assert_eq!(next_error(&mut reader).await.0, StoreErrorKind::Restarted);
@@ -64,7 +64,7 @@ async fn lane_detects_sequence_reset() {
 
 #[tokio::test]
 async fn lane_detects_server_restart_and_crash_recovery() {
-    let Some(mut server) = silent(Options::default()) else { return };
+    let Some(mut server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     let first = insert(&mut conn, "a").await;
@@ -92,7 +92,7 @@ async fn lane_detects_server_restart_and_crash_recovery() {
     let (kind, detail) = next_error(&mut reader).await;
     assert!(kind == StoreErrorKind::Restarted && detail.contains("crash"), "{kind:?} {detail}");
     assert_eq!(reopened(&mut reader).await, [first]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
@@ -135,7 +135,7 @@ async fn store_operations_support_full_64_bit_row_ids() {
         }
         assert_eq!(found, [last]);
         assert!((2..50).contains(&reads), "each read scans a bounded range but crosses gaps quickly: {reads} reads");
-        reader.assert_quiet().await;
+        reader.assert_no_unread_events().await;
         let mut settled: Vec<_> = [0, 2, 3].iter().map(|index| confirmed(&events[*index])).collect();
         settled.iter_mut().for_each(|event| event.retried = true);
         reader.store.settle(ROUTE, &settled).await.unwrap();
@@ -152,7 +152,7 @@ async fn store_operations_support_full_64_bit_row_ids() {
 /// events. Promotion must also be detected, although it preserves sessions and the server's start time.
 #[tokio::test(flavor = "multi_thread")]
 async fn store_rejects_replica_until_it_is_promoted() {
-    let Some(mut primary) = silent(Options::default()) else { return };
+    let Some(mut primary) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&primary).await;
     let standby = primary.start_standby(&format!("127.0.0.1:{}", primary.port())).unwrap();
     let address = FaultProxy::start(format!("127.0.0.1:{}", primary.port())).await.unwrap();

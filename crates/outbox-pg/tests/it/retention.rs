@@ -8,7 +8,7 @@ use outbox_testkit::proxy::FaultProxy;
 use sqlx::{AssertSqlSafe, PgConnection};
 
 use crate::database::{Database, event, number, run};
-use crate::lane::{Reader, until};
+use crate::lane::{Reader, wait_until};
 
 /// Inserts rows that are several years old into each event table.
 const OLD: &str = "
@@ -51,11 +51,11 @@ async fn retention_deletes_only_history_and_dead_letters() {
     let retention = || retention().with_history(Duration::from_secs(1), Partition::Day);
 
     let running = tokio::spawn(retention().run());
-    until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
+    wait_until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
     running.abort();
     assert_eq!(contents(&mut conn, "dead_letters").await, letters);
     let running = tokio::spawn(retention().with_dead_letters(Duration::from_secs(1)).run());
-    until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.dead_letters)").await;
+    wait_until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.dead_letters)").await;
     running.abort();
     for (table, before) in unfinished.iter().zip(before) {
         assert_eq!(contents(&mut conn, table).await, before, "{table}");
@@ -83,7 +83,7 @@ async fn retention_retries_while_the_maintenance_lock_is_taken() {
     tokio::time::timeout(Duration::from_secs(30), second_attempt).await.expect("no second attempt");
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 1000);
     run(&mut conn, "ROLLBACK").await.unwrap();
-    until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
+    wait_until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
     running.abort();
 }
 
@@ -112,8 +112,8 @@ async fn missing_partition_does_not_block_settling_and_is_created_later() {
     let Some(database) = Database::migrated("retention_missing").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, LAST).await.unwrap();
-    let keeping = PgStore::new(&PgConfig::new(database.url()), "keeping").unwrap().with_history();
-    let mut reader = Reader::over(keeping).await;
+    let history_store = PgStore::new(&PgConfig::new(database.url()), "keeping").unwrap().with_history();
+    let mut reader = Reader::with_store(history_store).await;
     publish(&mut conn, &mut reader, 20).await;
     run(&mut conn, ENDS_NOW).await.unwrap();
     publish(&mut conn, &mut reader, 30).await;

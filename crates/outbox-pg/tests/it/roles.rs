@@ -25,7 +25,7 @@ async fn prepared(name: &str) -> Option<Database> {
     Some(database)
 }
 
-async fn denied(conn: &mut PgConnection, sql: &str) {
+async fn assert_denied(conn: &mut PgConnection, sql: &str) {
     let error = run(conn, sql).await.expect_err(sql);
     assert_eq!(code(&error), "42501", "{sql}: {error}");
 }
@@ -46,25 +46,25 @@ async fn producer_role_can_only_enqueue_and_cancel_events() {
                      VALUES ('a', 'b', 'c', '1', now())";
     run(&mut conn, scheduled).await.unwrap();
     // A producer can cancel an event whose ID it knows, but cannot read or change any others.
-    denied(&mut conn, &format!("{scheduled} RETURNING event_id")).await;
-    denied(&mut conn, "SELECT event_id FROM outbox.scheduled").await;
-    denied(&mut conn, "DELETE FROM outbox.scheduled").await;
-    denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
-    denied(&mut conn, &format!("{insert} RETURNING event_id")).await;
-    denied(&mut conn, "SELECT nextval('outbox.events_id_seq')").await;
-    denied(&mut conn, "SELECT setval('outbox.events_id_seq', 1)").await;
-    denied(&mut conn, "SELECT count(*) FROM outbox.events").await;
-    denied(&mut conn, "SELECT count(*) FROM outbox.all_events").await;
-    denied(&mut conn, "DELETE FROM outbox.events").await;
-    denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
-    denied(&mut conn, "TRUNCATE outbox.events").await;
-    denied(&mut conn, "SELECT outbox.redrive(gen_random_uuid())").await;
-    denied(&mut conn, "SELECT outbox.extend_history(false)").await;
-    denied(&mut conn, "SELECT outbox.purge_history(now(), 0)").await;
-    denied(&mut conn, "INSERT INTO outbox.dead_letters (id) VALUES (1)").await;
+    assert_denied(&mut conn, &format!("{scheduled} RETURNING event_id")).await;
+    assert_denied(&mut conn, "SELECT event_id FROM outbox.scheduled").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.scheduled").await;
+    assert_denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
+    assert_denied(&mut conn, &format!("{insert} RETURNING event_id")).await;
+    assert_denied(&mut conn, "SELECT nextval('outbox.events_id_seq')").await;
+    assert_denied(&mut conn, "SELECT setval('outbox.events_id_seq', 1)").await;
+    assert_denied(&mut conn, "SELECT count(*) FROM outbox.events").await;
+    assert_denied(&mut conn, "SELECT count(*) FROM outbox.all_events").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.events").await;
+    assert_denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
+    assert_denied(&mut conn, "TRUNCATE outbox.events").await;
+    assert_denied(&mut conn, "SELECT outbox.redrive(gen_random_uuid())").await;
+    assert_denied(&mut conn, "SELECT outbox.extend_history(false)").await;
+    assert_denied(&mut conn, "SELECT outbox.purge_history(now(), 0)").await;
+    assert_denied(&mut conn, "INSERT INTO outbox.dead_letters (id) VALUES (1)").await;
     let by_hand = "INSERT INTO outbox.events (id, aggregate_type, aggregate_id, event_type, payload) \
                    OVERRIDING SYSTEM VALUE VALUES (1, 'a', 'b', 'c', '1')";
-    denied(&mut conn, by_hand).await;
+    assert_denied(&mut conn, by_hand).await;
 }
 
 #[tokio::test]
@@ -101,28 +101,28 @@ async fn relay_role_can_move_events_but_not_modify_them() {
     for sql in allowed {
         run(&mut conn, sql).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
     }
-    denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
-    denied(&mut conn, "SELECT payload FROM outbox.dead_letters").await;
-    denied(&mut conn, "SELECT payload FROM outbox.history").await;
-    denied(&mut conn, "DELETE FROM outbox.history").await;
-    denied(&mut conn, "DROP TABLE outbox.history_default").await;
-    denied(&mut conn, "DELETE FROM outbox.audit").await;
-    denied(&mut conn, "INSERT INTO outbox.audit (who, action, affected) VALUES ('another', '', 1)").await;
-    denied(&mut conn, "TRUNCATE outbox.events").await;
-    denied(&mut conn, "CREATE TABLE outbox.mine ()").await;
+    assert_denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
+    assert_denied(&mut conn, "SELECT payload FROM outbox.dead_letters").await;
+    assert_denied(&mut conn, "SELECT payload FROM outbox.history").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.history").await;
+    assert_denied(&mut conn, "DROP TABLE outbox.history_default").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.audit").await;
+    assert_denied(&mut conn, "INSERT INTO outbox.audit (who, action, affected) VALUES ('another', '', 1)").await;
+    assert_denied(&mut conn, "TRUNCATE outbox.events").await;
+    assert_denied(&mut conn, "CREATE TABLE outbox.mine ()").await;
 }
 
 #[tokio::test]
 async fn operator_and_relay_roles_can_cancel_scheduled_events() {
     let Some(database) = prepared("roles_scheduled").await else { return };
-    let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
+    let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     for role in ["outbox_operator", "outbox_relay"] {
         let mut producer = database.connect().await;
         Outbox::default().enqueue_in(&mut producer, Duration::from_secs(60), &event("later")).await.unwrap();
         let mut conn = session(&database, role).await;
         assert_eq!(scheduled::list(&mut conn, &schema, &all, 0, 9).await.unwrap().len(), 1);
-        assert_eq!(scheduled::cancel(&mut conn, &schema, &all, &nobody, 0).await.unwrap().affected, 1, "{role}");
-        denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
+        assert_eq!(scheduled::cancel(&mut conn, &schema, &all, &anonymous, 0).await.unwrap().affected, 1, "{role}");
+        assert_denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
     }
 }
 
@@ -131,11 +131,11 @@ async fn reader_role_can_read_all_tables_but_not_write() {
     let Some(database) = prepared("roles_reader").await else { return };
     let mut conn = session(&database, "outbox_reader").await;
     run(&mut conn, "SELECT * FROM outbox.all_events").await.unwrap();
-    denied(&mut conn, "SELECT outbox.cancel(gen_random_uuid())").await;
+    assert_denied(&mut conn, "SELECT outbox.cancel(gen_random_uuid())").await;
     let tables = "events retries dead_letters history scheduled buckets relays config_in_force audit";
     for table in tables.split(' ') {
         run(&mut conn, &format!("SELECT * FROM outbox.{table}")).await.unwrap();
-        denied(&mut conn, &format!("TRUNCATE outbox.{table}")).await;
+        assert_denied(&mut conn, &format!("TRUNCATE outbox.{table}")).await;
     }
     let error = Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap_err();
     assert!(matches!(error, EnqueueError::Denied { .. }), "{error:?}");
@@ -155,16 +155,17 @@ async fn roles_of_one_outbox_cannot_access_another() {
     run(&mut admin, &migrate::roles_sql(&other)).await.unwrap();
 
     let all = [Role::Producer, Role::Relay, Role::Operator, Role::Reader, Role::Migrator];
-    let strangers = all.map(|role| role.of(&other)).into_iter().chain([owner.clone()]);
-    let pairs =
-        strangers.map(|role| (role, "outbox")).chain(all.map(|role| (role.of(&SchemaName::default()), other.as_str())));
+    let other_roles = all.map(|role| role.of(&other)).into_iter().chain([owner.clone()]);
+    let pairs = other_roles
+        .map(|role| (role, "outbox"))
+        .chain(all.map(|role| (role.of(&SchemaName::default()), other.as_str())));
     for (role, schema) in pairs {
-        denied(&mut session(&database, &role).await, &format!("SELECT FROM {schema}.events")).await;
+        assert_denied(&mut session(&database, &role).await, &format!("SELECT FROM {schema}.events")).await;
     }
     let mut producer = session(&database, &Role::Producer.of(&other)).await;
     Outbox::new(other.clone()).enqueue(&mut producer, &event("one")).await.unwrap();
-    let mut owner_of_before = session(&database, &owner).await;
-    assert_eq!(number(&mut owner_of_before, &format!("SELECT count(*) FROM {other}.events")).await, 1);
+    let mut original_owner = session(&database, &owner).await;
+    assert_eq!(number(&mut original_owner, &format!("SELECT count(*) FROM {other}.events")).await, 1);
 
     let roles = all.map(|role| role.of(&other)).join(", ");
     run(&mut admin, &format!("DROP OWNED BY {roles}, {owner} CASCADE; DROP ROLE {roles}, {owner}")).await.unwrap();

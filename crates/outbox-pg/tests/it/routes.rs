@@ -10,7 +10,7 @@ use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinSet;
 
 use crate::database::{Database, number, run};
-use crate::lane::{WAITING, begin, forward, ids, migrated, silent, until};
+use crate::lane::{WAITING, begin, dedicated_server, forward, ids, migrated, wait_until};
 
 const LEASE: Duration = Duration::from_secs(600);
 
@@ -64,7 +64,7 @@ async fn table_rewrite_does_not_hide_events() {
     run(&mut conn, "BEGIN; ALTER TABLE outbox.events ADD COLUMN more uuid DEFAULT gen_random_uuid()").await.unwrap();
     let (read, ()) = tokio::join!(carts.read(forward(1000)), async {
         // `pg_stat_activity` does not change within a transaction, so poll on another connection.
-        until(&mut database.connect().await, WAITING).await;
+        wait_until(&mut database.connect().await, WAITING).await;
         run(&mut conn, "COMMIT").await.unwrap();
     });
     assert_eq!(ids(&read.unwrap().events), [1, 2, 3]);
@@ -124,7 +124,7 @@ async fn large_id_gap_is_crossed_in_few_reads() {
 /// passed them must not scan them again.
 #[tokio::test]
 async fn cursor_advances_past_dead_rows_of_other_routes() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut old = begin(&server).await;
     run(&mut old, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM outbox.retries")
@@ -155,7 +155,7 @@ async fn cursor_advances_past_dead_rows_of_other_routes() {
 /// read once and in order, although the look-back exceeds the ID range of a single read.
 #[tokio::test]
 async fn late_commit_is_found_across_backlog_of_other_route() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let store = store(&server.url());
     let mut lane = lane(&store, &routes(), "carts").await;
@@ -208,8 +208,8 @@ async fn different_route_configurations_are_never_active_together() {
     let mut rounds_of = [0, 0];
     for round in 0..12 {
         let mut claims = JoinSet::new();
-        for (place, store) in stores.iter().enumerate() {
-            let (store, routes) = (Arc::clone(store), lists[(place + round) % 2].clone());
+        for (index, store) in stores.iter().enumerate() {
+            let (store, routes) = (Arc::clone(store), lists[(index + round) % 2].clone());
             for name in ["carts", "rest"] {
                 let (store, selection) = (Arc::clone(&store), routes.selection(name).unwrap());
                 claims.spawn(async move { (Arc::clone(&store), store.acquire(&selection, LEASE).await.unwrap()) });
@@ -230,8 +230,8 @@ async fn different_route_configurations_are_never_active_together() {
         let members = "SELECT DISTINCT config_fingerprint FROM outbox.relays WHERE condition IS NULL";
         let fingerprints = number(&mut conn, &format!("SELECT count(*) FROM ({members}) AS of_members")).await;
         assert_eq!(fingerprints, 1, "round {round}");
-        let told = &format!("SELECT count(*) FROM outbox.config_in_force WHERE fingerprint = ({members})");
-        assert_eq!(number(&mut conn, told).await, 1, "round {round}");
+        let active = &format!("SELECT count(*) FROM outbox.config_in_force WHERE fingerprint = ({members})");
+        assert_eq!(number(&mut conn, active).await, 1, "round {round}");
         for (store, owned) in owned {
             store.release(&owned).await.unwrap();
         }

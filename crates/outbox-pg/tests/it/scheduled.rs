@@ -16,7 +16,7 @@ const PROMOTE: &str = include_str!("../../src/store/sql/promote.sql");
 const DUE: &str = include_str!("../../src/store/sql/promote_due.sql");
 
 /// Counts the events that were promoted after a later event of the same aggregate.
-const DISORDERED: &str = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER (PARTITION BY aggregate_id ORDER BY id) \
+const OUT_OF_ORDER: &str = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER (PARTITION BY aggregate_id ORDER BY id) \
                             AS before FROM outbox.events) AS e WHERE created_at < before";
 
 fn store(database: &Database) -> PgStore {
@@ -38,7 +38,7 @@ async fn schedule(conn: &mut PgConnection, count: u32, from: &str) {
 }
 
 /// Renders one of the relay's multi-statement queries without its final `COMMIT`.
-fn halted(message: &str) -> String {
+fn without_commit(message: &str) -> String {
     let message = message.replace("{schema}", "outbox").replace("{from}", "timestamptz '-infinity'");
     let message = message.replace("{most}", "1000").replace("{after}", "0");
     message.trim_end().strip_suffix(";\nCOMMIT").unwrap().to_owned()
@@ -52,13 +52,13 @@ async fn slow_promotion_does_not_block_other_relays_or_break_order() {
     schedule(&mut conn, 2500, "now() - interval '1 day'").await;
     let store = store(&database);
     for end in ["ROLLBACK", "COMMIT"] {
-        run(&mut slow, &halted(PROMOTE)).await.unwrap();
+        run(&mut slow, &without_commit(PROMOTE)).await.unwrap();
         assert_eq!(promote(&store).await, 0, "the slow promotion holds the lock");
         run(&mut slow, end).await.unwrap();
     }
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 1000);
     assert_eq!((promote(&store).await, promote(&store).await), (1500, 0));
-    assert_eq!(number(&mut conn, DISORDERED).await, 0);
+    assert_eq!(number(&mut conn, OUT_OF_ORDER).await, 0);
     assert_eq!(number(&mut conn, "SELECT count(DISTINCT event_id) FROM outbox.events").await, 2500);
 }
 
@@ -71,10 +71,10 @@ async fn uncommitted_cancel_delays_only_its_own_event() {
     for name in ["first", "second", "third"] {
         ids.push(outbox.enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap());
     }
-    let mut undecided = producer.begin().await.unwrap();
-    assert_eq!(outbox.cancel(&mut undecided, ids[0]).await.unwrap(), Cancellation::Cancelled);
+    let mut cancelling = producer.begin().await.unwrap();
+    assert_eq!(outbox.cancel(&mut cancelling, ids[0]).await.unwrap(), Cancellation::Cancelled);
     assert_eq!((promote(&store).await, promote(&store).await), (2, 0));
-    undecided.rollback().await.unwrap();
+    cancelling.rollback().await.unwrap();
     assert_eq!(promote(&store).await, 1);
     assert_eq!(event_types(&mut conn).await, ["second", "third", "first"]);
     assert_eq!(outbox.cancel(&mut conn, ids[0]).await.unwrap(), Cancellation::NotScheduled);
@@ -181,7 +181,7 @@ async fn table_lock_does_not_reorder_promoted_events() {
     run(&mut holder, "COMMIT").await.unwrap();
     while store.promote(ROUTE).await.unwrap().more {}
     assert_eq!(
-        (number(&mut conn, "SELECT count(*) FROM outbox.events").await, number(&mut conn, DISORDERED).await),
+        (number(&mut conn, "SELECT count(*) FROM outbox.events").await, number(&mut conn, OUT_OF_ORDER).await),
         (20, 0)
     );
 }
@@ -275,10 +275,10 @@ async fn due_check_does_not_scan_future_events() {
 }
 
 async fn assert_cheap(conn: &mut PgConnection, state: &str) {
-    let message = halted(DUE);
-    let (begin, question) = message.split_at(message.rfind("SELECT EXISTS").unwrap());
+    let message = without_commit(DUE);
+    let (begin, query) = message.split_at(message.rfind("SELECT EXISTS").unwrap());
     run(conn, begin).await.unwrap();
-    let explain = AssertSqlSafe(format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, SUMMARY OFF) {question}"));
+    let explain = AssertSqlSafe(format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, SUMMARY OFF) {query}"));
     let plan: Vec<String> = sqlx::query_scalar(explain).persistent(false).fetch_all(&mut *conn).await.unwrap();
     run(conn, "ROLLBACK").await.unwrap();
     let plan = plan.join("\n");

@@ -47,7 +47,7 @@ async fn unusual_schema_names_work_without_sql_injection() {
         let later = "(aggregate_type, aggregate_id, event_type, payload, due_at) VALUES ('a', 'b', 'four', '4', now())";
         run(&mut conn, &format!("INSERT INTO {}.scheduled {later}", schema.quoted())).await.unwrap();
         let config = PgConfig::new(database.url()).with_schema(schema.clone());
-        let mut reader = Reader::over(PgStore::new(&config, "test").unwrap().with_history()).await;
+        let mut reader = Reader::with_store(PgStore::new(&config, "test").unwrap().with_history()).await;
         assert_eq!(reader.store.promote(ROUTE).await.unwrap().events, 1, "{name}");
         let events = reader.read(10).await.events;
         reader.settle(&events).await;

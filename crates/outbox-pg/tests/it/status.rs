@@ -39,21 +39,21 @@ async fn status_reports_backlog_retries_and_owners() {
     )
     .await
     .unwrap();
-    let told = status(&mut conn, &schema).await.unwrap();
-    assert_eq!(told.pending.count, exactly(3));
-    assert_eq!(told.pending.oldest_age.unwrap().as_secs() / 60, 60);
-    assert_eq!((told.scheduled, told.in_force), (exactly(0), None));
-    assert_eq!((told.retries, told.blocked, told.dead_letters), (exactly(1), exactly(1), exactly(1)));
-    let [owned, free, waits] = told.owners.as_slice() else { panic!("{:?}", told.owners) };
+    let report = status(&mut conn, &schema).await.unwrap();
+    assert_eq!(report.pending.count, exactly(3));
+    assert_eq!(report.pending.oldest_age.unwrap().as_secs() / 60, 60);
+    assert_eq!((report.scheduled, report.in_force), (exactly(0), None));
+    assert_eq!((report.retries, report.blocked, report.dead_letters), (exactly(1), exactly(1), exactly(1)));
+    let [owned, free, standby] = report.owners.as_slice() else { panic!("{:?}", report.owners) };
     assert_eq!((owned.buckets, owned.name.as_deref(), owned.deaths), (60, Some("one"), 1));
     // The owner has no condition, like a relay of an older version. The second relay has a condition but no buckets.
     assert_eq!((&owned.condition, owned.told_ago), (&None, None));
     assert_eq!(
-        (waits.buckets, waits.name.as_deref(), waits.fingerprint.as_deref()),
+        (standby.buckets, standby.name.as_deref(), standby.fingerprint.as_deref()),
         (0, Some("1 hour"), Some("other"))
     );
-    assert_eq!(waits.condition.as_ref().unwrap().breaker, Some(BreakerState::Open));
-    assert!(waits.told_ago.is_some());
+    assert_eq!(standby.condition.as_ref().unwrap().breaker, Some(BreakerState::Open));
+    assert!(standby.told_ago.is_some());
     assert_eq!(owned.lease_left.unwrap().as_secs() / 60, 59);
     assert_eq!((free.buckets, free.owner, free.lease_left), (4, None, None));
     let last = pending(&mut conn, &schema, 2).await.unwrap();
@@ -74,8 +74,8 @@ async fn large_backlog_count_is_estimated() {
                 SELECT 'a', 'b', 'c', '1' FROM generate_series(1, 30000)";
     run(&mut conn, fill).await.unwrap();
     run(&mut conn, "ANALYZE outbox.events").await.unwrap();
-    let told = pending(&mut conn, &SchemaName::default(), 0).await.unwrap();
-    assert!(!told.count.exact && told.count.rows > COUNT_LIMIT, "{told:?}");
+    let report = pending(&mut conn, &SchemaName::default(), 0).await.unwrap();
+    assert!(!report.count.exact && report.count.rows > COUNT_LIMIT, "{report:?}");
 }
 
 #[tokio::test]

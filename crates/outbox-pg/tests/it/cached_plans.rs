@@ -6,14 +6,14 @@ use outbox_core::StoreErrorKind;
 use outbox_testkit::services::postgres::Options;
 
 use crate::database::run;
-use crate::lane::{Reader, begin, forward, ids, insert, insert_with, migrated, silent};
+use crate::lane::{Reader, begin, dedicated_server, forward, ids, insert, insert_with, migrated};
 
 const MANY: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                     SELECT 'order', n, 'changed', '1' FROM generate_series(1, 250) AS n";
 
 #[tokio::test]
 async fn prepared_reads_handle_bursts_and_large_events() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     assert!(reader.read(1000).await.complete);
@@ -35,13 +35,13 @@ async fn prepared_reads_handle_bursts_and_large_events() {
     assert!(read.events[0].envelope.bytes() > 50_000, "an event too large for a prepared read is returned in full");
     let after = insert(&mut conn, "a").await;
     assert_eq!(reader.ids(1000).await, [after]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 /// Prepared reads return values in text format, which depends on session settings such as `DateStyle`.
 #[tokio::test]
 async fn prepared_and_unprepared_reads_return_identical_rows() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let settings = "ALTER DATABASE postgres SET bytea_output = escape;
                     ALTER DATABASE postgres SET \"DateStyle\" = 'SQL, DMY';
@@ -84,7 +84,7 @@ async fn prepared_and_unprepared_reads_return_identical_rows() {
 /// The commit rewinds the cursor, but a single-round-trip read chooses its start position before it can see the commit.
 #[tokio::test]
 async fn prepared_read_finds_commit_of_long_running_writer() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     let mut slow = begin(&server).await;
@@ -103,13 +103,13 @@ async fn prepared_read_finds_commit_of_long_running_writer() {
     run(&mut slow, "COMMIT").await.unwrap();
     let id = insert(&mut conn, "a").await;
     assert_eq!(reader.ids(100).await, [late, id]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 /// A cached plan that kept the old table's OID would look for writers' locks on the wrong table.
 #[tokio::test]
 async fn cached_plans_follow_replaced_events_table() {
-    let Some(server) = silent(Options::default()) else { return };
+    let Some(server) = dedicated_server(Options::default()) else { return };
     let mut conn = migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;
     for _ in 0..8 {
@@ -120,9 +120,9 @@ async fn cached_plans_follow_replaced_events_table() {
         "BEGIN; ALTER TABLE outbox.events RENAME TO former; ALTER SEQUENCE outbox.events_id_seq RENAME TO former_ids;
                    CREATE TABLE outbox.events (LIKE outbox.former INCLUDING ALL); COMMIT";
     run(&mut conn, replace).await.unwrap();
-    let told = reader.lane.read(forward(100)).await.unwrap_err();
-    assert_eq!(told.kind(), StoreErrorKind::Restarted, "{told}");
-    reader.lane = reader.store_lane().await;
+    let error = reader.lane.read(forward(100)).await.unwrap_err();
+    assert_eq!(error.kind(), StoreErrorKind::Restarted, "{error}");
+    reader.lane = reader.open_another_lane().await;
 
     let mut slow = begin(&server).await;
     let late = insert(&mut slow, "b").await;
@@ -131,5 +131,5 @@ async fn cached_plans_follow_replaced_events_table() {
     assert!(late < early && reader.read(100).await.events.is_empty());
     run(&mut slow, "COMMIT").await.unwrap();
     assert_eq!(reader.ids(100).await, [late]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }

@@ -25,7 +25,7 @@ async fn malformed_row_is_flagged_without_affecting_other_rows() {
     let Some(database) = Database::migrated("odd_rows").await else { return };
     let mut conn = database.connect().await;
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
-    let sound = [
+    let valid = [
         "{\"n\":1e400}".to_owned(),
         nested(200),
         nested(5000),
@@ -35,7 +35,7 @@ async fn malformed_row_is_flagged_without_affecting_other_rows() {
         "[]".to_owned(),
         " {\"b\" : 1, \"b\": 2} ".to_owned(),
     ];
-    for payload in &sound {
+    for payload in &valid {
         insert_with(&mut conn, "sound", &format!("'{payload}'"), "NULL").await;
     }
     insert_with(&mut conn, "none", "'{}'", "'null'").await;
@@ -50,9 +50,9 @@ async fn malformed_row_is_flagged_without_affecting_other_rows() {
 
     let mut reader = Reader::open(database.url()).await;
     let events = reader.read(100).await.events;
-    assert_eq!(events.len(), sound.len() + 1 + headers.len() + 3);
-    let (first, rest) = events.split_at(sound.len());
-    for (event, payload) in first.iter().zip(&sound) {
+    assert_eq!(events.len(), valid.len() + 1 + headers.len() + 3);
+    let (first, rest) = events.split_at(valid.len());
+    for (event, payload) in first.iter().zip(&valid) {
         assert!(event.envelope.payload.data() == payload.as_bytes(), "changed: {:.40}", payload);
         assert_eq!(event.defect, None);
     }
@@ -91,7 +91,7 @@ async fn page_byte_limit_applies_to_compressed_and_toasted_rows() {
         let sizes: Vec<_> = pages.iter().map(Vec::len).collect();
         assert_eq!(sizes[..6], [2; 6], "{kind}: a third 200 kB row would exceed 500 kB");
         assert_eq!(ids(&pages.concat()), written, "{kind}");
-        let mut alone = reader.store_lane().await;
+        let mut alone = reader.open_another_lane().await;
         for id in &written[..3] {
             assert_eq!(ids(&alone.read(ReadRequest { max_bytes: 1, ..forward(10) }).await.unwrap().events), [*id]);
         }
@@ -136,16 +136,16 @@ async fn read_shrinks_page_after_transaction_timeout() {
     proxy.set_mode(Mode::Latency(Duration::from_millis(10)));
     let url = format!("{}?options[transaction_timeout]=1s", proxy.url_for(database.url()));
     let mut reader = Reader::open(&url).await;
-    let (mut found, mut refused) = (Vec::new(), 0);
+    let (mut found, mut failures) = (Vec::new(), 0);
     while found.len() < 40 {
         match reader.lane.read(forward(1000)).await {
             Ok(batch) => found.extend(ids(&batch.events)),
             Err(error) => {
                 assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
-                refused += 1;
+                failures += 1;
             }
         }
-        assert!(refused < 10, "the page size was not reduced after repeated timeouts");
+        assert!(failures < 10, "the page size was not reduced after repeated timeouts");
     }
-    assert!(refused > 0 && found.is_sorted());
+    assert!(failures > 0 && found.is_sorted());
 }
