@@ -1,14 +1,52 @@
 //! Core types and traits for the transactional outbox.
 //!
-//! A service writes an [`Event`](trait@Event) in the same transaction as its data. A [`Store`] supplies committed events to a relay
-//! as [`Envelope`]s, and a [`Publisher`] sends them to a broker. This crate uses no runtime, driver, clock, environment
-//! variables or files.
+//! A service writes an [`Event`](trait@Event) in the same transaction as its data. A [`Store`] supplies committed
+//! events to a relay as [`Envelope`]s, and a [`Publisher`] sends them to a broker. This crate uses no runtime, driver,
+//! clock, environment variables or files.
 //!
-//! | You write | start with |
+//! # Example
+//!
+//! Create an event, then derive the topic and message that a publisher would send:
+//!
+//! ```
+//! use outbox_core::wire::Format;
+//! use outbox_core::{Envelope, EventId, NewEvent, Payload, TopicSyntax, TopicTemplate};
+//!
+//! // The application creates the event and enqueues it in its transaction.
+//! let payload = Payload::json(&serde_json::json!({ "total_cents": 1100 }))?;
+//! let event = NewEvent::new("order", "42", "order.placed", payload).with_header("tenant", "blue");
+//!
+//! // After the commit, the store returns it with its row ID and event ID.
+//! let event_id: EventId = "0190a6e4-0000-7000-8000-000000000001".parse()?;
+//! let envelope = Envelope::new(1, event_id, event);
+//!
+//! // The publisher renders the topic and the message.
+//! let syntax = TopicSyntax::new(255).with_separator('.');
+//! let template = TopicTemplate::parse("events.{event_type:tokens}", syntax)?;
+//! assert_eq!(template.render(&envelope)?, "events.order.placed");
+//!
+//! let message = Format::Plain.render(&envelope, "");
+//! assert_eq!(message.body, r#"{"total_cents":1100}"#);
+//! assert_eq!(message.own, [("tenant", "blue")]);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Cargo features
+//!
+//! | Feature | Default | Effect |
+//! |---|---|---|
+//! | `derive` | off | Provides `#[derive(Event)]` |
+//!
+//! # Next steps
+//!
+//! | Task | Start with |
 //! |---|---|
-//! | business code that emits events | [`Event`](trait@Event), [`NewEvent`] |
-//! | an adapter for a broker | [`Publisher`], [`PublishReport`], [`ErrorKind`] |
-//! | a store over another database | [`Store`], [`Lane`] |
+//! | Define events | [`Event`](trait@Event), [`NewEvent`] |
+//! | Write events to PostgreSQL | The `outbox-pg` crate for sqlx, or `outbox-producer` for other drivers |
+//! | Publish events to a broker | The `outbox-relay` crate |
+//! | Decode messages in a consumer | [`wire::Format::read`] |
+//! | Implement a broker adapter | [`Publisher`], [`PublishReport`], [`ErrorKind`] |
+//! | Implement a store for another database | [`Store`], [`Lane`] |
 
 mod backoff;
 mod beat;

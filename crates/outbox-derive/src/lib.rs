@@ -1,4 +1,35 @@
-//! The `#[derive(Event)]` macro. Use it through the `derive` feature of `outbox-core`.
+//! The `#[derive(Event)]` macro, which implements `outbox_core::Event` for a struct or enum with a JSON payload.
+//!
+//! Use it through the `derive` feature of `outbox-core` instead of depending on this crate directly.
+//!
+//! # Example
+//!
+//! ```
+//! use outbox_core::Event;
+//!
+//! #[derive(serde::Serialize, Event)]
+//! #[event(aggregate_type = "order", event_type = "order.placed")]
+//! struct OrderPlaced {
+//!     #[event(aggregate_id)]
+//!     order: i64,
+//!     total_cents: i64,
+//! }
+//!
+//! let event = OrderPlaced { order: 42, total_cents: 1100 };
+//! assert_eq!(event.event_type(), "order.placed");
+//! assert_eq!(event.aggregate_id(), "42");
+//! assert_eq!(event.payload()?, outbox_core::Payload::raw_json(r#"{"order":42,"total_cents":1100}"#));
+//! # Ok::<(), outbox_core::PayloadError>(())
+//! ```
+//!
+//! # Cargo features
+//!
+//! This crate has no features.
+//!
+//! # Next steps
+//!
+//! [`Event`](derive@Event) lists all attributes. To write events to PostgreSQL, use the `outbox-pg` crate with sqlx, or
+//! `outbox-producer` with other drivers.
 
 mod expand;
 mod input;

@@ -9,7 +9,44 @@
 //! | SeaORM | `Producer<outbox_sea_orm::SeaOrm>` |
 //! | sqlx 0.9 | `outbox_pg::Outbox`, which is built on this crate |
 //!
-//! With the `opentelemetry` feature, events without a `traceparent` header inherit the current span's trace context.
+//! # Example
+//!
+//! With tokio-postgres, update a row and enqueue its event in one transaction:
+//!
+//! ```no_run
+//! # #[cfg(feature = "tokio-postgres")]
+//! # mod example {
+//! use outbox_core::{NewEvent, Payload};
+//! use outbox_producer::{Producer, TokioPostgres};
+//!
+//! async fn pay(client: &mut tokio_postgres::Client, order: i64) -> Result<(), Box<dyn std::error::Error>> {
+//!     let producer = Producer::<TokioPostgres>::default();
+//!     let payload = Payload::json(&serde_json::json!({ "order": order }))?;
+//!     let event = NewEvent::new("order", order.to_string(), "order.paid", payload);
+//!
+//!     let tx = client.transaction().await?;
+//!     // Lock the aggregate's row before enqueueing, so that event order matches commit order.
+//!     tx.execute("UPDATE orders SET paid = true WHERE id = $1", &[&order]).await?;
+//!     producer.enqueue(&tx, &event).await?;
+//!     tx.commit().await?;
+//!     Ok(())
+//! }
+//! # }
+//! ```
+//!
+//! # Cargo features
+//!
+//! | Feature | Default | Effect |
+//! |---|---|---|
+//! | `tokio-postgres` | off | Provides the `TokioPostgres` driver |
+//! | `opentelemetry` | off | Events without a `traceparent` header inherit the current span's trace context |
+//!
+//! # Next steps
+//!
+//! - Create the outbox tables with `outbox-relay migrate up` or the `migrate` module of `outbox-pg`.
+//! - See [`Producer`] for batches, scheduled events and custom schemas.
+//! - Implement [`Driver`] to support another client library.
+//! - Run the `outbox-relay` binary or embed its library to publish committed events.
 
 mod driver;
 mod error;

@@ -1,7 +1,32 @@
 //! Loads CA certificates and client identities for the outbox crates. Internal: this API is not stable.
 //!
-//! Loading blocks on file I/O and is never cached, so callers pick up renewed certificates. Errors name the file but never
-//! quote it, because it may contain a private key.
+//! Loading blocks on file I/O and is never cached, so callers pick up renewed certificates. Errors name the file but
+//! never quote it, because it may contain a private key.
+//!
+//! # Example
+//!
+//! Build a rustls client configuration that also trusts a private CA and presents a client certificate:
+//!
+//! ```no_run
+//! use outbox_tls::Files;
+//! use outbox_tls::rustls::ClientConfig;
+//!
+//! let files = Files {
+//!     ca: Some("/etc/outbox/ca.pem".into()),
+//!     identity: Some(("/etc/outbox/client.pem".into(), "/etc/outbox/client.key".into())),
+//! };
+//! let config: ClientConfig = files.load(outbox_tls::ring())?;
+//! # Ok::<(), std::io::Error>(())
+//! ```
+//!
+//! # Cargo features
+//!
+//! This crate has no features.
+//!
+//! # Next steps
+//!
+//! Applications configure TLS through a publisher crate, such as `outbox-rabbitmq` or `outbox-nats`. Adapters use
+//! [`Files`], or [`ca_certificates`] and [`builder`] to trust only specific CA certificates.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
