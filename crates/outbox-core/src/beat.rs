@@ -1,4 +1,4 @@
-//! When something that repeats is due, so that many who repeat it do not do it together.
+//! Periodic schedules with a phase offset, which keep many relays from polling at the same instant.
 
 use std::time::Duration;
 
@@ -7,25 +7,27 @@ use std::time::Duration;
 /// Timers that restart after each wakeup synchronize on shared events, such as a notification, a VM pause or a server
 /// restart. A beat returns to its own offset immediately and fires at most once per interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[doc(alias = "interval")]
 pub struct Beat {
     interval: Duration,
-    place: Duration,
+    offset: Duration,
 }
 
 impl Beat {
     /// Creates a schedule whose offset is chosen by `random`, from 0 to 1.
     #[must_use]
     pub fn new(interval: Duration, random: f64) -> Self {
-        Self { interval, place: interval.mul_f64(random.clamp(0.0, 1.0)) }
+        Self { interval, offset: interval.mul_f64(random.clamp(0.0, 1.0)) }
     }
 
     /// Returns the time until the next beat, given the time since the first interval began. The result is positive and
     /// at most one interval.
+    #[doc(alias = "time_until_next")]
     #[must_use]
-    pub fn pause(&self, passed: Duration) -> Duration {
-        let since_one = passed + self.interval.saturating_sub(self.place);
-        let into = since_one.as_nanos() % self.interval.as_nanos().max(1);
-        self.interval.saturating_sub(Duration::from_nanos(u64::try_from(into).unwrap_or(u64::MAX)))
+    pub fn pause(&self, elapsed: Duration) -> Duration {
+        let since_beat = elapsed + self.interval.saturating_sub(self.offset);
+        let phase = since_beat.as_nanos() % self.interval.as_nanos().max(1);
+        self.interval.saturating_sub(Duration::from_nanos(u64::try_from(phase).unwrap_or(u64::MAX)))
     }
 }
 
@@ -38,7 +40,7 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     #[test]
-    fn beats_are_an_interval_apart_whatever_happens_between() {
+    fn schedule_keeps_its_offset_regardless_of_elapsed_time() {
         let beat = Beat::new(SECOND, 0.3);
         let ms = Duration::from_millis;
         assert_eq!(beat.pause(ms(0)), ms(300));
@@ -52,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn fifty_that_are_woken_together_are_apart_in_the_next_interval() {
+    fn timers_woken_together_spread_over_next_interval() {
         let woken = Duration::from_millis(12_345);
         let mut slots = HashMap::new();
         for number in 0..50 {

@@ -4,7 +4,7 @@ use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
 
-/// The longest text of an error that is kept, in bytes: what the `last_error` column may hold.
+/// The maximum length of an error message in bytes, which is the limit of the `last_error` column.
 pub(crate) const MAX_ERROR_BYTES: usize = 4096;
 
 /// Classifies a publish failure.
@@ -52,7 +52,7 @@ impl fmt::Display for ErrorKind {
     }
 }
 
-/// Why one event was not confirmed.
+/// The reason that an event was not acknowledged.
 #[derive(Debug, Clone)]
 pub struct PublishError {
     kind: ErrorKind,
@@ -70,7 +70,7 @@ impl PublishError {
     pub fn new(kind: ErrorKind, detail: impl Into<String>) -> Self {
         Self {
             kind,
-            detail: clean(detail.into(), MAX_ERROR_BYTES),
+            detail: sanitize(detail.into(), MAX_ERROR_BYTES),
             topic: None,
             is_ambiguous: false,
             is_deferred: false,
@@ -78,8 +78,9 @@ impl PublishError {
         }
     }
 
-    /// Reports an event of an [ordered batch](crate::Publisher::publish_in_order) that was not stored because it could not
-    /// safely follow its predecessor. The relay sends it again without a delay, an attempt or a pause.
+    /// Reports an event of an [ordered batch](crate::Publisher::publish_in_order) that was not stored because it could
+    /// not safely follow its predecessor. The relay resends it immediately, without counting an attempt or pausing
+    /// anything.
     ///
     /// Its kind is `Unavailable`, which applies if the event has no predecessor in the batch.
     #[must_use]
@@ -124,7 +125,7 @@ impl PublishError {
     /// Replaces the message and its causes, for example to redact them, and keeps the classification.
     #[must_use]
     pub fn with_detail(self, detail: impl Into<String>) -> Self {
-        Self { detail: clean(detail.into(), MAX_ERROR_BYTES), source: None, ..self }
+        Self { detail: sanitize(detail.into(), MAX_ERROR_BYTES), source: None, ..self }
     }
 
     /// Whether the error is [ambiguous](Self::ambiguous).
@@ -158,7 +159,7 @@ impl PublishError {
             }
             cause = error.source();
         }
-        clean(text, MAX_ERROR_BYTES)
+        sanitize(text, MAX_ERROR_BYTES)
     }
 }
 
@@ -174,18 +175,18 @@ impl Error for PublishError {
     }
 }
 
-/// Stands at the end of a text that was cut. In ASCII: not every database has more.
-const CUT: &str = "...";
+/// The suffix of a truncated message. It is ASCII because some database encodings cannot store an ellipsis character.
+const TRUNCATION_SUFFIX: &str = "...";
 
-/// A foreign text on one line, in at most so many bytes.
-pub(crate) fn clean(mut text: String, max_bytes: usize) -> String {
+/// Replaces control characters with spaces and truncates the text to `max_bytes`.
+pub(crate) fn sanitize(mut text: String, max_bytes: usize) -> String {
     if text.contains(char::is_control) {
         text = text.replace(char::is_control, " ");
     }
     if text.len() > max_bytes {
-        let cut = text.floor_char_boundary(max_bytes.saturating_sub(CUT.len()));
+        let cut = text.floor_char_boundary(max_bytes.saturating_sub(TRUNCATION_SUFFIX.len()));
         text.truncate(cut);
-        text.push_str(CUT);
+        text.push_str(TRUNCATION_SUFFIX);
     }
     text
 }
@@ -195,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_long_text_is_cut_and_says_so_in_ascii() {
+    fn long_message_is_truncated_with_ascii_suffix() {
         let check = |detail: String, bytes: usize, end: &str| {
             let report = PublishError::new(ErrorKind::Failed, detail).report();
             assert_eq!(report.len(), bytes);

@@ -1,4 +1,4 @@
-//! Percent-encoding of URLs. Pure.
+//! Validation of percent-encoding in URLs.
 
 /// Whether every `%` is followed by two hexadecimal digits. Parsers disagree on other uses of `%`, which can silently
 /// change a password.
@@ -13,12 +13,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_percent_sign_needs_two_digits() {
-        for whole in ["", "a", "%2f", "a%2Fb%25", "%00"] {
-            assert!(is_percent_encoded(whole), "{whole}");
+    fn percent_sign_requires_two_hex_digits() {
+        for valid in ["", "a", "%2f", "a%2Fb%25", "%00"] {
+            assert!(is_percent_encoded(valid), "{valid}");
         }
-        for torn in ["%", "%z", "%zz", "%2", "a%2g", "%%25", "%25%", "%é"] {
-            assert!(!is_percent_encoded(torn), "{torn}");
+        for invalid in ["%", "%z", "%zz", "%2", "a%2g", "%%25", "%25%", "%é"] {
+            assert!(!is_percent_encoded(invalid), "{invalid}");
         }
     }
 }

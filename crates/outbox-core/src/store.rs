@@ -53,6 +53,7 @@ pub enum Change {
     },
     /// The relay survived sending the event: resets its crash count and makes it due now. Used attempts are kept; if
     /// there are none, the retry row is removed.
+    #[doc(alias = "reset_crashes")]
     Acquit,
     /// Keeps the failed event in the outbox, blocking its aggregate until an operator acts.
     Block,
@@ -75,7 +76,7 @@ pub struct Promotion {
 /// The result of a [`WriteBack`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WriteBackStatus {
-    /// Written.
+    /// The change was written.
     Done,
     /// The token is stale: another relay owns the bucket. Nothing was changed.
     Fenced,
@@ -101,8 +102,8 @@ pub enum RetryState {
 /// # Contract
 /// - Nothing is visible before its transaction commits; ids are returned in order.
 /// - Deleting a confirmed event is valid regardless of bucket ownership; every other write-back is fenced.
-/// - A route's reads cost nothing for other routes' backlog that they have passed.
-/// - A route whose calls hang takes no connection from another.
+/// - A route's reads do not rescan other routes' backlog once the cursor has passed it.
+/// - A route whose calls hang does not use up the connections of other routes.
 /// - All delays are added to the database's clock and never compared with the caller's.
 /// - Every call is bounded in time.
 #[async_trait]
@@ -122,6 +123,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error. Buckets may still have been acquired; retry the call.
+    #[doc(alias = "acquire_more")]
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError>;
 
     /// Extends the lease, stores the route's condition for operators and returns the relay's standing, in one
@@ -137,6 +139,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails on a database error. The buckets may or may not have been released; acquire no more until a retry
     /// succeeds.
+    #[doc(alias = "release_buckets")]
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
     /// Releases all buckets and leaves the route, so the next relay need not wait for the lease to expire. The next
@@ -168,6 +171,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error. The events may or may not have been deleted; retry the call. Returns
     /// [`StoreErrorKind::HistoryRefused`](crate::StoreErrorKind::HistoryRefused) if only the history insert failed, in
     /// which case nothing was deleted.
+    #[doc(alias = "delete")]
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError>;
 
     /// Moves due scheduled events into the outbox, ordered by due time. `route` is used as in [`Store::settle`]. Only
@@ -195,6 +199,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error; retry the call.
+    #[doc(alias = "reset_crashes")]
     async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
     /// Returns the stored state of these waiting events, in order, including operator changes.
@@ -225,7 +230,7 @@ mod tests {
     use crate::Wakeup;
 
     #[test]
-    fn the_traits_are_object_safe() {
+    fn store_lane_and_wakeup_traits_are_object_safe() {
         fn takes(_: Option<&dyn Store>, _: Option<&dyn Lane>, _: Option<&dyn Wakeup>) {}
         takes(None, None, None);
     }

@@ -1,4 +1,4 @@
-//! How an idle relay learns that it should read again.
+//! The [`Wakeup`] trait, which tells an idle relay when to read again.
 
 use std::fmt;
 
@@ -19,6 +19,7 @@ pub trait Wakeup: fmt::Debug + Send {
     }
 
     /// Records the relay's activity, to avoid wakeups for events it has already read. Does nothing by default.
+    #[doc(alias = "record_activity")]
     fn note(&mut self, activity: Activity) {
         let _ = activity;
     }

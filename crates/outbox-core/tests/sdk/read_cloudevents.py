@@ -1,6 +1,6 @@
-"""Reads messages with the CloudEvents SDK for Python and tells what it read.
+"""Decodes messages with the CloudEvents SDK for Python and prints the resulting events.
 
-Input and output are JSON lists on standard input and output. Bodies are Base64, so that nothing is lost on the way.
+Input and output are JSON lists on standard input and output. Bodies are Base64, to preserve binary data.
 """
 
 import base64
@@ -25,7 +25,7 @@ def read(message):
     return amqp.from_amqp(amqp.AMQPMessage({"content-type": content_type}, headers, body), JSONFormat())
 
 
-def told(event):
+def to_json(event):
     attributes = dict(event.get_attributes())
     if "time" in attributes:
         time = attributes["time"].astimezone(timezone.utc)
@@ -36,4 +36,4 @@ def told(event):
     return {"attributes": attributes, "data": data}
 
 
-json.dump([told(read(message)) for message in json.load(sys.stdin)], sys.stdout)
+json.dump([to_json(read(message)) for message in json.load(sys.stdin)], sys.stdout)

@@ -1,4 +1,4 @@
-//! Commits in another order than the ids, each on a server where nothing else happens.
+//! Tests of transactions that commit out of row ID order. Each test uses a dedicated server with no other activity.
 
 use std::time::{Duration, Instant};
 
@@ -7,17 +7,17 @@ use outbox_testkit::services::postgres::{Options, Postgres};
 use sqlx::PgConnection;
 
 use crate::database::run;
-use crate::lane::{Reader, begin, connect, ids, insert, migrated, silent, until};
+use crate::lane::{Reader, begin, connect, dedicated_server, ids, insert, migrated, wait_until};
 
 async fn start() -> Option<(Postgres, PgConnection, Reader)> {
-    let server = silent(Options::default())?;
+    let server = dedicated_server(Options::default())?;
     let conn = migrated(&server).await;
     let reader = Reader::open(&server.url()).await;
     Some((server, conn, reader))
 }
 
-/// Reads beside an open writer until the lane keeps it aside; what else commits meanwhile is read at once.
-async fn until_aside(reader: &mut Reader, conn: &mut PgConnection, others: &mut usize) {
+/// Reads until the lane tracks the open writer as long-running. Asserts that other commits are read without delay.
+async fn read_until_writer_is_long_running(reader: &mut Reader, conn: &mut PgConnection, others: &mut usize) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !format!("{:?}", reader.lane).contains("aside: 1") {
         assert!(Instant::now() < deadline, "{:?}", reader.lane);
@@ -31,7 +31,7 @@ async fn until_aside(reader: &mut Reader, conn: &mut PgConnection, others: &mut 
 }
 
 #[tokio::test]
-async fn an_id_that_commits_after_the_next_one_was_read() {
+async fn lower_id_committed_after_higher_id_is_read_as_late() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     let late = insert(&mut slow, "a").await;
@@ -41,11 +41,11 @@ async fn an_id_that_commits_after_the_next_one_was_read() {
     run(&mut slow, "COMMIT").await.unwrap();
     let batch = reader.read(100).await;
     assert_eq!((ids(&batch.events), batch.late), (vec![late], 1));
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
-async fn a_producer_that_pauses_in_a_trigger_before_its_insert() {
+async fn insert_paused_in_before_trigger_is_not_skipped() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let trigger = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS \
                    $$BEGIN IF NEW.aggregate_id = 'gated' THEN PERFORM pg_advisory_xact_lock(1); END IF; RETURN NEW; END$$; \
@@ -55,7 +55,7 @@ async fn a_producer_that_pauses_in_a_trigger_before_its_insert() {
     run(&mut gate, "SELECT pg_advisory_lock(1)").await.unwrap();
     let mut slow = connect(&server).await;
     let slow = tokio::spawn(async move { insert(&mut slow, "gated").await });
-    until(&mut conn, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)").await;
+    wait_until(&mut conn, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND NOT granted)").await;
     for _ in 0..3 {
         let passed = insert(&mut conn, "b").await;
         assert_eq!(reader.ids(100).await, [passed]);
@@ -65,11 +65,11 @@ async fn a_producer_that_pauses_in_a_trigger_before_its_insert() {
     let successor = insert(&mut conn, "gated").await;
     let batch = reader.read(100).await;
     assert_eq!((ids(&batch.events), batch.late), (vec![late, successor], 1));
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
-async fn transactions_that_began_in_one_order_and_insert_in_the_other() {
+async fn events_are_not_skipped_when_transaction_and_row_id_order_differ() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     run(&mut conn, "CREATE TABLE orders (id int PRIMARY KEY)").await.unwrap();
     let (mut first, mut second) = (begin(&server).await, begin(&server).await);
@@ -87,17 +87,17 @@ async fn transactions_that_began_in_one_order_and_insert_in_the_other() {
     }
     run(&mut first, "COMMIT").await.unwrap();
     assert_eq!(reader.ids(100).await, [late]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
-async fn a_writer_open_for_seconds_is_kept_aside_and_read_once_in_order() {
+async fn events_of_long_running_writer_are_read_once_in_order() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     for prepared in [false, true] {
         let mut slow = begin(&server).await;
         let mut late = vec![insert(&mut slow, "a").await];
         let mut others = 0;
-        // Savepoints give it several transaction ids, and one of its events is taken back.
+        // Savepoints give the writer several transaction IDs, and one of its events is rolled back.
         run(&mut slow, "SAVEPOINT one").await.unwrap();
         late.push(insert(&mut slow, "a").await);
         run(&mut slow, "RELEASE one; SAVEPOINT two").await.unwrap();
@@ -106,7 +106,7 @@ async fn a_writer_open_for_seconds_is_kept_aside_and_read_once_in_order() {
         if prepared {
             run(&mut slow, "PREPARE TRANSACTION 'slow'").await.unwrap();
         }
-        until_aside(&mut reader, &mut conn, &mut others).await;
+        read_until_writer_is_long_running(&mut reader, &mut conn, &mut others).await;
         assert!(others >= 2);
         if prepared {
             let refused = migrate::down(&mut conn, &SchemaName::default(), 0).await.unwrap_err();
@@ -122,42 +122,42 @@ async fn a_writer_open_for_seconds_is_kept_aside_and_read_once_in_order() {
             let batch = reader.read(100).await;
             assert_eq!((ids(&batch.events), batch.late), (late, below));
         } else {
-            // In pages: the cursor goes back to each.
+            // Read one event per page, so the cursor must rewind for each.
             let mut pages = Vec::new();
             for _ in 0..late.len() {
                 pages.extend(reader.ids(1).await);
             }
             assert_eq!(pages, late);
         }
-        reader.assert_quiet().await;
+        reader.assert_no_unread_events().await;
         assert!(format!("{:?}", reader.lane).contains("aside: 0"), "{:?}", reader.lane);
     }
 }
 
 #[tokio::test]
-async fn a_long_writer_that_rolls_back_leaves_nothing() {
+async fn rolled_back_long_running_writer_yields_no_events() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     insert(&mut slow, "a").await;
-    until_aside(&mut reader, &mut conn, &mut 0).await;
+    read_until_writer_is_long_running(&mut reader, &mut conn, &mut 0).await;
     run(&mut slow, "ROLLBACK").await.unwrap();
     let next = insert(&mut conn, "a").await;
     let batch = reader.read(100).await;
     assert_eq!((ids(&batch.events), batch.late), (vec![next], 0));
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
-async fn a_copy_and_a_prepared_transaction_that_end_late() {
+async fn late_commit_of_prepared_copy_is_read_in_order() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let mut slow = begin(&server).await;
     let mut copy = slow
         .copy_in_raw("COPY outbox.events (aggregate_type, aggregate_id, event_type, payload) FROM STDIN")
         .await
         .unwrap();
-    // More than the server buffers before it inserts.
+    // Send more rows than `COPY` buffers, so that the server starts inserting them.
     copy.send("order\tcopied\tchanged\t{}\n".repeat(3000).as_bytes()).await.unwrap();
-    until(&mut conn, "SELECT last_value >= 1000 FROM outbox.events_id_seq").await;
+    wait_until(&mut conn, "SELECT last_value >= 1000 FROM outbox.events_id_seq").await;
     let passed = insert(&mut conn, "b").await;
     assert_eq!(reader.ids(100).await, [passed]);
     copy.finish().await.unwrap();
@@ -178,11 +178,11 @@ async fn a_copy_and_a_prepared_transaction_that_end_late() {
         }
     }
     assert!(copied.len() == 3000 && copied.is_sorted_by(|a, b| a < b), "{} events", copied.len());
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }
 
 #[tokio::test]
-async fn a_writer_that_locks_the_whole_table() {
+async fn exclusive_table_lock_does_not_cause_skipped_events() {
     let Some((server, mut conn, mut reader)) = start().await else { return };
     let first = insert(&mut conn, "a").await;
     let mut slow = begin(&server).await;
@@ -190,11 +190,11 @@ async fn a_writer_that_locks_the_whole_table() {
     let second = insert(&mut slow, "a").await;
     let waiting = tokio::spawn(async move { insert(&mut conn, "a").await });
     let mut watch = connect(&server).await;
-    until(&mut watch, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'relation' AND NOT granted)").await;
+    wait_until(&mut watch, "SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'relation' AND NOT granted)").await;
     assert_eq!(reader.ids(100).await, [first]);
     assert_eq!(reader.ids(100).await, [0; 0]);
     run(&mut slow, "COMMIT").await.unwrap();
     let third = waiting.await.unwrap();
     assert_eq!(reader.ids(100).await, [second, third]);
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
 }

@@ -1,9 +1,10 @@
-//! Tests of `outbox-pg` against a real server, each in a database of its own.
-#![allow(clippy::unwrap_used, reason = "a test may fail, also in its helper functions")]
+//! Integration tests of `outbox-pg` against a real server. Each test has its own database.
+#![allow(clippy::unwrap_used, reason = "shared test code may panic, as tests do")]
 
 mod atomicity;
 mod blocked;
 mod bulk;
+mod cached_plans;
 mod check;
 mod connecting;
 mod database;
@@ -14,27 +15,26 @@ mod enqueued;
 mod history;
 mod ids;
 mod inbox;
-mod kept_plans;
 mod lane;
 mod late_commits;
 mod migration_scripts;
 mod migrations;
 mod migrations_live;
 mod migrations_rows;
-mod odd_rows;
 mod old_snapshot;
 mod oversized;
 mod payloads;
 mod plans;
 mod plans_matching;
 mod races;
-mod refusals;
 mod resets;
 mod retention;
 mod roles;
 mod routes;
+mod safety_checks;
 mod scheduled;
 mod schema_names;
 mod search;
 mod status;
 mod store_contract;
+mod unusual_rows;

@@ -1,4 +1,4 @@
-//! Ownership and the fence when several want the same at once; delays on the database's clock; the relay's rights.
+//! Tests of ownership and fencing under concurrency, delays on the database clock, and the relay role's privileges.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::task::JoinSet;
 
 use crate::database::{Database, run};
-use crate::lane::{ROUTE, Reader, WAITING, forward, ids, insert, until};
+use crate::lane::{ROUTE, Reader, WAITING, forward, ids, insert, wait_until};
 
 const LEASE: Duration = Duration::from_secs(600);
 
@@ -32,17 +32,17 @@ fn change(event: &Claimed, change: Change) -> WriteBack {
     }
 }
 
-async fn end_leases(conn: &mut PgConnection) {
+async fn expire_leases(conn: &mut PgConnection) {
     run(conn, "UPDATE outbox.relays SET lease_end = clock_timestamp() - interval '1 millisecond'").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn of_many_that_join_at_once_one_gets_the_route() {
+async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
     let Some(database) = Database::migrated("claims").await else { return };
     let stores: Vec<_> = (0..8).map(|_| store(&database)).collect();
     let mut conn = database.connect().await;
     let mut last_token = 0;
-    // The first round makes the buckets too, the third finds leases that have ended.
+    // The first round also creates the bucket rows, and the third finds expired leases.
     for round in 0..6 {
         let mut claims = JoinSet::new();
         for store in &stores {
@@ -54,7 +54,7 @@ async fn of_many_that_join_at_once_one_gets_the_route() {
             let Acquisition::Owned(ownership) = claim else { panic!("{claim:?}") };
             members.push(ownership);
         }
-        // Whoever came first took what was free; the others wait for their share.
+        // The first relay to join acquires all free buckets. The others wait for a rebalance.
         let owners: Vec<&Ownership> = members.iter().filter(|member| !member.tokens.is_empty()).collect();
         let [owner] = owners.as_slice() else { panic!("round {round}: {owners:?}") };
         let first = owner.tokens[&0];
@@ -67,38 +67,38 @@ async fn of_many_that_join_at_once_one_gets_the_route() {
                 stores[1].release(member).await.unwrap();
             }
         } else {
-            end_leases(&mut conn).await;
+            expire_leases(&mut conn).await;
         }
     }
 }
 
 #[tokio::test]
-async fn a_renewal_under_way_decides_a_take_over() {
+async fn takeover_waits_for_outcome_of_concurrent_renewal() {
     let Some(database) = Database::migrated("renewals").await else { return };
     let (first, second) = (store(&database), store(&database));
     let (mut renewing, mut watch) = (database.connect().await, database.connect().await);
     let owner = first.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned().unwrap();
     for commits in [true, false] {
-        end_leases(&mut watch).await;
+        expire_leases(&mut watch).await;
         let renew = "BEGIN; UPDATE outbox.relays SET lease_end = clock_timestamp() + interval '1 hour'";
         run(&mut renewing, renew).await.unwrap();
         let claim = tokio::spawn({
             let second = Arc::clone(&second);
             async move { second.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned() }
         });
-        until(&mut watch, WAITING).await;
+        wait_until(&mut watch, WAITING).await;
         run(&mut renewing, if commits { "COMMIT" } else { "ROLLBACK" }).await.unwrap();
         assert_eq!(claim.await.unwrap().is_none(), commits);
         assert_eq!(
             first.renew(&owner, &Condition::default()).await.unwrap().is_held(),
             commits,
-            "the one who lost the route is told"
+            "renewal fails for the relay that lost the route"
         );
     }
 }
 
 #[tokio::test]
-async fn a_write_back_that_waits_for_a_take_over_sees_the_new_token() {
+async fn write_back_waiting_on_takeover_sees_new_fencing_token() {
     let Some(database) = Database::migrated("fence").await else { return };
     let (mut taking, mut watch) = (database.connect().await, database.connect().await);
     for aggregate in ["a", "b", "c"] {
@@ -118,18 +118,18 @@ async fn a_write_back_that_waits_for_a_take_over_sees_the_new_token() {
             let changes = if commits { changes.to_vec() } else { changes[..2].to_vec() };
             async move { store.write_back(&ownership, &changes).await.unwrap() }
         });
-        until(&mut watch, WAITING).await;
+        wait_until(&mut watch, WAITING).await;
         run(&mut taking, if commits { "COMMIT" } else { "ROLLBACK" }).await.unwrap();
         let statuses = write.await.unwrap();
         assert!(statuses.iter().all(|status| *status == expected), "{statuses:?}");
     }
     let counts = "SELECT (SELECT count(*) FROM outbox.events) = 3 AND (SELECT count(*) FROM outbox.retries) = 2 \
                   AND (SELECT count(*) FROM outbox.dead_letters) = 0";
-    until(&mut watch, counts).await;
-    // And the other way round: a take-over does not wait for a write-back, it comes again.
+    wait_until(&mut watch, counts).await;
+    // Conversely, a takeover does not wait for a write-back. It skips the locked bucket and acquires it later.
     let locked = "BEGIN; SELECT bucket FROM outbox.buckets WHERE bucket = 5 FOR SHARE";
     run(&mut taking, locked).await.unwrap();
-    end_leases(&mut watch).await;
+    expire_leases(&mut watch).await;
     let owned = reader.store.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned().unwrap();
     assert_eq!(owned.buckets(), Buckets::ALL.difference(Buckets::NONE.with(5)));
     run(&mut taking, "COMMIT").await.unwrap();
@@ -138,7 +138,7 @@ async fn a_write_back_that_waits_for_a_take_over_sees_the_new_token() {
 }
 
 #[tokio::test]
-async fn delays_and_leases_count_on_the_databases_clock() {
+async fn retry_delays_and_leases_use_database_clock() {
     let Some(database) = Database::migrated("clock").await else { return };
     let mut conn = database.connect().await;
     insert(&mut conn, "a").await;
@@ -153,10 +153,10 @@ async fn delays_and_leases_count_on_the_databases_clock() {
         let delay = delay.as_secs_f64();
         assert!((before + delay..=after + delay).contains(&due), "{before} + {delay} <= {due} <= {after} + {delay}");
     }
-    // A stranger's row says otherwise than any clock of the relay: what is due is the database's to say.
+    // External tools can write any timestamp. The database clock, not the relay's, decides whether the retry is due.
     for (when, is_due) in [("-infinity", true), ("infinity", false), ("294276-01-01", false), ("1970-01-01", true)] {
         run(&mut conn, &format!("UPDATE outbox.retries SET next_attempt_at = '{when}'")).await.unwrap();
-        let mut lane = reader.store_lane().await;
+        let mut lane = reader.open_another_lane().await;
         let again = lane.read(forward(10)).await.unwrap().events;
         let due_in = again[0].retrying.unwrap().due_in;
         assert_eq!(due_in.is_zero(), is_due, "{when}: {due_in:?}");
@@ -174,12 +174,12 @@ async fn clock(conn: &mut PgConnection, time: &str) -> f64 {
 }
 
 #[tokio::test]
-async fn the_rights_of_the_relays_role_suffice() {
+async fn relay_role_has_privileges_for_store_operations() {
     let Some(database) = Database::migrated("relay_rights").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
     let role = format!("relay_{}", database.name());
-    // A default that the store must not depend on.
+    // The store must not depend on the role's default isolation level.
     let create = format!(
         "CREATE ROLE \"{role}\" LOGIN IN ROLE outbox_relay; \
          ALTER ROLE \"{role}\" SET default_transaction_isolation = 'serializable'"
@@ -200,7 +200,7 @@ async fn the_rights_of_the_relays_role_suffice() {
     let waiting = [(events[0].envelope.id, events[0].envelope.event_id)];
     reader.store.retry_states(ROUTE, &waiting).await.unwrap();
     reader.settle(&events).await;
-    reader.assert_quiet().await;
+    reader.assert_no_unread_events().await;
     assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
     reader.release().await;
     reader.store.close().await;

@@ -1,4 +1,5 @@
-//! Retention takes final rows alone, and a partition that nobody has made in time costs nobody anything.
+//! Tests that retention deletes only history and dead letters, and that a missing history partition does not block
+//! delivery.
 
 use std::time::Duration;
 
@@ -7,9 +8,9 @@ use outbox_testkit::proxy::FaultProxy;
 use sqlx::{AssertSqlSafe, PgConnection};
 
 use crate::database::{Database, event, number, run};
-use crate::lane::{Reader, until};
+use crate::lane::{Reader, wait_until};
 
-/// Rows of all tables, all of them years old.
+/// Inserts rows that are several years old into each event table.
 const OLD: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, created_at)
     SELECT 'order', n, 'changed', '1', '2020-01-01' FROM generate_series(1, 3000) AS n;
@@ -25,7 +26,7 @@ const OLD: &str = "
     INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, published_at)
     SELECT n, gen_random_uuid(), 'order', n, 'changed', '1', '2020-01-01', 0, '2020-01-01' FROM generate_series(1, 1000) AS n";
 
-/// A sum over all that a table holds.
+/// Returns the row count and a checksum of a table's contents.
 async fn contents(conn: &mut PgConnection, table: &str) -> String {
     let sql = format!(
         "SELECT count(*) || ' ' || md5(coalesce(string_agg(t::text, ',' ORDER BY id), '')) FROM outbox.{table} AS t"
@@ -33,10 +34,10 @@ async fn contents(conn: &mut PgConnection, table: &str) -> String {
     sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_one(conn).await.unwrap()
 }
 
-/// However old they are, events that wait for a broker, for a retry, for an operator or for their time stay,
-/// and so do dead letters unless it is said how long they are kept.
+/// Pending, retrying, blocked and scheduled events are kept regardless of age. Dead letters are kept unless a retention
+/// period is configured for them.
 #[tokio::test(flavor = "multi_thread")]
-async fn only_final_rows_go() {
+async fn retention_deletes_only_history_and_dead_letters() {
     let Some(database) = Database::migrated("retention_final").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, OLD).await.unwrap();
@@ -50,11 +51,11 @@ async fn only_final_rows_go() {
     let retention = || retention().with_history(Duration::from_secs(1), Partition::Day);
 
     let running = tokio::spawn(retention().run());
-    until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
+    wait_until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
     running.abort();
     assert_eq!(contents(&mut conn, "dead_letters").await, letters);
     let running = tokio::spawn(retention().with_dead_letters(Duration::from_secs(1)).run());
-    until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.dead_letters)").await;
+    wait_until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.dead_letters)").await;
     running.abort();
     for (table, before) in unfinished.iter().zip(before) {
         assert_eq!(contents(&mut conn, table).await, before, "{table}");
@@ -82,11 +83,11 @@ async fn retention_retries_while_the_maintenance_lock_is_taken() {
     tokio::time::timeout(Duration::from_secs(30), second_attempt).await.expect("no second attempt");
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 1000);
     run(&mut conn, "ROLLBACK").await.unwrap();
-    until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
+    wait_until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
     running.abort();
 }
 
-/// Writes and publishes so many events, each by itself.
+/// Enqueues, reads and settles the given number of events, one at a time.
 async fn publish(conn: &mut PgConnection, reader: &mut Reader, events: i64) {
     for _ in 0..events {
         Outbox::default().enqueue(conn, &event("written")).await.unwrap();
@@ -96,9 +97,9 @@ async fn publish(conn: &mut PgConnection, reader: &mut Reader, events: i64) {
     }
 }
 
-/// The last partition ends while nobody makes new ones.
+/// The last partition's range ends while no relay is creating new partitions.
 #[tokio::test]
-async fn a_partition_that_is_missing_stops_nobody_and_is_made_later() {
+async fn missing_partition_does_not_block_settling_and_is_created_later() {
     const LAST: &str = "
         CREATE TABLE outbox.history_last (LIKE outbox.history INCLUDING CONSTRAINTS);
         ALTER TABLE outbox.history ATTACH PARTITION outbox.history_last FOR VALUES FROM ('2020-01-01Z') TO ('2220-01-01Z')";
@@ -111,8 +112,8 @@ async fn a_partition_that_is_missing_stops_nobody_and_is_made_later() {
     let Some(database) = Database::migrated("retention_missing").await else { return };
     let mut conn = database.connect().await;
     run(&mut conn, LAST).await.unwrap();
-    let keeping = PgStore::new(&PgConfig::new(database.url()), "keeping").unwrap().with_history();
-    let mut reader = Reader::over(keeping).await;
+    let history_store = PgStore::new(&PgConfig::new(database.url()), "keeping").unwrap().with_history();
+    let mut reader = Reader::with_store(history_store).await;
     publish(&mut conn, &mut reader, 20).await;
     run(&mut conn, ENDS_NOW).await.unwrap();
     publish(&mut conn, &mut reader, 30).await;

@@ -1,4 +1,4 @@
-//! The rights of section "roles" of the docs suffice, and are no more than that.
+//! Tests that each documented database role has the privileges it needs and no others.
 
 use std::time::{Duration, SystemTime};
 
@@ -8,7 +8,8 @@ use sqlx::PgConnection;
 
 use crate::database::{Database, code, event, number, run};
 
-/// A session of this role. Roles are the server's, so tests share them; making them again is part of the test.
+/// Opens a session as the given role. Roles are global to the server, so tests share them, and creating them must be
+/// idempotent.
 async fn session(database: &Database, role: &str) -> PgConnection {
     let mut conn = database.connect().await;
     run(&mut conn, &format!("SET SESSION AUTHORIZATION {role}")).await.unwrap();
@@ -24,13 +25,13 @@ async fn prepared(name: &str) -> Option<Database> {
     Some(database)
 }
 
-async fn denied(conn: &mut PgConnection, sql: &str) {
+async fn assert_denied(conn: &mut PgConnection, sql: &str) {
     let error = run(conn, sql).await.expect_err(sql);
     assert_eq!(code(&error), "42501", "{sql}: {error}");
 }
 
 #[tokio::test]
-async fn a_producer_writes_events_and_nothing_else() {
+async fn producer_role_can_only_enqueue_and_cancel_events() {
     let Some(database) = prepared("roles_producer").await else { return };
     let mut conn = session(&database, "outbox_producer").await;
     Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap();
@@ -44,30 +45,30 @@ async fn a_producer_writes_events_and_nothing_else() {
     let scheduled = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                      VALUES ('a', 'b', 'c', '1', now())";
     run(&mut conn, scheduled).await.unwrap();
-    // It cancels what it knows, and finds out about nothing else.
-    denied(&mut conn, &format!("{scheduled} RETURNING event_id")).await;
-    denied(&mut conn, "SELECT event_id FROM outbox.scheduled").await;
-    denied(&mut conn, "DELETE FROM outbox.scheduled").await;
-    denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
-    denied(&mut conn, &format!("{insert} RETURNING event_id")).await;
-    denied(&mut conn, "SELECT nextval('outbox.events_id_seq')").await;
-    denied(&mut conn, "SELECT setval('outbox.events_id_seq', 1)").await;
-    denied(&mut conn, "SELECT count(*) FROM outbox.events").await;
-    denied(&mut conn, "SELECT count(*) FROM outbox.all_events").await;
-    denied(&mut conn, "DELETE FROM outbox.events").await;
-    denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
-    denied(&mut conn, "TRUNCATE outbox.events").await;
-    denied(&mut conn, "SELECT outbox.redrive(gen_random_uuid())").await;
-    denied(&mut conn, "SELECT outbox.extend_history(false)").await;
-    denied(&mut conn, "SELECT outbox.purge_history(now(), 0)").await;
-    denied(&mut conn, "INSERT INTO outbox.dead_letters (id) VALUES (1)").await;
+    // A producer can cancel an event whose ID it knows, but cannot read or change any others.
+    assert_denied(&mut conn, &format!("{scheduled} RETURNING event_id")).await;
+    assert_denied(&mut conn, "SELECT event_id FROM outbox.scheduled").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.scheduled").await;
+    assert_denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
+    assert_denied(&mut conn, &format!("{insert} RETURNING event_id")).await;
+    assert_denied(&mut conn, "SELECT nextval('outbox.events_id_seq')").await;
+    assert_denied(&mut conn, "SELECT setval('outbox.events_id_seq', 1)").await;
+    assert_denied(&mut conn, "SELECT count(*) FROM outbox.events").await;
+    assert_denied(&mut conn, "SELECT count(*) FROM outbox.all_events").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.events").await;
+    assert_denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
+    assert_denied(&mut conn, "TRUNCATE outbox.events").await;
+    assert_denied(&mut conn, "SELECT outbox.redrive(gen_random_uuid())").await;
+    assert_denied(&mut conn, "SELECT outbox.extend_history(false)").await;
+    assert_denied(&mut conn, "SELECT outbox.purge_history(now(), 0)").await;
+    assert_denied(&mut conn, "INSERT INTO outbox.dead_letters (id) VALUES (1)").await;
     let by_hand = "INSERT INTO outbox.events (id, aggregate_type, aggregate_id, event_type, payload) \
                    OVERRIDING SYSTEM VALUE VALUES (1, 'a', 'b', 'c', '1')";
-    denied(&mut conn, by_hand).await;
+    assert_denied(&mut conn, by_hand).await;
 }
 
 #[tokio::test]
-async fn a_relay_moves_events_and_never_changes_them() {
+async fn relay_role_can_move_events_but_not_modify_them() {
     let Some(database) = prepared("roles_relay").await else { return };
     Outbox::default().enqueue(&mut database.connect().await, &event("one")).await.unwrap();
     let mut conn = session(&database, "outbox_relay").await;
@@ -100,53 +101,53 @@ async fn a_relay_moves_events_and_never_changes_them() {
     for sql in allowed {
         run(&mut conn, sql).await.unwrap_or_else(|error| panic!("{sql}: {error}"));
     }
-    denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
-    denied(&mut conn, "SELECT payload FROM outbox.dead_letters").await;
-    denied(&mut conn, "SELECT payload FROM outbox.history").await;
-    denied(&mut conn, "DELETE FROM outbox.history").await;
-    denied(&mut conn, "DROP TABLE outbox.history_default").await;
-    denied(&mut conn, "DELETE FROM outbox.audit").await;
-    denied(&mut conn, "INSERT INTO outbox.audit (who, action, affected) VALUES ('another', '', 1)").await;
-    denied(&mut conn, "TRUNCATE outbox.events").await;
-    denied(&mut conn, "CREATE TABLE outbox.mine ()").await;
+    assert_denied(&mut conn, "UPDATE outbox.events SET payload = '2'").await;
+    assert_denied(&mut conn, "SELECT payload FROM outbox.dead_letters").await;
+    assert_denied(&mut conn, "SELECT payload FROM outbox.history").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.history").await;
+    assert_denied(&mut conn, "DROP TABLE outbox.history_default").await;
+    assert_denied(&mut conn, "DELETE FROM outbox.audit").await;
+    assert_denied(&mut conn, "INSERT INTO outbox.audit (who, action, affected) VALUES ('another', '', 1)").await;
+    assert_denied(&mut conn, "TRUNCATE outbox.events").await;
+    assert_denied(&mut conn, "CREATE TABLE outbox.mine ()").await;
 }
 
 #[tokio::test]
-async fn an_operator_and_a_relay_cancel_scheduled_events() {
+async fn operator_and_relay_roles_can_cancel_scheduled_events() {
     let Some(database) = prepared("roles_scheduled").await else { return };
-    let (schema, all, nobody) = (SchemaName::default(), Selector::default(), Operator::default());
+    let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     for role in ["outbox_operator", "outbox_relay"] {
         let mut producer = database.connect().await;
         Outbox::default().enqueue_in(&mut producer, Duration::from_secs(60), &event("later")).await.unwrap();
         let mut conn = session(&database, role).await;
         assert_eq!(scheduled::list(&mut conn, &schema, &all, 0, 9).await.unwrap().len(), 1);
-        assert_eq!(scheduled::cancel(&mut conn, &schema, &all, &nobody, 0).await.unwrap().affected, 1, "{role}");
-        denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
+        assert_eq!(scheduled::cancel(&mut conn, &schema, &all, &anonymous, 0).await.unwrap().affected, 1, "{role}");
+        assert_denied(&mut conn, "UPDATE outbox.scheduled SET due_at = now()").await;
     }
 }
 
 #[tokio::test]
-async fn a_reader_sees_all_and_changes_nothing() {
+async fn reader_role_can_read_all_tables_but_not_write() {
     let Some(database) = prepared("roles_reader").await else { return };
     let mut conn = session(&database, "outbox_reader").await;
     run(&mut conn, "SELECT * FROM outbox.all_events").await.unwrap();
-    denied(&mut conn, "SELECT outbox.cancel(gen_random_uuid())").await;
+    assert_denied(&mut conn, "SELECT outbox.cancel(gen_random_uuid())").await;
     let tables = "events retries dead_letters history scheduled buckets relays config_in_force audit";
     for table in tables.split(' ') {
         run(&mut conn, &format!("SELECT * FROM outbox.{table}")).await.unwrap();
-        denied(&mut conn, &format!("TRUNCATE outbox.{table}")).await;
+        assert_denied(&mut conn, &format!("TRUNCATE outbox.{table}")).await;
     }
     let error = Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap_err();
     assert!(matches!(error, EnqueueError::Denied { .. }), "{error:?}");
     assert!(error.to_string().contains("GRANT outbox_producer"), "{error}");
 }
 
-/// Two applications of one database that do not trust each other.
+/// Simulates two applications that share a database but do not trust each other.
 #[tokio::test]
-async fn who_has_a_right_to_one_outbox_has_none_to_another() {
+async fn roles_of_one_outbox_cannot_access_another() {
     let Some(database) = prepared("roles_two").await else { return };
     let mut admin = database.connect().await;
-    // Roles are the server's: these are of this test alone.
+    // Roles are global to the server, so derive unique names from the test database's name.
     let (other, owner) = (SchemaName::new(database.name()).unwrap(), format!("owner_of_{}", database.name()));
     let create = format!("CREATE ROLE {owner}; GRANT CREATE ON DATABASE {} TO {owner}", database.name());
     run(&mut admin, &create).await.unwrap();
@@ -154,23 +155,24 @@ async fn who_has_a_right_to_one_outbox_has_none_to_another() {
     run(&mut admin, &migrate::roles_sql(&other)).await.unwrap();
 
     let all = [Role::Producer, Role::Relay, Role::Operator, Role::Reader, Role::Migrator];
-    let strangers = all.map(|role| role.of(&other)).into_iter().chain([owner.clone()]);
-    let pairs =
-        strangers.map(|role| (role, "outbox")).chain(all.map(|role| (role.of(&SchemaName::default()), other.as_str())));
+    let other_roles = all.map(|role| role.of(&other)).into_iter().chain([owner.clone()]);
+    let pairs = other_roles
+        .map(|role| (role, "outbox"))
+        .chain(all.map(|role| (role.of(&SchemaName::default()), other.as_str())));
     for (role, schema) in pairs {
-        denied(&mut session(&database, &role).await, &format!("SELECT FROM {schema}.events")).await;
+        assert_denied(&mut session(&database, &role).await, &format!("SELECT FROM {schema}.events")).await;
     }
     let mut producer = session(&database, &Role::Producer.of(&other)).await;
     Outbox::new(other.clone()).enqueue(&mut producer, &event("one")).await.unwrap();
-    let mut owner_of_before = session(&database, &owner).await;
-    assert_eq!(number(&mut owner_of_before, &format!("SELECT count(*) FROM {other}.events")).await, 1);
+    let mut original_owner = session(&database, &owner).await;
+    assert_eq!(number(&mut original_owner, &format!("SELECT count(*) FROM {other}.events")).await, 1);
 
     let roles = all.map(|role| role.of(&other)).join(", ");
     run(&mut admin, &format!("DROP OWNED BY {roles}, {owner} CASCADE; DROP ROLE {roles}, {owner}")).await.unwrap();
 }
 
 #[tokio::test]
-async fn roles_may_call_their_functions_where_nobody_may_by_default() {
+async fn roles_can_call_functions_when_public_execute_is_revoked() {
     let Some(database) = Database::empty("roles_functions") else { return };
     let (mut admin, schema) = (database.connect().await, SchemaName::default());
     run(&mut admin, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC").await.unwrap();

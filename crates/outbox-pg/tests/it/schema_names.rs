@@ -1,4 +1,4 @@
-//! Any legal schema name works, any other is refused by a rule.
+//! Tests that any valid schema name works and that invalid names are rejected.
 
 use outbox_core::Store as _;
 use outbox_pg::{Outbox, PgConfig, PgStore, Role, SchemaName, migrate};
@@ -7,7 +7,7 @@ use crate::database::{Database, event, number, run};
 use crate::lane::{ROUTE, Reader};
 
 #[tokio::test]
-async fn odd_names_work_and_hurt_nobody() {
+async fn unusual_schema_names_work_without_sql_injection() {
     let Some(database) = Database::empty("schema_names") else { return };
     let mut conn = database.connect().await;
     run(&mut conn, "CREATE TABLE victim (id int); INSERT INTO victim VALUES (1)").await.unwrap();
@@ -47,7 +47,7 @@ async fn odd_names_work_and_hurt_nobody() {
         let later = "(aggregate_type, aggregate_id, event_type, payload, due_at) VALUES ('a', 'b', 'four', '4', now())";
         run(&mut conn, &format!("INSERT INTO {}.scheduled {later}", schema.quoted())).await.unwrap();
         let config = PgConfig::new(database.url()).with_schema(schema.clone());
-        let mut reader = Reader::over(PgStore::new(&config, "test").unwrap().with_history()).await;
+        let mut reader = Reader::with_store(PgStore::new(&config, "test").unwrap().with_history()).await;
         assert_eq!(reader.store.promote(ROUTE).await.unwrap().events, 1, "{name}");
         let events = reader.read(10).await.events;
         reader.settle(&events).await;

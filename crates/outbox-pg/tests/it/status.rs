@@ -1,4 +1,4 @@
-//! The status tells what is in the tables, and stays cheap.
+//! Tests that the status query reports the contents of the tables and estimates large counts.
 
 use outbox_core::BreakerState;
 use outbox_pg::status::{COUNT_LIMIT, Count, StatusError, pending, status};
@@ -11,7 +11,7 @@ const fn exactly(rows: u64) -> Count {
 }
 
 #[tokio::test]
-async fn it_tells_what_is_there() {
+async fn status_reports_backlog_retries_and_owners() {
     let Some(database) = Database::migrated("status").await else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
@@ -39,26 +39,26 @@ async fn it_tells_what_is_there() {
     )
     .await
     .unwrap();
-    let told = status(&mut conn, &schema).await.unwrap();
-    assert_eq!(told.pending.count, exactly(3));
-    assert_eq!(told.pending.oldest_age.unwrap().as_secs() / 60, 60);
-    assert_eq!((told.scheduled, told.in_force), (exactly(0), None));
-    assert_eq!((told.retries, told.blocked, told.dead_letters), (exactly(1), exactly(1), exactly(1)));
-    let [owned, free, waits] = told.owners.as_slice() else { panic!("{:?}", told.owners) };
+    let report = status(&mut conn, &schema).await.unwrap();
+    assert_eq!(report.pending.count, exactly(3));
+    assert_eq!(report.pending.oldest_age.unwrap().as_secs() / 60, 60);
+    assert_eq!((report.scheduled, report.in_force), (exactly(0), None));
+    assert_eq!((report.retries, report.blocked, report.dead_letters), (exactly(1), exactly(1), exactly(1)));
+    let [owned, free, standby] = report.owners.as_slice() else { panic!("{:?}", report.owners) };
     assert_eq!((owned.buckets, owned.name.as_deref(), owned.deaths), (60, Some("one"), 1));
-    // As a relay of before tells it, and one without buckets.
+    // The owner has no condition, like a relay of an older version. The second relay has a condition but no buckets.
     assert_eq!((&owned.condition, owned.told_ago), (&None, None));
     assert_eq!(
-        (waits.buckets, waits.name.as_deref(), waits.fingerprint.as_deref()),
+        (standby.buckets, standby.name.as_deref(), standby.fingerprint.as_deref()),
         (0, Some("1 hour"), Some("other"))
     );
-    assert_eq!(waits.condition.as_ref().unwrap().breaker, Some(BreakerState::Open));
-    assert!(waits.told_ago.is_some());
+    assert_eq!(standby.condition.as_ref().unwrap().breaker, Some(BreakerState::Open));
+    assert!(standby.told_ago.is_some());
     assert_eq!(owned.lease_left.unwrap().as_secs() / 60, 59);
     assert_eq!((free.buckets, free.owner, free.lease_left), (4, None, None));
     let last = pending(&mut conn, &schema, 2).await.unwrap();
     assert_eq!(last.count, exactly(1));
-    // The route was renamed: what nobody owns of it is no alarm.
+    // After a route is renamed, the unowned buckets of its old name are not reported.
     for (name, owners) in [("orders", 3), ("renamed", 2)] {
         let put = format!("UPDATE outbox.config_in_force SET routes = '[{{\"name\": \"{name}\"}}]'");
         run(&mut conn, &put).await.unwrap();
@@ -67,19 +67,19 @@ async fn it_tells_what_is_there() {
 }
 
 #[tokio::test]
-async fn a_large_backlog_is_estimated() {
+async fn large_backlog_count_is_estimated() {
     let Some(database) = Database::migrated("status_backlog").await else { return };
     let mut conn = database.connect().await;
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                 SELECT 'a', 'b', 'c', '1' FROM generate_series(1, 30000)";
     run(&mut conn, fill).await.unwrap();
     run(&mut conn, "ANALYZE outbox.events").await.unwrap();
-    let told = pending(&mut conn, &SchemaName::default(), 0).await.unwrap();
-    assert!(!told.count.exact && told.count.rows > COUNT_LIMIT, "{told:?}");
+    let report = pending(&mut conn, &SchemaName::default(), 0).await.unwrap();
+    assert!(!report.count.exact && report.count.rows > COUNT_LIMIT, "{report:?}");
 }
 
 #[tokio::test]
-async fn what_can_not_be_told_is_named() {
+async fn status_reports_missing_schema_and_privileges() {
     let Some(database) = Database::empty("status_named") else { return };
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
