@@ -27,7 +27,7 @@ pub enum OnDead {
     Block,
 }
 
-/// How one route reads, publishes and retries. All fields have defaults that suit a 2-core relay.
+/// Read, publish and retry settings of one route. The defaults suit a relay with two CPU cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RouteConfig {

@@ -22,17 +22,16 @@ pub type HandlerError = Box<dyn Error + Send + Sync>;
 
 type Handling = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;
 
-/// How many events are handled at once by default: most handlers need a connection to the database, and a pool has ten.
+/// Default number of concurrent handler calls. Most handlers need a database connection, and a typical pool has 10.
 const DEFAULT_CONCURRENCY: usize = 8;
 
-/// How long one event may take by default. With [`TURN`] it stays below a route's `publish_timeout`.
+/// Default timeout per event. Together with [`TURN`], it stays below a route's default `publish_timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long an event waits until others have been handled. What has waited for longer goes back to the relay, which then hands
-/// over fewer at a time.
+/// How long an event waits for a concurrency permit. It then fails as `Throttled`, and the relay sends fewer at a time.
 const TURN: Duration = Duration::from_secs(10);
 
-/// Calls a function of this process for each event, instead of sending it to a broker.
+/// Calls an in-process function for each event instead of sending it to a broker.
 ///
 /// Returning `Ok` confirms the event, so the handler must commit its effects first. Events can be redelivered, for
 /// example after a crash; deduplicate with `outbox_pg::inbox`. Events are handled sequentially within an aggregate and
@@ -98,7 +97,7 @@ impl HandlerPublisher {
             Ok(Err(_)) => return refused(ErrorKind::Unavailable, "the publisher is closed"),
             Err(_) => return refused(ErrorKind::Throttled, "the handler cannot keep up with incoming events"),
         };
-        // The call itself may panic too, before there is a future.
+        // The async block also catches a panic that occurs before the handler returns its future.
         let handling = AssertUnwindSafe(async { (self.handler)(event.clone()).await }).catch_unwind();
         match tokio::time::timeout(self.timeout, handling).await {
             Ok(Ok(Ok(()))) => Ok(Receipt::confirmed()),
@@ -109,7 +108,7 @@ impl HandlerPublisher {
     }
 }
 
-/// Whom a handler's error blames: the event, when it does not say.
+/// Classifies a handler error. Anything other than a [`PublishError`] counts as a failed attempt.
 fn blame(error: HandlerError) -> PublishError {
     match error.downcast::<PublishError>() {
         Ok(error) => *error,
@@ -117,7 +116,7 @@ fn blame(error: HandlerError) -> PublishError {
     }
 }
 
-/// A boxed error is none itself.
+/// Wraps a boxed error, because `Box<dyn Error>` does not implement `Error`.
 #[derive(Debug)]
 struct Cause(HandlerError);
 

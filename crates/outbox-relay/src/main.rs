@@ -1,4 +1,4 @@
-//! The relay as a program; everything is in the library, so that other binaries can be made of the same parts.
+//! The `outbox-relay` binary. All logic is in the library, so that other binaries can reuse it.
 
 use std::process::ExitCode;
 

@@ -7,12 +7,11 @@ use outbox_core::{Change, Envelope, EventId, WriteBack};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-/// How much waits for an observer, of all routes together: twice what a route with the default window can confirm at
-/// once, and twice as much again, which is kept free for failures. Some 2 MB; 40 MB with the longest names and errors.
+/// Queue capacity per observer, shared by all routes. Half of it holds two default windows of published events, and the
+/// other half is reserved for failures. Uses about 2 MB, or 40 MB with the longest names and errors.
 const QUEUE: usize = 8192;
 
-/// Published events leave so much of the queue free: there can be any number of them, and they must not crowd out the
-/// one dead letter that somebody waits for.
+/// Capacity that notifications of published events may not use, so that a burst of them cannot displace a dead letter.
 const FOR_FAILURES: usize = QUEUE / 2;
 
 /// Receives event outcomes from a [`Relay`](crate::Relay), for example for metrics or alerts.
@@ -26,10 +25,10 @@ const FOR_FAILURES: usize = QUEUE / 2;
 /// fn alarm(relay: &mut Relay) {
 ///     let mut observer = relay.observe();
 ///     tokio::spawn(async move {
-///         // Ends with the relay.
+///         // The loop ends when the relay stops.
 ///         while let Some(event) = observer.next().await {
 ///             if let Became::Dead(failure) = event.became {
-///                 println!("{} {} needs a person: {}", event.aggregate_type, event.aggregate_id, failure.error);
+///                 println!("{} {} was dead-lettered: {}", event.aggregate_type, event.aggregate_id, failure.error);
 ///             }
 ///         }
 ///     });
@@ -67,7 +66,7 @@ pub struct Observed {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Became {
-    /// The destination has confirmed it.
+    /// The destination acknowledged the event.
     Published,
     /// An attempt failed and will be retried automatically.
     Retrying(Failure),
@@ -106,7 +105,7 @@ impl Observer {
     }
 }
 
-/// The relay's end of an observer.
+/// The sending half of an observer's queue.
 #[derive(Debug, Clone)]
 pub(crate) struct Told {
     queue: mpsc::Sender<Observed>,
@@ -118,7 +117,7 @@ pub(crate) fn observer() -> (Told, Observer) {
     (Told { queue: sender, missed: Arc::clone(&missed) }, Observer { queue: receiver, missed })
 }
 
-/// Who observes a route.
+/// The observers of one route.
 #[derive(Debug)]
 pub(crate) struct Observers {
     route: Arc<str>,
@@ -138,7 +137,7 @@ impl Observers {
         self.tell(event, FOR_FAILURES, || Became::Published);
     }
 
-    /// This was written about an event that is not published.
+    /// Reports a committed retry, block or dead letter.
     pub(crate) fn wrote_back(&self, event: &Envelope, write_back: &WriteBack) {
         let became = match write_back.change {
             Change::Retry { .. } => Became::Retrying,
@@ -150,7 +149,7 @@ impl Observers {
         self.tell(event, 0, || became(Failure { attempts, kind, error: error.clone() }));
     }
 
-    /// Copies nothing for who would not get it.
+    /// Notifies each observer whose queue has `leave_free` slots to spare. Nothing is copied for the others.
     fn tell(&self, event: &Envelope, leave_free: usize, became: impl Fn() -> Became) {
         for Told { queue, missed } in &self.told {
             let place = match queue.try_reserve() {

@@ -1,4 +1,4 @@
-//! The publisher `stdout`: JSON lines, for development and for pipes.
+//! The `stdout` publisher, which writes JSON lines for development and for pipes.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -62,13 +62,13 @@ struct Out {
     writer: Box<dyn Write + Send>,
     /// Whole lines are combined into writes of at most this size. Zero unless the writer is known to be unbuffered.
     chunk_bytes: usize,
-    /// The last line broke off: begin the next one with a line break.
+    /// The last line is incomplete, so the next write must start with a line break.
     torn: bool,
-    /// The same output to be read, where it is a file.
+    /// A read handle to the output, if the output is a file.
     written: Option<Box<dyn Written>>,
 }
 
-/// What can be looked at while others write to it.
+/// A read handle to a file that other processes may be writing.
 trait Written: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> Written for T {}
@@ -193,7 +193,7 @@ impl Publisher for StdoutPublisher {
                 _ if place < progress.flushed => Ok(Receipt::confirmed()),
                 _ if place < progress.begun => Err(unconfirmed(stop.as_ref())),
                 Some(error) => Err(error.clone()),
-                None => continue, // can't be: without an error all lines are flushed; unfilled is unconfirmed
+                None => continue, // unreachable without an error; an unset outcome counts as unconfirmed
             };
             report.set(index, outcome);
         }
@@ -201,27 +201,27 @@ impl Publisher for StdoutPublisher {
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        // Whether a pipe has a reader shows only at the next line; that nobody is stuck in it shows here.
+        // This detects a blocked write. A closed pipe is detected only by the next write.
         self.lock().await.map(drop)
     }
 
     async fn close(&self) {
         self.closed.store(true, Relaxed);
-        // Each call flushes what it confirms, so nothing is left to flush; wait for the call that is under way.
+        // Every call flushes the lines that it confirms, so only wait for the call in progress.
         let _ = tokio::time::timeout(self.timeout, self.out.lock()).await;
     }
 }
 
-/// How far the writing thread has come, in lines. `flushed <= begun`.
+/// The writer thread's progress, in lines. Invariant: `flushed <= begun`.
 #[derive(Debug, Default, Clone, Copy)]
 struct Progress {
     begun: usize,
     flushed: usize,
-    /// The caller waits no longer: begin no further line.
+    /// The caller has stopped waiting, so no further line may start.
     stopped: bool,
 }
 
-/// Stops the writing thread when the caller goes away, so that no line of a dropped call follows later.
+/// Stops the writer thread when the publish future is dropped, so that a cancelled call starts no more lines.
 struct StopOnDrop(Arc<Mutex<Progress>>);
 
 impl StopOnDrop {
@@ -246,7 +246,7 @@ impl Out {
             change(&mut progress);
             progress.stopped
         };
-        // Each time, since another relay may have died in the middle of a line of the same file.
+        // Check on every call, because another relay that shares the file may have crashed in the middle of a line.
         if let Some(Ok(torn)) = self.written.as_mut().map(breaks_off) {
             self.torn = torn;
         }
@@ -255,7 +255,8 @@ impl Out {
             let start = offsets[first];
             let lines_ending_by = |offset: usize| offsets.partition_point(|end| *end <= offset) - 1;
             let end = lines_ending_by(start + self.chunk_bytes).max(first + 1);
-            // Under one lock: either the caller sees these lines as started, or they never start.
+            // Check and update under one lock, so that the caller either sees these lines as started or they never
+            // start.
             if with(&|progress| progress.begun = if progress.stopped { first } else { end }) {
                 return None;
             }
@@ -312,7 +313,8 @@ fn stuck(timeout: Duration) -> PublishError {
     PublishError::new(ErrorKind::Unavailable, format!("the output was blocked by its reader for {timeout:?}"))
 }
 
-/// For what comes after an event that can't be written: whether that one is given up or waits is not decided yet.
+/// The error for later events of an aggregate whose earlier event was rejected. They must wait until the engine has
+/// dead-lettered or blocked that event.
 fn out_of_turn() -> PublishError {
     PublishError::new(ErrorKind::Unavailable, "skipped: an earlier event of its aggregate can't be written")
 }
@@ -333,7 +335,7 @@ struct Line<'a> {
     headers: &'a outbox_core::Headers,
 }
 
-/// Appends an event and its line break.
+/// Appends an event as one line of JSON.
 fn encode(event: &Envelope, line: &mut Vec<u8>) -> Result<(), PublishError> {
     let rejected = |detail: &str| PublishError::new(ErrorKind::Rejected, detail);
     let head = Line {
@@ -347,7 +349,7 @@ fn encode(event: &Envelope, line: &mut Vec<u8>) -> Result<(), PublishError> {
     };
     serde_json::to_writer(&mut *line, &head)
         .map_err(|error| rejected("the event can't be written as JSON").with_source(error))?;
-    line.pop(); // the closing brace: the payload follows
+    line.pop(); // remove the closing brace to append the payload
     match &event.payload {
         Payload::Json(json) => {
             let value: &RawValue =

@@ -12,9 +12,9 @@ use crate::RouteConfig;
 #[derive(Debug, Clone, Copy)]
 pub struct PollWakeup {
     interval: Duration,
-    /// Since the first wait.
+    /// The time of the first wait, and the polling schedule that is measured from it.
     beat: Option<(Instant, Beat)>,
-    /// When the wait that was begun ends: a dropped `wait` must not begin anew.
+    /// The deadline of the current wait, kept so that a cancelled `wait` resumes instead of restarting.
     due: Option<Instant>,
 }
 
@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn no_interval_makes_an_idle_route_spin() {
+    async fn poll_interval_is_clamped_to_prevent_a_busy_loop() {
         let (begun, mut wakeup) = (Instant::now(), PollWakeup::new(Duration::ZERO));
         for _ in 0..11 {
             wakeup.wait().await;

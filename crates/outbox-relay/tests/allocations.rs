@@ -1,5 +1,5 @@
-//! How often the engine asks for memory, counted: a figure that no machine changes. What the store and the publisher need
-//! is not counted, but the future of each call and the events, which come allocated, are theirs as well.
+//! Counts the engine's heap allocations, a measure that does not depend on the machine. Allocations of the store and
+//! the publisher, including the events, are excluded; the boxed future of each call is counted.
 
 use std::borrow::Cow;
 use std::future::poll_fn;
@@ -20,10 +20,11 @@ use outbox_testkit::memory::MemoryStore;
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 
-/// One for the queue of the event's aggregate; what comes with a read, a batch or a settle is shared by a thousand.
+/// Allowed allocations per 1,000 events: one per event for its aggregate's queue, plus the amortized cost of reads,
+/// batches and settles.
 const MOST_FOR_1000: u64 = 1_100;
 
-/// Does the work of others without counting what they allocate.
+/// Runs a future without counting its allocations.
 async fn aside<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     poll_fn(|context| {
@@ -105,7 +106,7 @@ impl Lane for Aside<Box<dyn Lane>> {
     }
 }
 
-/// Confirms everything at once.
+/// A publisher that acknowledges every event immediately.
 #[derive(Debug)]
 struct Confirms;
 
@@ -135,7 +136,7 @@ impl Publisher for Confirms {
     async fn close(&self) {}
 }
 
-/// Allocations of a route that sends so many events, from its start to its end.
+/// Counts the allocations of a route that starts, publishes `events` events and stops.
 fn allocations(ordering: Ordering, events: usize) -> u64 {
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
     let counted = measure(|| {
@@ -154,16 +155,16 @@ fn allocations(ordering: Ordering, events: usize) -> u64 {
             let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
             aside(store.wait_until(|view| view.pending() == 0)).await;
             shutdown.cancel();
-            running.await.expect("run does not panic").expect("run ends well");
+            running.await.expect("run does not panic").expect("run succeeds");
         });
     });
     counted.count_total
 }
 
 #[test]
-fn an_event_costs_few_allocations() {
+fn allocations_per_event_stay_within_budget() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
-        // What a start and an end need is in both.
+        // Subtracting two runs cancels out the cost of startup and shutdown.
         let thousandths = (allocations(ordering, 30_000) - allocations(ordering, 10_000)) / 20;
         println!("{ordering:?}: {thousandths} allocations for 1000 events");
         assert!(thousandths <= MOST_FOR_1000, "{ordering:?}: {thousandths} allocations for 1000 events");

@@ -80,7 +80,7 @@ async fn retention(settings: &Settings, connection: &mut PgConnection) -> Result
     Ok(findings)
 }
 
-/// The API's own login must reach the relay's database.
+/// Checks that the API's separate login reaches the relay's database.
 async fn api_login(settings: &Settings, connection: &mut PgConnection) -> Option<Finding> {
     let relay = settings.database.pg.as_ref()?;
     let api = settings.admin.pg.as_ref().filter(|api| settings.admin.listen.is_some() && api.url != relay.url)?;
@@ -93,7 +93,7 @@ async fn api_login(settings: &Settings, connection: &mut PgConnection) -> Option
     Some(Finding::new("database", "error", format!("admin.database_url: {text}")))
 }
 
-/// Notifications must arrive on the listening connection.
+/// Checks that notifications arrive on the listening connection.
 async fn listener(settings: &Settings, has_trigger: bool) -> Option<Finding> {
     let (Some(config), Wakeup::Doorbell { fallback }) = (&settings.database.pg, settings.wakeup) else { return None };
     let key = if config.listen_url.is_some() { "database.listen_url" } else { "database.url" };

@@ -29,7 +29,7 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    /// A command has its own process and can wait.
+    /// The CLI has its own process and can afford to wait.
     pub(crate) const CLI: Self = Self {
         read_timeout: TIMEOUT,
         scan_timeout: Duration::from_secs(3_600),
@@ -39,7 +39,7 @@ impl Limits {
         content_length: u32::MAX,
     };
 
-    /// A request shares the relay's memory.
+    /// The API shares the relay's memory, so its limits are lower.
     pub(crate) const HTTP: Self = Self {
         read_timeout: Duration::from_secs(10),
         scan_timeout: Duration::from_secs(10),

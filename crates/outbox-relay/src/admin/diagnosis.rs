@@ -8,7 +8,7 @@ use outbox_pg::routes::Routing;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-/// A younger event is more likely in flight than held by a paused topic.
+/// An event younger than this is more likely to be in flight than held by a paused topic.
 const NORMAL_DELAY: Duration = Duration::from_secs(2);
 
 /// Why delivery is waiting. New causes may be added.

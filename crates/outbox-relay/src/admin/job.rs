@@ -21,11 +21,12 @@ const MAX_CONFLICTS: u32 = 10;
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) affected: u64,
-    /// A dry run stopped counting at `affected`.
+    /// Whether a dry run stopped counting at `affected`.
     pub(crate) is_lower_bound: bool,
     /// The cursor; `None` when the job is complete.
     pub(crate) next: Option<i64>,
-    /// Later events are excluded: the operator has not seen them, and a republished event could match again.
+    /// The cutoff. Later events are excluded: the operator has not seen them, and a republished event could match
+    /// again.
     pub(crate) until: Option<SystemTime>,
     /// Rows that the `events` table rejected, each with the reason.
     pub(crate) rejected: Vec<String>,

@@ -27,7 +27,7 @@ use crate::settings::Settings;
 
 const MAX_REASONS: u32 = 100;
 
-/// Relays renew every 5 s with the default lease.
+/// Allows for one lease renewal, which happens every 5 s with the default lease.
 const PAUSE_WAIT: Duration = Duration::from_secs(7);
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -155,7 +155,7 @@ impl AdminService {
         Ok(rows.into())
     }
 
-    /// Counts the events that an action would change. An empty filter selects all.
+    /// Counts the events that an action would change. An empty filter selects all events.
     pub(crate) async fn preview(self, action: Action, filter: Filter) -> Result<Preview> {
         let filter = Filter { all: !filter.has_conditions(), ..filter };
         Box::pin(self.start(action, Change { filter, dry_run: true, ..Change::default() }).await?.preview()).await

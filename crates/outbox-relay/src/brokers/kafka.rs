@@ -1,4 +1,4 @@
-//! Kafka.
+//! Configuration keys and publisher setup for Kafka.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
@@ -205,7 +205,8 @@ mod publisher {
     use crate::settings::table::Examined;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let timeout =
             table.duration("confirm_timeout").saturating_add(table.duration("connect_timeout").saturating_mul(3));
@@ -226,7 +227,7 @@ mod publisher {
     pub(super) fn examine(table: &Table, route: &RouteSettings) -> Examined {
         let made = make(table, route);
         Box::pin(async move {
-            let Ok(publisher) = made else { return Ok(Vec::new()) }; // reported with the configuration
+            let Ok(publisher) = made else { return Ok(Vec::new()) }; // configuration loading reports this error
             let warnings = publisher.unbatched_topics().await;
             publisher.close().await;
             warnings

@@ -31,7 +31,7 @@ pub(crate) fn connect(routes: &[RouteSettings]) -> Result<Vec<Arc<dyn Publisher>
     for route in routes {
         let made = match route.broker.state() {
             State::Here { connect, .. } => reloading::connect(route, connect),
-            // Rejected when the configuration is loaded.
+            // Configuration loading has already rejected this case.
             State::Absent => Err(Failure::Failed(format!("{} is not compiled in", route.broker.path()))),
         };
         match made {

@@ -1,4 +1,4 @@
-//! NATS JetStream.
+//! Configuration keys and publisher setup for NATS JetStream.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
@@ -18,7 +18,8 @@ const KEYS: &[Key] = &[
     key(
         NATS,
         "url",
-        // Not as a URL that is shown without its password: a user alone is a token, and there may be several servers.
+        // Hidden entirely, unlike `SecretUrl`: a user name without a password is a token, and the value may list
+        // several servers.
         Kind::Secret,
         Default::Required("nats://localhost:4222"),
         "Server URL: `nats://user:password@host:4222` or `tls://…`. Separate several servers of one cluster with commas.",
@@ -138,7 +139,8 @@ mod publisher {
     use crate::settings::table::Examined;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let timeout = table.duration("confirm_timeout").saturating_mul(2);
         let timeout = timeout.saturating_add(table.duration("connect_timeout")).saturating_add(QUESTION_TIMEOUT);
@@ -157,7 +159,7 @@ mod publisher {
     pub(super) fn examine(table: &Table, _: &RouteSettings) -> Examined {
         let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
         Box::pin(async move {
-            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // reported with the configuration
+            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
             let warning = |name| {
                 format!(
                     "stream {name:?} has interest retention and no consumer, so it discards events; add a durable consumer"

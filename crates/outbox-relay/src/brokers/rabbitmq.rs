@@ -1,4 +1,4 @@
-//! RabbitMQ.
+//! Configuration keys and publisher setup for RabbitMQ.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
@@ -117,7 +117,8 @@ mod publisher {
     use crate::failure::Failure;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout").saturating_mul(3);
         let timeout = table.duration("confirm_timeout").saturating_add(connects);

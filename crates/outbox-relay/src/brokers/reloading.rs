@@ -94,7 +94,7 @@ struct State {
 #[derive(Debug)]
 struct Candidate {
     client: Arc<Client>,
-    /// It has passed a check and has not failed since.
+    /// The candidate has passed a health check and has not failed since.
     ready: bool,
     /// The kind of the last failure that was logged.
     logged: Option<ErrorKind>,
@@ -174,7 +174,7 @@ async fn watch(rotation: Arc<Rotation>, mut reload: impl FnMut() -> Option<Clien
 
 #[derive(Debug)]
 struct Reloading {
-    /// Names the topics, which must not change while the engine has them paused.
+    /// The initial publisher. It supplies topic names, which must not change while the engine has a topic paused.
     first: Arc<dyn Publisher>,
     rotation: Arc<Rotation>,
     watcher: AbortOnDropHandle<()>,

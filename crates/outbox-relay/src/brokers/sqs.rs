@@ -1,4 +1,4 @@
-//! Amazon SQS.
+//! Configuration keys and publisher setup for Amazon SQS.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
@@ -111,7 +111,8 @@ mod publisher {
     use crate::failure::Failure;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let timeout = table.duration("request_timeout").saturating_mul(2);
         if timeout < route.config.publish_timeout {

@@ -1,4 +1,4 @@
-//! JSON lines on stdout.
+//! Publisher setup for JSON lines on stdout.
 
 use std::fs::File;
 use std::sync::Arc;
@@ -35,20 +35,19 @@ fn connect(table: &Table, _route: &RouteSettings) -> Result<Arc<dyn Publisher>, 
     }))
 }
 
-/// The file that stdout leads to, if it is one: it is open for writing only, and Linux lets it be opened again. A pipe must not
-/// be: it would never seem closed.
+/// Reopens stdout for reading if it is a regular file, which Linux allows although the descriptor is write-only. A pipe
+/// must not be reopened: the extra reader would hide that its consumer has exited.
 fn written() -> Option<File> {
     let path = "/proc/self/fd/1";
     std::fs::metadata(path).is_ok_and(|found| found.is_file()).then(|| File::open(path).ok()).flatten()
 }
 
-/// Whether the process was started with a closed stdout. The runtime then puts `/dev/null`, opened to read and write, in
-/// its place, and all that is written succeeds and is gone; `>/dev/null`, which somebody asked for, is opened to write.
-/// Where the system does not tell (it is Linux that does), the answer is no.
+/// Whether the process was started with stdout closed. The Rust runtime then substitutes `/dev/null` opened read-write,
+/// so writes succeed and are lost. A deliberate `>/dev/null` is opened write-only. Always false outside Linux.
 fn stdout_was_closed() -> bool {
     let nowhere = std::fs::read_link("/proc/self/fd/1").is_ok_and(|path| path.as_os_str() == "/dev/null");
     let flags = std::fs::read_to_string("/proc/self/fdinfo/1").unwrap_or_default();
-    // Octal; its last digit is the way of access: 0 read, 1 write, 2 both.
+    // The last octal digit is the access mode: 0 is read-only, 1 is write-only and 2 is read-write.
     let both = flags.lines().any(|line| line.starts_with("flags:") && line.ends_with('2'));
     nowhere && both
 }

@@ -1,4 +1,4 @@
-//! Webhooks.
+//! Configuration keys and publisher setup for webhooks.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
@@ -161,7 +161,8 @@ mod publisher {
     use crate::settings::table::Examined;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout");
         let timeout = table.duration("request_timeout").saturating_add(connects).saturating_add(TURN_PATIENCE);
@@ -186,7 +187,7 @@ mod publisher {
         Box::pin(async move {
             match made {
                 Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
-                Err(_) => Ok(Vec::new()), // the configuration was checked before
+                Err(_) => Ok(Vec::new()), // configuration loading reports this error
             }
         })
     }

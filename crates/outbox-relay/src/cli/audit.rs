@@ -1,4 +1,4 @@
-//! `audit list`.
+//! The `audit list` command.
 
 use clap::Subcommand;
 

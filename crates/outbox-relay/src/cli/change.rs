@@ -13,7 +13,7 @@ use crate::failure::Failure;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Rejected rows listed in one error.
+/// The maximum number of rejected rows listed in one error.
 const MAX_LISTED: usize = 10;
 
 #[derive(Debug, Args)]

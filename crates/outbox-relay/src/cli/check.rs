@@ -10,7 +10,7 @@ use crate::failure::Failure;
 use crate::settings::table::State;
 use crate::settings::{RouteSettings, Settings, Shown, joined};
 
-/// Routes that one warning names.
+/// The maximum number of routes that one warning names.
 const MAX_NAMES: usize = 5;
 
 #[derive(Debug, Default, Serialize)]
@@ -82,7 +82,7 @@ impl Report {
     /// Events of one aggregate that go to different routes are not ordered against each other.
     fn splits(&mut self, settings: &Settings) {
         let names = settings.routes.iter().map(|route| (&route.config.name, route.config.filter.clone()));
-        let Ok(routes) = Routes::new(names) else { return }; // the configuration was checked before
+        let Ok(routes) = Routes::new(names) else { return }; // configuration loading reports this error
         let name = |place: usize| routes.iter().nth(place).map(|(name, _)| name).unwrap_or_default();
         for same_first in routes.splits().chunk_by(|one, other| one.0 == other.0) {
             let Some((first, _)) = same_first.first() else { continue };

@@ -38,7 +38,7 @@ Each line requires aggregate_type, aggregate_id, event_type and either payload (
 Optional fields: content_type (with payload_base64), headers (a JSON object) and event_id (UUID).
 Prints the event ids in input order, one per line.";
 
-/// The most that is read from stdin or from a payload's file: all events of one transaction are held in memory.
+/// Size limit for stdin and payload files, because all events of the transaction are held in memory.
 const MAX_INPUT_BYTES: u64 = 256 * 1024 * 1024;
 
 #[derive(Debug, Args)]
@@ -93,7 +93,7 @@ struct Line<'a> {
     event_id: Option<&'a RawValue>,
 }
 
-/// `"payload": null` is a payload.
+/// Distinguishes `"payload": null`, which is a valid payload, from a missing field.
 fn present<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<&'de RawValue>, D::Error> {
     Deserialize::deserialize(deserializer).map(Some)
 }
@@ -112,7 +112,7 @@ pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Out
     let ids = admin.enqueue(&events, due).await?;
     let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
     let items = ids.into_iter().map(|event_id| Written { event_id }).collect();
-    // A caller that takes this for a failure and tries again would write the events twice.
+    // Report that the events were written; otherwise the caller might retry and write them twice.
     let printed = print(output, &text, &Items { items });
     printed.map_err(|failure| failure.context("the events are committed, do not write them again"))
 }
@@ -123,7 +123,7 @@ fn time(text: &str) -> Result<SystemTime, Failure> {
 }
 
 fn from_flags(args: &EnqueueArgs) -> Result<NewEvent, Failure> {
-    let name = |name: &Option<String>| name.clone().unwrap_or_default(); // clap has required them
+    let name = |name: &Option<String>| name.clone().unwrap_or_default(); // clap ensures that these are present
     let payload = match (&args.payload, &args.payload_file) {
         (_, Some(path)) => {
             let shown = path.display().to_string();
@@ -239,7 +239,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_become_events() {
+    fn stdin_lines_are_parsed_into_events() {
         let text = r#"{"aggregate_type":"order","aggregate_id":"1","event_type":"e","payload":{"n": 1.10},"headers":{"a":"b"}}
 
 {"aggregate_type":"order","aggregate_id":"2","event_type":"e","payload_base64":"AP8K","content_type":"x/y"}
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_line_is_named_without_its_content() {
+    fn invalid_line_is_reported_by_number_without_its_content() {
         let check = |line: &str, expected: &str| {
             let text = format!("\n{line}\n");
             let Err(Failure::Usage(problem)) = from_lines(text.as_bytes()) else { panic!("{line}") };

@@ -47,7 +47,7 @@ pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), 
     }
 }
 
-/// Version, commit and features, each on a line.
+/// The `--version` text: version, commit and features on separate lines.
 pub(crate) fn version() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
         let mut features = compiled_in(brokers::ALL);

@@ -1,4 +1,4 @@
-//! Log lines on stderr.
+//! Configures logging to stderr.
 
 use std::io::stderr;
 
@@ -27,7 +27,7 @@ const OURS: &[&str] = &[
 /// The PostgreSQL driver would log the value of an unknown URL parameter, such as a misspelt password.
 const SILENT: &[&str] = &["lapin", "async_nats", "krafka", "sqlx_postgres::options"];
 
-/// Starts logging; a second call in one process changes nothing.
+/// Installs the global subscriber. Later calls have no effect.
 pub(crate) fn start(log: Log) {
     let drivers = LevelFilter::from_level(log.level.min(Level::WARN));
     let ours = OURS.iter().map(|target| (*target, LevelFilter::from_level(log.level)));
@@ -39,6 +39,6 @@ pub(crate) fn start(log: Log) {
         LogFormat::Text => registry.with(lines.with_ansi(false)).try_init(),
         LogFormat::Json => registry.with(lines.json().flatten_event(true)).try_init(),
     };
-    // An application that embeds this has a logger of its own; ours is then not needed.
+    // This fails only if an embedding application has installed its own subscriber, which then stays in use.
     drop(started);
 }

@@ -127,7 +127,7 @@ fn dispatch(args: Args) -> Result<(), Failure> {
             Command::Enqueue(args) => enqueue::run(admin, &args, output).await,
         }
     });
-    // A write to a pipe that nobody reads can't be cancelled; the process must not wait for it.
+    // A write to a pipe without a reader cannot be cancelled, so do not wait for blocking tasks.
     runtime.shutdown_background();
     result
 }

@@ -29,14 +29,14 @@ pub(crate) fn print(output: Output, text: &str, json: &impl Serialize) -> Result
     write(line.as_bytes())
 }
 
-/// Prints bytes as they are.
+/// Writes bytes to stdout unchanged.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), Failure> {
     let mut stdout = std::io::stdout().lock();
     let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
     written.map_err(|error| Failure::Failed(format!("the result could not be written to stdout: {error}")))
 }
 
-/// The text for stderr.
+/// Formats a failure for stderr.
 pub(crate) fn render_failure(failure: &Failure, output: Output) -> String {
     if output == Output::Json {
         let value = match failure {

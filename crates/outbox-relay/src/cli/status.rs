@@ -1,4 +1,4 @@
-//! `status`.
+//! The `status` command.
 
 use outbox_core::{BreakerState, Condition};
 use outbox_pg::wal::CaptureStatus;

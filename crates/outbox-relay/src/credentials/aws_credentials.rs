@@ -12,8 +12,8 @@ use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_smithy_http_client::tls::{self, rustls_provider::CryptoMode};
 use tokio::sync::OnceCell;
 
-/// Environment, profile, web identity, container, machine, in this order; looked for when the first request is signed, so
-/// that a relay starts wherever it is.
+/// Tries the environment, profile, web identity, container and instance metadata, in that order. The chain is built
+/// when the first request is signed, so the relay can start without credentials.
 pub(crate) struct AwsCredentials {
     region: Option<Region>,
     chain: OnceCell<DefaultCredentialsChain>,

@@ -8,7 +8,7 @@ use outbox_pg::{Login, PasswordSource};
 use tokio::io::AsyncReadExt as _;
 use tokio::process::Command;
 
-/// PostgreSQL accepts no longer authentication token (`PG_MAX_AUTH_TOKEN_LENGTH`).
+/// The longest authentication token that PostgreSQL accepts (`PG_MAX_AUTH_TOKEN_LENGTH`).
 const MAX_OUTPUT_BYTES: u64 = 65_535;
 
 /// The source caches the password and applies the timeout.

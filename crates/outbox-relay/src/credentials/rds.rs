@@ -14,7 +14,7 @@ use outbox_pg::{Login, PasswordSource};
 use super::aws_credentials::AwsCredentials;
 use crate::failure::with_causes;
 
-/// The longest that RDS accepts.
+/// The longest token lifetime that RDS accepts.
 const LIFETIME: Duration = Duration::from_secs(900);
 
 /// Signs with the AWS default credential chain. `Err` is a problem with the region.

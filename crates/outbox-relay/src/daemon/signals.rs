@@ -10,7 +10,7 @@ use crate::failure::EXIT_FAILED;
 /// Signals this close to the first are the same request: `timeout` signals both the process and its group.
 const DEBOUNCE: Duration = Duration::from_millis(500);
 
-/// Cancels `shutdown` at the first signal. Signals count from the return of this call on.
+/// Cancels `shutdown` on the first signal. The handlers are installed before this function returns.
 pub(crate) fn watch(shutdown: CancellationToken) -> io::Result<()> {
     let mut signals = Signals::new()?;
     tokio::spawn(async move {

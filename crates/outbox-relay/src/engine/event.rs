@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_delay_beyond_all_clocks_is_cut() {
+    fn huge_delay_is_clamped_to_the_maximum_duration() {
         let now = Instant::now();
         assert_eq!(due_at(Duration::MAX, now), now + RouteConfig::MAX_DURATION);
         assert_eq!(due_at(Duration::ZERO, now), now);

@@ -145,7 +145,7 @@ mod tests {
     use crate::engine::window::Window;
 
     #[tokio::test(start_paused = true)]
-    async fn nothing_is_handed_over_after_the_lease() {
+    async fn nothing_is_published_after_the_lease_expires() {
         let publisher = Arc::new(MemoryPublisher::new());
         let executor = Arc::new(Executor {
             config: RouteConfig::new("r"),

@@ -139,28 +139,28 @@ mod tests {
     }
 
     #[test]
-    fn all_must_rest_by_reads_after_the_last_answer() {
+    fn relay_is_idle_only_after_every_route_reads_since_the_last_publish() {
         let (mut parts, _watch) = trackers(2);
         let [orders, bills] = &mut parts[..] else { panic!("two parts") };
         orders.read_started();
-        assert!(!orders.report_idle(true), "the other one works still");
+        assert!(!orders.report_idle(true), "the other route is still busy");
         bills.read_started();
         bills.published();
-        assert!(bills.report_idle(true), "its own read is older than the answer");
+        assert!(bills.report_idle(true), "its read predates the publish");
         assert_eq!(look(bills), None);
         bills.read_started();
         assert!(!bills.report_idle(true));
-        assert_eq!(look(bills), None, "the answer may have made an event for the other");
+        assert_eq!(look(bills), None, "the publish may have enqueued an event for the other route");
         assert!(orders.report_idle(true));
         orders.read_started();
         assert!(!orders.report_idle(true));
         assert_eq!(look(orders), Some(Rest::Idle));
         orders.busy();
-        assert_eq!(look(orders), Some(Rest::Idle), "what comes later is of another run");
+        assert_eq!(look(orders), Some(Rest::Idle), "later activity does not change the result");
     }
 
     #[test]
-    fn a_share_is_told_from_the_whole() {
+    fn partial_ownership_is_reported_as_shared() {
         let (mut parts, _watch) = trackers(2);
         let [orders, bills] = &mut parts[..] else { panic!("two parts") };
         assert!(!orders.report_idle(true) && !bills.report_idle(false));

@@ -106,7 +106,7 @@ mod tests {
 
     use super::*;
 
-    /// Of four buckets with so many deaths.
+    /// Ownership of four buckets with the given crash counts.
     fn ownership(deaths: [u32; 4]) -> Ownership {
         Ownership {
             selection: Selection::everything("orders"),
@@ -134,19 +134,19 @@ mod tests {
     }
 
     #[test]
-    fn care_is_for_buckets_that_died_twice_and_ends_after_a_window() {
+    fn isolation_applies_after_two_crashes_and_ends_after_one_window() {
         let mut twice = recovery([0, 1, 2, 5], 2);
         assert_eq!(twice.isolated(), buckets(&[2, 3]));
         assert!(!twice.survived());
-        assert!(twice.survived(), "the second of two");
+        assert!(twice.survived(), "the second event completes the window");
         assert_eq!(twice.isolated(), Buckets::NONE);
-        assert!(!twice.survived(), "it ends once");
+        assert!(!twice.survived(), "isolation ends only once");
         assert_eq!(recovery([0, 1, 1, 0], 2).isolated(), Buckets::NONE);
         assert!(!recovery([0; 4], 2).is_active());
     }
 
     #[test]
-    fn deaths_are_forgotten_when_all_that_was_taken_over_is_survived() {
+    fn crash_counts_reset_once_all_inherited_events_finish() {
         let mut recovery = recovery([0, 1, 2, 0], 2);
         let events = [read(1), read(2), read(3)];
         recovery.inherit(events[..2].iter().map(|event| (event, 7)), false);
@@ -160,13 +160,13 @@ mod tests {
         recovery.prune(|_| false);
         assert_eq!(recovery.recovered(), Some(buckets(&[1, 2])));
         recovery.inherit(events.iter().map(|event| (event, 9)), true);
-        assert!(recovery.recovered().is_some(), "what came later was not taken over");
+        assert!(recovery.recovered().is_some(), "later events are not inherited");
         recovery.clear(buckets(&[1, 2]));
         assert!(recovery.recovered().is_none() && recovery.isolated().is_empty() && !recovery.is_active());
     }
 
     #[test]
-    fn what_was_dropped_is_survived_when_the_last_of_it_is() {
+    fn spilled_events_count_as_finished_once_the_last_one_is() {
         let mut recovery = recovery([1; 4], 2);
         let events = [read(1), read(2), read(3), read(4)];
         recovery.inherit(events.iter().map(|event| (event, 7)), true);
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn buckets_that_come_later_are_read_and_survived_too() {
+    fn buckets_gained_later_are_recovered_too() {
         let mut recovery = recovery([1; 4], 2);
         recovery.inherit(std::iter::empty(), true);
         let mut more = ownership([0; 4]);

@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_can_be_spawned() {
+    fn run_future_is_send() {
         fn needs_send<T: Send>(_: impl FnOnce(Route) -> T) {}
         needs_send(|route| route.run(std::future::pending()));
     }

@@ -31,7 +31,7 @@ impl Failure {
         }
     }
 
-    /// Prefixes a runtime failure with what had already happened.
+    /// Prefixes a runtime failure with a description of the steps that had already completed.
     pub(crate) fn context(self, context: &str) -> Self {
         match self {
             Self::Failed(text) => Self::Failed(format!("{context}; {text}")),

@@ -7,19 +7,19 @@ use serde::Serialize;
 /// Validation stops after this many problems, because suggesting a fix for each is expensive.
 pub(crate) const MAX_PROBLEMS: usize = 50;
 
-/// Longer than any known name.
+/// Input is truncated to this length, which exceeds every known name, before it is compared.
 const MAX_COMPARED_CHARS: usize = 100;
 
 /// Where a value was set.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// Built in.
+    /// The built-in default.
     Default,
-    /// The config file, with the line.
+    /// The configuration file's path and a line number.
     File(String, usize),
     /// An environment variable.
     Env(String),
-    /// `--set`.
+    /// A `--set` argument.
     Flag,
 }
 
@@ -66,7 +66,7 @@ impl Problem {
         self
     }
 
-    /// Adds `did you mean …` when there is a name close enough to be meant.
+    /// Adds a `did you mean …` suggestion if a known name is similar enough.
     pub(crate) fn nearest<'a>(self, wrong: &str, known: impl IntoIterator<Item = &'a str>) -> Self {
         match nearest(wrong, known) {
             Some(name) => self.remedy(format!("did you mean `{name}`?")),
@@ -97,12 +97,12 @@ pub(crate) fn nearest<'a>(wrong: &str, known: impl IntoIterator<Item = &'a str>)
     (distance * 3 <= name.len().max(3)).then_some(name)
 }
 
-/// `a`, `b` and `c`, each in backquotes.
+/// Like [`joined`], but puts each name in backticks.
 pub(crate) fn list(names: &[&str]) -> String {
     joined(&names.iter().map(|name| format!("`{name}`")).collect::<Vec<_>>())
 }
 
-/// a, b and c.
+/// Joins names in the form "a, b and c".
 pub(crate) fn joined(names: &[String]) -> String {
     match names.split_last() {
         Some((last, rest)) if !rest.is_empty() => format!("{} and {last}", rest.join(", ")),

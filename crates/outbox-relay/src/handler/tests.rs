@@ -1,4 +1,4 @@
-//! What becomes of an event, whatever its handler does, under paused time.
+//! Event outcomes for handlers that succeed, fail, panic or hang, with paused time.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -28,7 +28,7 @@ fn kinds(outcomes: &[Outcome]) -> Vec<&'static str> {
     outcomes.iter().map(|outcome| outcome.as_ref().map_or_else(|error| error.kind().as_str(), |_| "ok")).collect()
 }
 
-/// The call itself panics for one type, before it has made a future.
+/// A handler whose behaviour depends on the event type. For one type, it panics before returning a future.
 fn answers_as_told(event: Envelope) -> Handling {
     assert_ne!(event.event_type, "panics at once");
     Box::pin(async move {
@@ -43,7 +43,7 @@ fn answers_as_told(event: Envelope) -> Handling {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_event_has_the_outcome_of_its_own_handler() {
+async fn each_event_gets_the_outcome_of_its_handler_call() {
     let publisher = HandlerPublisher::new(answers_as_told);
     let outcomes = published(&publisher, &["fine", "fails", "away", "panics", "panics at once", "hangs", "fine"]).await;
     assert_eq!(kinds(&outcomes), ["ok", "failed", "unavailable", "failed", "failed", "unconfirmed", "ok"]);
@@ -54,7 +54,7 @@ async fn each_event_has_the_outcome_of_its_own_handler() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_handler_gives_back_what_it_has_not_begun() {
+async fn slow_handler_throttles_events_that_have_not_started() {
     let slow = HandlerPublisher::new(async |_| {
         tokio::time::timeout(Duration::from_secs(4), std::future::pending::<()>()).await.unwrap_err();
         Ok(())
@@ -65,7 +65,7 @@ async fn a_slow_handler_gives_back_what_it_has_not_begun() {
     assert_eq!(begun.elapsed(), Duration::from_secs(12));
 }
 
-/// The shared suite over a handler that notes what it gets. There is nothing between the two in which a fault could be.
+/// Runs the conformance suite on a handler that records its events. There is no transport to inject faults into.
 #[derive(Default)]
 struct Noted(Arc<Mutex<Vec<Arrived>>>);
 
@@ -104,7 +104,7 @@ impl PublisherHarness for Noted {
     }
 }
 
-/// The suite looks for system headers: here they are fields.
+/// Converts envelope fields to the system headers that the suite expects.
 fn arrived(event: Envelope) -> Arrived {
     let event_id = event.event_id.to_string();
     let system = [

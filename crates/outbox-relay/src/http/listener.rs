@@ -24,7 +24,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum lifetime of a connection, idle or not.
 const LIFETIME: Duration = Duration::from_secs(30);
 
-/// A listener that holds at most [`MAX_CONNECTIONS`] connections at a time, and always takes a new one.
+/// A listener that keeps at most [`MAX_CONNECTIONS`] connections open, evicting one to accept another.
 #[derive(Debug)]
 pub(crate) struct Bounded {
     listener: TcpListener,
@@ -142,7 +142,7 @@ impl Connected<IncomingStream<'_, Bounded>> for Deadline {
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: TcpStream,
-    /// The request timeout at first, then `last`.
+    /// Fires at the request timeout, or at `last` once a response has been written.
     end: Pin<Box<Sleep>>,
     /// The end of the connection's lifetime.
     last: Instant,
@@ -222,10 +222,10 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let app = axum::Router::new().route("/", axum::routing::get(async || "well"));
-        // Answers when the time to ask is long over.
+        // This handler responds well after the request timeout.
         let slow = async move |ConnectInfo(deadline): ConnectInfo<Deadline>| {
             deadline.extend(Instant::now() + PATIENCE);
-            tokio::time::sleep(limits.request_timeout * 2).await; // tidy: this is the slow answer that is waited for
+            tokio::time::sleep(limits.request_timeout * 2).await; // tidy: simulates a slow handler
             "well"
         };
         let app = app.route("/slow", axum::routing::get(slow)).into_make_service_with_connect_info::<Deadline>();
@@ -245,21 +245,21 @@ mod tests {
         answer.starts_with(b"HTTP/1.1 200") && answer.ends_with(b"well")
     }
 
-    /// Whether the other side has closed it, in order or not.
+    /// Waits until the server closes or resets the connection.
     async fn is_closed(stream: &mut TcpStream) {
         let closed = async { while stream.read_buf(&mut Vec::new()).await.is_ok_and(|bytes| bytes > 0) {} };
-        tokio::time::timeout(PATIENCE, closed).await.expect("it is closed");
+        tokio::time::timeout(PATIENCE, closed).await.expect("the server closes the connection");
     }
 
     #[tokio::test]
-    async fn a_new_connection_takes_the_place_of_the_one_that_was_quiet_for_longest() {
+    async fn new_connection_evicts_the_least_recently_served() {
         let long = Duration::from_secs(600);
         let address = serve(Limits { connections: 3, request_timeout: long, lifetime: long }).await;
         let mut busy = TcpStream::connect(address).await.unwrap();
         let mut silent = TcpStream::connect(address).await.unwrap();
         let mut partial = TcpStream::connect(address).await.unwrap();
         partial.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX-Slow: ").await.unwrap();
-        assert!(ask(&mut busy).await, "it is not the oldest any more");
+        assert!(ask(&mut busy).await, "a request makes this the most recently served connection");
         let mut others = Vec::new();
         for quiet in [&mut silent, &mut partial] {
             let mut next = TcpStream::connect(address).await.unwrap();
@@ -271,14 +271,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_was_told_to_stay_gets_a_late_answer() {
+    async fn extended_deadline_allows_a_slow_response() {
         let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: PATIENCE };
         let mut stream = TcpStream::connect(serve(limits).await).await.unwrap();
         assert!(ask_for("/slow", &mut stream).await);
     }
 
     #[tokio::test]
-    async fn who_does_not_ask_in_time_is_closed_and_who_has_asked_may_stay_for_a_while() {
+    async fn idle_connection_times_out_and_served_connection_lasts_its_lifetime() {
         let (soon, later) = (Duration::from_millis(300), Duration::from_millis(1500));
         let address = serve(Limits { connections: 9, request_timeout: soon, lifetime: later }).await;
         let mut asking = TcpStream::connect(address).await.unwrap();

@@ -161,7 +161,7 @@ mod tests {
     use crate::{Relay, RouteConfig};
 
     #[tokio::test(start_paused = true)]
-    async fn a_stuck_route_is_not_live() {
+    async fn stuck_route_fails_the_liveness_probe() {
         let (store, hangs) = (MemoryStore::new(), Hold::new());
         store.script(Call::Acquire, Fault::HoldBefore(hangs.clone()));
         let publisher = Arc::new(MemoryPublisher::new());
@@ -188,10 +188,10 @@ mod tests {
         assert!(code == StatusCode::SERVICE_UNAVAILABLE && !live.live && !live.routes[0].live);
         hangs.release();
         let mut status = health.watch();
-        status.wait_for(|status| status.owner).await.expect("it runs");
+        status.wait_for(|status| status.owner).await.expect("the route is running");
         assert_eq!(ask().await.0, StatusCode::OK);
         shutdown.cancel();
-        running.await.expect("no panic").expect("a good end");
-        assert_eq!(ask().await.0, StatusCode::OK, "asked to stop");
+        running.await.expect("no panic").expect("a clean shutdown");
+        assert_eq!(ask().await.0, StatusCode::OK, "a requested shutdown is not a liveness failure");
     }
 }

@@ -1,4 +1,4 @@
-//! The metrics by name: an external contract. `docs/metrics.md` is checked against this list.
+//! Metric definitions. The names are a public contract, and `docs/metrics.md` is checked against this list.
 
 /// The Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,11 +27,11 @@ impl FamilyKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Family {
-    /// The name.
+    /// The metric name.
     pub name: &'static str,
     /// The Prometheus metric type.
     pub kind: FamilyKind,
-    /// Its labels.
+    /// The label names.
     pub labels: &'static [&'static str],
     /// The one-line description.
     pub help: &'static str,

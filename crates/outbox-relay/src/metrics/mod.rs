@@ -4,7 +4,7 @@
 //! ```
 //! use outbox_relay::metrics::{CONTENT_TYPE, Outside, render};
 //! # fn answer(relay: &outbox_relay::Relay) -> (&'static str, String) {
-//! // In the handler of a scrape; it reads memory only.
+//! // Call this in the `/metrics` handler. It performs no I/O.
 //! (CONTENT_TYPE, render(&relay.health(), &Outside::default()))
 //! # }
 //! ```
@@ -29,10 +29,10 @@ use crate::{RelayHealth, RouteHealth};
 /// The `Content-Type` of the response.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The label `route` of what belongs to the whole outbox and not to one of its routes.
+/// The `route` label of metrics that describe the whole outbox.
 const ALL_ROUTES: &str = "*";
 
-/// The kinds of dead letters that are shown from the start, so that the first one is a change.
+/// Dead letter kinds that are exported as zero from startup, so that the first occurrence appears as an increase.
 const DEAD_KINDS: [&str; 5] =
     ["crash", "undecodable", ErrorKind::Failed.as_str(), ErrorKind::Rejected.as_str(), ErrorKind::Unconfirmed.as_str()];
 
@@ -165,7 +165,7 @@ pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
     database(&mut text, &outside.database);
     gauges(&mut text, routes);
     let owns = |route: &RouteHealth| route.status().owner;
-    // Only the owner of a route looks for them.
+    // Only a relay that owns buckets scans for unrouted events.
     let unrouted = routes.iter().any(owns).then(|| relay.unrouted());
     let age = unrouted.map(|event| event.map(|event| SystemTime::now().duration_since(event.created_at)));
     let age = age.map(|age| age.and_then(Result::ok).unwrap_or_default());
@@ -287,7 +287,7 @@ fn gauges(text: &mut Text, routes: &[RouteHealth]) {
     each(&families::SPILLED, |route| Some(number(route.gauges().spilled_aggregates.load(Relaxed))));
     each(&families::BREAKER, |route| {
         let status = route.status();
-        // Nobody has asked it yet, or it is another relay's business.
+        // Omit the gauge until the destination has been checked, and while other relays own the route.
         let known = status.owner && status.destination != DestinationState::Unknown;
         known.then(|| number(route.gauges().breaker.load(Relaxed)))
     });
@@ -297,7 +297,7 @@ fn gauges(text: &mut Text, routes: &[RouteHealth]) {
     each(&families::STANDBY, |route| Some(flag(route.status().standby.is_some())));
 }
 
-/// Beyond 2^53 the format's floats are not exact.
+/// Converts a count to a sample value. Precision is lost above 2^53.
 #[expect(clippy::cast_precision_loss, reason = "the format has floats only")]
 const fn number(count: u64) -> f64 {
     count as f64

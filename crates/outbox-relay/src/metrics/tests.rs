@@ -13,7 +13,7 @@ fn file(path: &str) -> (PathBuf, String) {
     (path, text)
 }
 
-/// What the name ends in says what is measured.
+/// Derives the unit from the metric's name.
 fn unit(family: &Family) -> &'static str {
     let name = family.name.strip_suffix("_total").unwrap_or(family.name);
     match name {
@@ -34,7 +34,7 @@ fn unit(family: &Family) -> &'static str {
 }
 
 #[test]
-fn the_page_lists_every_family() {
+fn metrics_reference_lists_every_family() {
     let mut table = "| name | type | labels | unit | meaning |\n|---|---|---|---|---|\n".to_owned();
     for family in FAMILIES {
         let (labels, help) = (family.labels.join(", "), family.help);
@@ -43,16 +43,16 @@ fn the_page_lists_every_family() {
     }
     let (path, page) = file("docs/metrics.md");
     assert!(page.contains(&table), "put this table into {}:\n{table}", path.display());
-    assert!(page.contains(&format!("{MAX_EVENT_TYPES} event types")), "the page tells the bound");
+    assert!(page.contains(&format!("{MAX_EVENT_TYPES} event types")), "the page documents the limit");
 }
 
-/// The words of a query, and of other texts.
+/// Splits text into identifiers.
 fn words(text: &str) -> impl Iterator<Item = &str> {
     text.split(|character: char| !character.is_ascii_alphanumeric() && character != '_').filter(|word| !word.is_empty())
 }
 
-/// Metrics and labels that a query asks for and no relay has. Labels stand in the braces after a metric, before each
-/// comparison, and in the parentheses after `by`.
+/// Returns the metrics and labels in a PromQL query that the relay does not export. Labels are taken from the matchers
+/// in braces after a metric and from `by (…)` clauses.
 fn unknown(query: &str) -> Vec<String> {
     let samples = |family: &Family| match family.kind {
         FamilyKind::Histogram => ["_bucket", "_sum", "_count"].map(|end| format!("{}{end}", family.name)).to_vec(),
@@ -61,7 +61,7 @@ fn unknown(query: &str) -> Vec<String> {
     let family = |name: &str| FAMILIES.iter().find(|family| samples(family).iter().any(|sample| sample == name));
     let asked = |name: &str| query.match_indices(name).map(|(at, _)| &query[at + name.len()..]).collect::<Vec<_>>();
     let is_known = |family: Option<&Family>, label: &str| {
-        // Prometheus adds two of its own.
+        // Prometheus adds these two labels itself.
         ["job", "instance"].contains(&label)
             || family.is_some_and(|family| family.labels.contains(&label))
             || family.is_some_and(|family| family.kind == FamilyKind::Histogram && label == "le")
@@ -85,13 +85,13 @@ fn unknown(query: &str) -> Vec<String> {
 }
 
 #[test]
-fn alerts_and_dashboard_ask_for_metrics_that_there_are() {
+fn alerts_and_dashboard_use_only_exported_metrics() {
     assert_eq!(unknown("sum by (route, le) (rate(outbox_read_duration_seconds_bucket{job=\"a\"}[5m]))"), [""; 0]);
     assert_eq!(
         unknown("sum by (kind) (outbox_dead_letters{event=~\"a\"}) + outbox_dead"),
         ["outbox_dead", "event", "kind"]
     );
-    // What comes before a query in the files, in YAML and in JSON.
+    // The YAML and JSON keys that introduce a query.
     let begins = ["expr: ", "series: ", "\"expr\": ", "\"query\": "];
     for path in ["deploy/prometheus/alerts.yml", "deploy/prometheus/alerts_test.yml", "deploy/grafana/outbox.json"] {
         let (path, text) = file(path);
@@ -105,7 +105,7 @@ fn alerts_and_dashboard_ask_for_metrics_that_there_are() {
 }
 
 #[test]
-fn names_are_those_of_the_format() {
+fn families_follow_prometheus_naming_rules() {
     let mut seen = BTreeSet::new();
     for family in FAMILIES {
         let legal =
@@ -126,7 +126,7 @@ fn labels_are_escaped() {
 }
 
 #[test]
-fn buckets_are_cumulative() {
+fn histogram_buckets_are_cumulative() {
     let histogram = Histogram::default();
     for millis in [1, 3, 4_000, 100_000_000] {
         histogram.observe(std::time::Duration::from_millis(millis));

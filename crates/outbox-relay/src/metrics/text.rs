@@ -1,4 +1,4 @@
-//! The text format: <https://prometheus.io/docs/instrumenting/exposition_formats/>, version 0.0.4.
+//! Writes Prometheus text format 0.0.4: <https://prometheus.io/docs/instrumenting/exposition_formats/>.
 
 use std::fmt::{Display, Write as _};
 
@@ -13,7 +13,7 @@ impl Text {
         self.0
     }
 
-    /// Begins a family; its samples come next.
+    /// Writes a family's `HELP` and `TYPE` lines, which precede its samples.
     pub(super) fn family(&mut self, family: &Family) {
         let Family { name, kind, help, .. } = family;
         let kind = kind.as_str();
@@ -29,7 +29,7 @@ impl Text {
         self.sample(family.name, family.labels.iter().copied().zip(labels.iter().copied()), value);
     }
 
-    /// A family of one sample; without a value nothing of it is shown.
+    /// Writes a family with a single sample, or nothing if there is no value.
     pub(super) fn one(&mut self, family: &Family, route: &str, value: Option<f64>) {
         if let Some(value) = value {
             self.family(family);

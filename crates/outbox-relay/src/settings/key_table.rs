@@ -1,4 +1,4 @@
-//! The table of all keys: the one source of what is accepted, shown and documented.
+//! The definition of every key, used for parsing, `check --show` and the reference page.
 
 use super::keys::{Default, Field, Key, Kind, Place, key};
 

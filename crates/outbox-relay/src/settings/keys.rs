@@ -14,18 +14,18 @@ use crate::RouteConfig;
 pub(crate) enum Place {
     /// In this table only.
     Table(&'static str),
-    /// In `[relay]`, and in a `[[route]]` that overrides it.
+    /// In `[relay]`, or in a `[[route]]` as an override.
     RelayOrRoute,
 }
 
-/// How a value is written.
+/// The type and syntax of a value.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Kind {
     /// Any text.
     Text,
     /// A URL that may hold a password. Can also be given as `<key>_file`, the path of a file that holds it.
     SecretUrl,
-    /// A password or the like. Can also be given as `<key>_file`, and is never shown.
+    /// A password or other secret, which is never displayed. Can also be given as `<key>_file`.
     Secret,
     /// A secret table of strings. As a variable or in a `<key>_file`: a JSON object.
     SecretTable,
@@ -35,21 +35,21 @@ pub(crate) enum Kind {
     Path,
     /// `true` or `false`.
     Switch,
-    /// A whole number.
+    /// A non-negative integer.
     Number,
-    /// One of these words.
+    /// One of the listed strings.
     Choice(&'static [&'static str]),
     /// An address and port, or `off`.
     Address,
-    /// A number with a unit of time.
+    /// A duration with a unit, such as `50ms`.
     Duration,
-    /// The same, or `off`.
+    /// A duration, or `off`.
     OptionalDuration,
-    /// A number with a unit of size.
+    /// A size with a unit, such as `64MiB`.
     Size,
     /// A list of patterns. As a variable or flag: separated by commas, or a JSON array.
     Patterns,
-    /// A list of strings, written in the same way.
+    /// A list of strings, with the same syntax as `Patterns`.
     List,
     /// A comma-separated string or a list of strings. Both are read as the comma-separated string.
     CommaSeparated,
@@ -57,7 +57,7 @@ pub(crate) enum Kind {
     Command,
 }
 
-/// Which field of [`RouteConfig`] a key sets, so that its default stands in one place only.
+/// The field of [`RouteConfig`] that a key sets, so that the default is defined only there.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Field {
     Attempts(fn(&mut RouteConfig) -> &mut u32),
@@ -77,18 +77,18 @@ pub(crate) enum Default {
         #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
         &'static str,
     ),
-    /// This value, as it would be written.
+    /// A literal default, in configuration syntax.
     Is(&'static str),
     /// No default; the text describes the behaviour when unset.
     Absent(
         #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
         &'static str,
     ),
-    /// It must be set, for example to this.
+    /// The key is required. The text is an example for error messages.
     Required(&'static str),
 }
 
-/// One key of the configuration.
+/// The definition of a configuration key.
 #[derive(Debug)]
 pub(crate) struct Key {
     pub(crate) place: Place,
@@ -99,12 +99,12 @@ pub(crate) struct Key {
     pub(crate) doc: &'static str,
 }
 
-/// A line of the table of keys.
+/// Shorthand constructor for key tables.
 pub(crate) const fn key(place: Place, name: &'static str, kind: Kind, default: Default, doc: &'static str) -> Key {
     Key { place, name, kind, default, doc }
 }
 
-/// A value that has been read.
+/// A parsed value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Value {
     Text(String),
@@ -135,7 +135,7 @@ impl Key {
         matches!(self.kind, Kind::SecretUrl | Kind::Secret | Kind::SecretTable)
     }
 
-    /// Reads a value; `Err` says what is wrong without repeating a secret.
+    /// Parses a value. The error never quotes a secret.
     pub(crate) fn parse(&self, text: &str) -> Result<Value, String> {
         match self.kind {
             Kind::Text | Kind::Secret | Kind::Path | Kind::Tables => Ok(Value::Text(text.to_owned())),
@@ -170,7 +170,7 @@ impl Key {
         }
     }
 
-    /// The default as it would be written; `None` when there is none.
+    /// The default in configuration syntax, or `None` if there is no fixed default.
     pub(crate) fn default_text(&self) -> Option<String> {
         let mut defaults = RouteConfig::new("default");
         match self.default {
@@ -184,7 +184,7 @@ impl Key {
     }
 }
 
-/// Reads `order.*,paid` and `["order.*", "paid"]`; the second for names with commas.
+/// Parses `order.*,paid` or `["order.*", "paid"]`. The JSON form allows names that contain commas.
 fn parse_list(text: &str) -> Result<Vec<String>, String> {
     Ok(if text.trim_start().starts_with('[') {
         serde_json::from_str(text).map_err(|_| "is not a list of strings such as [\"order.*\", \"paid\"]".to_owned())?

@@ -1,4 +1,4 @@
-//! Merges the file, environment and `--set`, in rising precedence, into paths such as `relay.window`.
+//! Merges the file, the environment and `--set`, in increasing precedence, into paths such as `relay.window`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -12,28 +12,28 @@ use super::registry::Registry;
 use super::secret_file;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
 
-/// The prefix of all variables that are read.
+/// The prefix of the relay's environment variables.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";
 
-/// Above the route limit, so that excess routes are reported by count instead of as unknown keys.
+/// Higher than the route limit, so that excess routes are reported as too many routes instead of as unknown keys.
 const MAX_PARSED_ROUTES: usize = 1000;
 
 /// A value before it is checked against its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Raw {
-    /// Text in quotes, in the file.
+    /// A TOML string.
     Quoted(String),
-    /// A whole number, in the file.
+    /// A TOML integer.
     Integer(String),
-    /// Text without a type: a variable or `--set`.
+    /// Untyped text from an environment variable or `--set`.
     Bare(String),
-    /// `true` or `false`, in the file.
+    /// A TOML boolean.
     Switch(bool),
-    /// A table below a route, perhaps empty: in the file, or `{}` as a variable or `--set`.
+    /// A route's subtable, possibly empty. Written as `{}` in an environment variable or `--set`.
     Table,
-    /// A list of texts in quotes, in the file.
+    /// A TOML array of strings.
     List(Vec<String>),
-    /// Anything else, by the name of its type.
+    /// Any other TOML value, identified by its type name.
     Other(&'static str),
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Found {
 pub(crate) struct Layers {
     pub(super) registry: Registry,
     pub(crate) values: BTreeMap<Path, Found>,
-    /// The tables of brokers, by the place of their `[[route]]`.
+    /// The origin of each broker table, keyed by route index and broker name.
     pub(crate) brokers: BTreeMap<(usize, String), Origin>,
     /// The indexes of all mentioned routes.
     pub(crate) routes: BTreeSet<usize>,
@@ -58,7 +58,7 @@ pub(crate) struct Layers {
 }
 
 impl Layers {
-    /// Reads the text of a config file. No message repeats the text: it may hold a secret.
+    /// Parses a configuration file. Errors never quote its text, which may contain secrets.
     pub(crate) fn add_file(&mut self, path: &str, text: &str) {
         let breaks: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
         let line = |offset: usize| breaks.partition_point(|at| *at < offset) + 1;
@@ -104,7 +104,7 @@ impl Layers {
         }
     }
 
-    /// Reads the environment: every variable that begins with [`ENV_PREFIX`], and no other.
+    /// Reads the environment variables that start with [`ENV_PREFIX`].
     ///
     /// Values are trimmed like secret files, because variables are often filled from such files.
     pub(crate) fn add_env(&mut self, variables: impl IntoIterator<Item = (OsString, OsString)>) {
@@ -272,7 +272,7 @@ fn bare(text: String) -> Raw {
     if text.trim() == "{}" { Raw::Table } else { Raw::Bare(text) }
 }
 
-/// A list, if it holds nothing but texts.
+/// Converts an array. Only arrays of strings are supported.
 fn texts(values: &DeArray<'_>) -> Raw {
     let text = |value: &Spanned<DeValue<'_>>| match value.get_ref() {
         DeValue::String(text) => Some(text.clone().into_owned()),
@@ -305,9 +305,9 @@ fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
     }
 }
 
-/// A variable with our prefix that sets nothing.
+/// Reports a variable that has the relay's prefix but matches no key.
 pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> Problem {
-    // The nearest one is of the same route.
+    // Suggest a variable with the same route index.
     let route = name.strip_prefix(ENV_PREFIX).and_then(|rest| rest.strip_prefix("ROUTE__"));
     let number: Option<usize> = route.and_then(|rest| rest.split("__").next()).and_then(|text| text.parse().ok());
     let variable = |key: &String| Path::new(Some(number.unwrap_or(0)), key.clone()).variable();
@@ -315,7 +315,7 @@ pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> Problem {
     Problem::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }
 
-/// The tables that may stand in a file, some more than once.
+/// The valid top-level table names, with duplicates.
 fn tables(registry: &Registry) -> impl Iterator<Item = &'static str> {
     registry.keys().map(|key| match key.place {
         Place::Table(path) => path.split_once('.').map_or(path, |(table, _)| table),
@@ -323,7 +323,7 @@ fn tables(registry: &Registry) -> impl Iterator<Item = &'static str> {
     })
 }
 
-/// Every key that may be set, with its table, `_file` forms included.
+/// The full path of every valid key, including `_file` forms.
 pub(crate) fn known_keys(registry: &Registry) -> Vec<String> {
     let with_file = |key: &Key| {
         let paths = key.paths();
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_be_set_by_a_variable_may_stand_in_the_file() {
+    fn every_known_table_is_accepted_in_the_file() {
         let registry = || Registry::new(crate::brokers::ALL, &[]);
         for path in known_keys(&registry()) {
             let (table, _) = path.split_once('.').unwrap();

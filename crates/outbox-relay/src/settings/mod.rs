@@ -1,4 +1,4 @@
-//! The configuration: one TOML file < environment < `--set`, read into one typed model.
+//! Loads typed settings from a TOML file, the environment and `--set`, in increasing precedence.
 
 mod capture;
 mod key_table;
@@ -46,20 +46,20 @@ use self::table::Broker;
 use crate::RouteConfig;
 use crate::failure::problem;
 
-/// The file that is read when `--config` names none, if it exists.
+/// The file that is read, if it exists, when `--config` is not given.
 pub(crate) const DEFAULT_FILE: &str = "outbox.toml";
 
-/// The largest config file; a larger one is a mistake.
+/// Size limit for the configuration file. A larger file is almost certainly the wrong one.
 const MAX_FILE_BYTES: u64 = 1024 * 1024;
 
-/// Where the configuration comes from.
+/// The sources of the configuration.
 #[derive(Debug, Default)]
 pub(crate) struct Inputs {
-    /// `--config`.
+    /// The path given with `--config`.
     pub(crate) file: Option<PathBuf>,
-    /// All variables of the process.
+    /// All environment variables of the process.
     pub(crate) env: Vec<(OsString, OsString)>,
-    /// `--set`.
+    /// The `KEY=VALUE` arguments given with `--set`.
     pub(crate) flags: Vec<String>,
 }
 
@@ -70,7 +70,7 @@ pub(crate) struct Needs {
     pub(crate) route: bool,
 }
 
-/// The configuration, complete and checked.
+/// The complete, validated configuration.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) database: Database,
@@ -78,9 +78,9 @@ pub(crate) struct Settings {
     pub(crate) name: String,
     pub(crate) wakeup: Wakeup,
     pub(crate) crash_detection: bool,
-    /// How published events are kept; `None` is off.
+    /// Retention of published events; `None` disables history.
     pub(crate) history: Option<History>,
-    /// How long dead letters are kept; `None` is for ever.
+    /// Retention of dead letters; `None` keeps them indefinitely.
     pub(crate) dead_letters: Option<Duration>,
     /// `None` without `[capture]`.
     pub(crate) capture: Option<CaptureConfig>,
@@ -88,37 +88,37 @@ pub(crate) struct Settings {
     pub(crate) wal_url: Option<SecretSource>,
     pub(crate) admin: Admin,
     pub(crate) log: Log,
-    /// Where spans go; `None` is nowhere.
+    /// Span export settings; `None` disables tracing.
     pub(crate) traces: Option<traces::Config>,
     /// Why `OTEL_*` variables were ignored.
     pub(crate) trace_warnings: Vec<String>,
-    /// The routes in their order; none when no `[[route]]` is set and the command needs none.
+    /// The routes in configuration order. Empty if none is configured and the command requires none.
     pub(crate) routes: Vec<RouteSettings>,
-    /// Every key with its value in force and where it came from, secrets hidden.
+    /// Every key with its effective value and origin. Secrets are redacted.
     pub(crate) shown: Vec<Shown>,
 }
 
 #[derive(Debug)]
 pub(crate) struct Database {
     pub(crate) schema: SchemaName,
-    /// How to connect; `None` when no URL is set and the command needs none.
+    /// Connection settings; `None` if no URL is set and the command requires none.
     pub(crate) pg: Option<PgConfig>,
 }
 
 /// The listener for probes, metrics and the API.
 #[derive(Debug)]
 pub(crate) struct Admin {
-    /// Where; `None` is off.
+    /// The listen address; `None` disables the server.
     pub(crate) listen: Option<SocketAddr>,
     /// The bearer token of the API.
     pub(crate) token: Option<Token>,
-    /// A second token, which cannot change anything.
+    /// A second token with read-only access.
     pub(crate) read_token: Option<Token>,
-    /// How the API connects.
+    /// Database connection settings for the API.
     pub(crate) pg: Option<PgConfig>,
 }
 
-/// How an idle relay learns of new events.
+/// How an idle relay detects new events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Wakeup {
     /// A commit sends a notification.
@@ -126,13 +126,13 @@ pub(crate) enum Wakeup {
         /// Polling interval without notifications.
         fallback: Duration,
     },
-    /// It reads every `poll_interval` of its routes.
+    /// The relay polls at each route's `poll_interval`.
     Poll,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct History {
-    /// For how long, at least.
+    /// The minimum retention period.
     pub(crate) keep: Duration,
     pub(crate) partition: Partition,
 }
@@ -149,12 +149,12 @@ pub(crate) struct Log {
     pub(crate) level: tracing::Level,
 }
 
-/// One `[[route]]`.
+/// The settings of one `[[route]]`.
 #[derive(Debug, Clone)]
 pub(crate) struct RouteSettings {
-    /// Its place, counted from 0.
+    /// The route's zero-based index.
     pub(crate) place: usize,
-    /// Its name, filter and numbers.
+    /// The route's name, filter and delivery settings.
     pub(crate) config: RouteConfig,
     /// The message format.
     pub(crate) format: Format,

@@ -281,7 +281,7 @@ impl Reader<'_> {
         routes
     }
 
-    /// All routes together, if nothing is wrong with what they match.
+    /// Validates the route filters as a set. Returns `None` if any route is invalid.
     fn all_routes(&self, routes: &[RouteSettings], problems: &mut Vec<Problem>) -> Option<Routes> {
         // An invalid filter or route would cause misleading follow-up errors.
         let unread = |path: &Path| path.key.starts_with("route.match.") && !self.values.contains_key(path);
@@ -300,7 +300,7 @@ impl Reader<'_> {
             let place = error.route().and_then(|at| routes.get(at)).map(|route| route.place);
             let path = |key: &str| place.map_or_else(|| Path::new(None, "route"), |place| Path::of_route(place, key));
             let (path, remedy) = match &error {
-                InvalidRoutes::Name { .. } => continue, // told already
+                InvalidRoutes::Name { .. } => continue, // already reported
                 InvalidRoutes::Unreachable { .. } => (
                     self.set_match(place).unwrap_or_else(|| path("match")),
                     "narrow the earlier routes, or put it first".to_owned(),
@@ -315,7 +315,7 @@ impl Reader<'_> {
         None
     }
 
-    /// The first key of a route's match that is set.
+    /// The first `match` key that is set for the route.
     fn set_match(&self, place: Option<usize>) -> Option<Path> {
         let own = |path: &&Path| path.route == place && path.key.starts_with("route.match.");
         self.values.keys().find(own).cloned()
@@ -407,7 +407,7 @@ impl Reader<'_> {
                 return None;
             }
         };
-        let broker = self.layers.registry.broker(name)?; // an unknown one was refused by name
+        let broker = self.layers.registry.broker(name)?; // an unknown broker has already been reported
         let (mut values, mut complete) = (BTreeMap::new(), true);
         for key in broker.keys {
             let path = Path::of_route(place, &format!("{name}.{}", key.name));
@@ -439,7 +439,7 @@ impl Reader<'_> {
         self.layers.values.contains_key(path) || self.layers.values.contains_key(&file)
     }
 
-    /// The same problem with the place where its key was set.
+    /// Adds the origin of the problem's key: a file line, a variable or `--set`.
     fn placed(&self, problem: Problem) -> Problem {
         let path = Path::parse(&problem.key);
         let table = path.key.rsplit_once('.').map(|(table, _)| path.beside(table));
@@ -476,7 +476,7 @@ impl Reader<'_> {
         if let Value::SecretFile(source) = self.value(path)? { Some(source) } else { None }
     }
 
-    /// A text of a `[[route]]`, or of `[relay]`.
+    /// The text value of a key in the `[[route]]`, falling back to `[relay]`.
     fn routed(&self, place: Option<usize>, name: &str) -> Option<String> {
         let set = |path: Path| self.values.contains_key(&path).then(|| self.text(&path)).flatten();
         set(Path::new(place, format!("route.{name}"))).or_else(|| set(relay(name)))
@@ -487,7 +487,7 @@ fn relay(name: &str) -> Path {
     Path::new(None, format!("relay.{name}"))
 }
 
-/// The key's paths for this route, in rising precedence.
+/// The key's paths for this route, in increasing precedence.
 fn places(key: &Key, route: Option<usize>) -> Vec<Path> {
     let path = |key: String| Path::new(route.filter(|_| key.starts_with("route.")), key);
     key.paths().into_iter().map(path).collect()
@@ -504,7 +504,7 @@ fn set_field(config: &mut RouteConfig, field: Field, value: &Value) -> Result<()
         }
         (Field::Size(field), Value::Size(bytes)) => *field(config) = *bytes,
         (Field::Duration(field), Value::Duration(duration)) => *field(config) = *duration,
-        // The table of keys pairs each field with its kind; a test reads every default back through both.
+        // Unreachable while the key table pairs each field with the matching kind, which a test checks.
         _ => return Err("has a value of the wrong kind".to_owned()),
     }
     Ok(())

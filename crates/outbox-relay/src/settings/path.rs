@@ -1,13 +1,13 @@
-//! Where a value stands: `relay.window`, or `route[1].rabbitmq.url` for a value of the second `[[route]]`.
+//! Paths of configuration values, such as `relay.window`, or `route[1].rabbitmq.url` in the second `[[route]]`.
 
 use std::fmt;
 
-/// The place of a value.
+/// The path of a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Path {
-    /// Which `[[route]]`, counted from 0; `None` for what stands in another table.
+    /// The zero-based index of the `[[route]]`; `None` for keys outside routes.
     pub(crate) route: Option<usize>,
-    /// The path as keys have it: `route.window` for a value of any route.
+    /// The path without the route index, such as `route.window`.
     pub(crate) key: String,
 }
 
@@ -16,17 +16,17 @@ impl Path {
         Self { route, key: key.into() }
     }
 
-    /// A value of a route.
+    /// The path of a key within a route.
     pub(crate) fn of_route(route: usize, below: &str) -> Self {
         Self { route: Some(route), key: format!("route.{below}") }
     }
 
-    /// The place of another key of the same route, or of none.
+    /// The path of another key with the same route index.
     pub(crate) fn beside(&self, key: impl Into<String>) -> Self {
         Self { route: self.route, key: key.into() }
     }
 
-    /// Reads `relay.window`, `route[1].window` and `route.1.window`. `route.window` speaks of no route in particular.
+    /// Parses `relay.window`, `route[1].window` or `route.1.window`. `route.window` yields no route index.
     pub(crate) fn parse(text: &str) -> Self {
         let of = |text: &str| {
             let rest = text.strip_prefix("route")?;
@@ -39,7 +39,7 @@ impl Path {
         of(text).unwrap_or_else(|| Self::new(None, text))
     }
 
-    /// The variable that sets it.
+    /// The name of the environment variable for this path.
     pub(crate) fn variable(&self) -> String {
         let upper = self.key.to_uppercase().replace('.', "__");
         match upper.strip_prefix("ROUTE__") {
@@ -49,7 +49,7 @@ impl Path {
     }
 }
 
-/// The number of a route, in the one way to write it: `00` and `+0` would be further names of `0`.
+/// Parses a route index in canonical form only, so that `00` and `+0` are not aliases of `0`.
 pub(crate) fn place(text: &str) -> Option<usize> {
     text.parse().ok().filter(|number: &usize| number.to_string() == text)
 }
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_written_and_read() {
+    fn paths_parse_display_and_map_to_variables() {
         let check = |text: &str, shown: &str, variable: &str| {
             let path = Path::parse(text);
             assert_eq!((path.to_string().as_str(), path.variable().as_str()), (shown, variable));

@@ -1,4 +1,4 @@
-//! The reference page of the configuration, written from the table of keys; a test compares it with the file.
+//! Generates the configuration reference from the key table. A test compares the result with the committed page.
 
 use std::fmt::Write as _;
 
@@ -33,13 +33,13 @@ const TABLES: &[(&str, &str)] = &[
     ),
 ];
 
-/// All tables with what they are about, those of the brokers last.
+/// All tables with their descriptions, broker tables last.
 fn tables() -> Vec<(String, &'static str)> {
     let own = TABLES.iter().map(|(table, about)| ((*table).to_owned(), *about));
     own.chain(brokers::ALL.iter().map(|broker| (format!("route.{}", broker.name), broker.about))).collect()
 }
 
-/// The page.
+/// Renders the page as Markdown.
 fn page() -> String {
     let mut page = HEAD.to_owned();
     for (table, about) in tables() {
@@ -98,7 +98,7 @@ fn default(key: &Key) -> String {
 }
 
 #[test]
-fn the_page_in_docs_is_what_the_table_of_keys_says() {
+fn configuration_reference_is_up_to_date() {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/configuration.md");
     let page = page();
     if std::env::var_os("UPDATE_DOCS").is_some() {
@@ -109,7 +109,7 @@ fn the_page_in_docs_is_what_the_table_of_keys_says() {
 }
 
 #[test]
-fn every_table_of_a_key_has_a_section() {
+fn every_key_has_a_section_in_the_reference() {
     for path in registry::keys(brokers::ALL).flat_map(Key::paths) {
         let table = path.rsplit_once('.').unwrap().0;
         assert!(tables().iter().any(|(known, _)| *known == table), "{path}");

@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brokers_are_refused_with_the_reason() {
+    fn unknown_or_disabled_broker_is_rejected_with_a_hint() {
         let check = |name: &str, compiled_in: &[&'static str], text: Option<&str>| {
             assert_eq!(
                 Registry::new(crate::brokers::ALL, compiled_in)

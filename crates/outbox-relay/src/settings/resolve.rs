@@ -12,7 +12,7 @@ use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem, nearest};
 /// The values of all keys that were set, by path.
 pub(crate) type Values = BTreeMap<Path, (Value, Origin)>;
 
-/// Reads every value and lists everything that is wrong on the way.
+/// Parses every value and collects all problems.
 pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
     let registry = &layers.registry;
     let mut problems = Vec::new();
@@ -33,7 +33,7 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
         }
         let below = |(route, broker): &(usize, String)| path.route == Some(*route) && path.key.starts_with(broker);
         if refused.iter().any(below) {
-            continue; // said once for the whole table
+            continue; // already reported for the whole table
         }
         if let Some(why) = later_key(&path.key) {
             problems.push(Problem::new(path.to_string(), why).at(&found.origin));

@@ -1,8 +1,8 @@
-//! A URL that may hold a password.
+//! Displays URLs with their passwords redacted.
 
 use std::fmt;
 
-/// Shows itself without what could be a secret.
+/// A URL whose `Display` and `Debug` output omits possible secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SecretUrl(String);
 
@@ -12,8 +12,8 @@ impl SecretUrl {
     }
 }
 
-/// Scheme, user, host, port and path. The password becomes `***`, and so does every query: drivers take passwords
-/// there too. Whatever does not look like a URL is hidden in whole.
+/// Shows the scheme, user, host, port and path. The password becomes `***`, as does the query, because drivers also
+/// accept passwords there. Text that does not look like a URL is hidden entirely.
 impl fmt::Display for SecretUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Some((scheme, rest)) = self.0.split_once("://") else { return f.write_str("***") };
@@ -21,12 +21,12 @@ impl fmt::Display for SecretUrl {
         if scheme.contains('=') || rest.split_once("password=").is_some_and(|(_, value)| value.contains('@')) {
             return f.write_str("***");
         }
-        // A raw `@`, `/`, `?` or `#` in a password must not show a part of it: the last `@` ends the credentials.
+        // Split at the last `@`, so that an unescaped `@`, `/`, `?` or `#` does not expose part of the password.
         let (credentials, rest) = rest.rsplit_once('@').map_or((None, rest), |(left, right)| (Some(left), right));
         write!(f, "{scheme}://")?;
         if let Some(credentials) = credentials {
             let (user, password) = credentials.split_once(':').map_or((credentials, ""), |(user, _)| (user, ":***"));
-            // An `@` far behind the address, in a query say: what stands before it is no user.
+            // If the `@` is in the path or query, the text before it is not a user name.
             let user = if user.contains(['/', '?', '#']) { "***" } else { user };
             write!(f, "{user}{password}@")?;
         }
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_password_shows() {
+    fn passwords_are_redacted() {
         let check = |url: &str, shown: &str| {
             assert_eq!(SecretUrl::new(url).to_string(), shown);
             assert_eq!(format!("{:?}", SecretUrl::new(url)), shown);

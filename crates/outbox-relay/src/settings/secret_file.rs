@@ -20,7 +20,7 @@ pub(super) fn read(path: &str) -> Result<String, String> {
     if text.is_empty() { Err("is empty".to_owned()) } else { Ok(text.to_owned()) }
 }
 
-/// Removes what editors and `echo` add to a value: a byte order mark and trailing line breaks.
+/// Strips the byte order mark and trailing line breaks that editors and `echo` add.
 pub(super) fn trim(text: &str) -> &str {
     text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
 }

@@ -16,13 +16,13 @@ use crate::failure::problem::Origin;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Shown {
     pub(crate) key: String,
-    /// As it would be written in the file; secrets hidden.
+    /// The value in configuration syntax, with secrets redacted.
     pub(crate) value: String,
     pub(crate) origin: Origin,
 }
 
-/// All keys that have a value. A key of `[relay]` stands under a route too where that overrides it, and the keys of a
-/// broker only where its table is used.
+/// Lists all keys that have a value. A `[relay]` key is also listed under each route that overrides it. Broker keys are
+/// listed only for routes that use the broker.
 pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
     let mut shown = Vec::new();
     let of_routes = |key: &&Key| matches!(key.place, Place::Table(table) if table.starts_with("route"));

@@ -19,7 +19,7 @@ use crate::failure::{Failure, with_causes};
 /// An entry of the publisher registry.
 #[derive(Debug)]
 pub(crate) struct Broker {
-    /// Its table is `[route.<name>]`, its feature has the same name.
+    /// The name of both its `[route.<name>]` table and its Cargo feature.
     pub(crate) name: &'static str,
     #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
     pub(crate) about: &'static str,
@@ -43,15 +43,15 @@ pub(crate) enum State {
         /// Additional checks for `check --connect`.
         examine: Option<fn(&Table, &RouteSettings) -> Examined>,
     },
-    /// This binary was built without its feature.
+    /// The binary was built without the broker's feature.
     #[cfg_attr(
         all(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook"),
-        expect(dead_code, reason = "every broker that there is has been built in")
+        expect(dead_code, reason = "all brokers are compiled in")
     )]
     Absent,
 }
 
-/// One of the tables `[route.<broker>]`: each key with its value or default; required ones are there.
+/// A `[route.<broker>]` table with defaults applied. All required keys are present.
 #[derive(Clone)]
 pub(crate) struct Table {
     broker: &'static Broker,
@@ -64,7 +64,7 @@ impl Table {
         Self { broker, path, values }
     }
 
-    /// Its place, for messages: `route[0].rabbitmq`.
+    /// The table's path for messages, such as `route[0].rabbitmq`.
     pub(crate) fn path(&self) -> String {
         self.path.to_string()
     }
@@ -99,7 +99,7 @@ impl Table {
         digest.finish()
     }
 
-    /// Describes where events go. It omits credentials, so rotating them does not change it.
+    /// Describes the destination without credentials, so that rotating them does not change the description.
     pub(crate) fn destination(&self) -> String {
         let values = ["url", "brokers", "queue_url", "exchange", "topic"].map(|key| self.text(key).unwrap_or_default());
         let values = values.iter().filter_map(|value| value.split('?').next()?.rsplit('@').next());
@@ -146,10 +146,10 @@ impl Table {
         config.map_err(|problem| Failure::Config(vec![Problem::new(self.path(), problem)]))
     }
 
-    /// A duration; nothing when it is absent.
+    /// The value of a duration key, or zero if it is unset.
     #[cfg_attr(
         not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
-        expect(dead_code, reason = "stdout waits for nobody")
+        expect(dead_code, reason = "stdout has no timeouts")
     )]
     pub(crate) fn duration(&self, name: &str) -> Duration {
         debug_assert!(self.broker.keys.iter().any(|key| key.name == name), "{} has no key {name}", self.path);
@@ -160,12 +160,12 @@ impl Table {
     }
 }
 
-/// Reading a pipe here would block, or take its content from the publisher.
+/// Excludes pipes: reading one here would block, or consume data meant for the publisher.
 fn is_file(path: &str) -> bool {
     std::path::Path::new(path).is_file()
 }
 
-/// A value as a config file would have it.
+/// Converts a value to the JSON form that the publisher's config deserializes.
 fn written(value: &Value) -> Result<serde_json::Value, &'static str> {
     Ok(match value {
         Value::Text(text) => text.as_str().into(),
@@ -181,7 +181,7 @@ fn written(value: &Value) -> Result<serde_json::Value, &'static str> {
     })
 }
 
-/// Without its values: they may hold secrets.
+/// Omits the values, which may contain secrets.
 impl fmt::Debug for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Table").field("path", &self.path()).finish_non_exhaustive()

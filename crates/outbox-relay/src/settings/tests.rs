@@ -1,4 +1,4 @@
-//! Table tests of the whole way from file, environment and flags to the model.
+//! Table-driven tests of loading settings from the file, the environment and flags.
 
 use super::*;
 
@@ -38,7 +38,7 @@ fn problems(text: &str, env: &[(&str, &str)], flags: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn a_problem_names_key_place_and_remedy() {
+fn problem_reports_key_origin_and_remedy() {
     let check = |text: &str, expected: &[&str]| assert_eq!(problems(&format!("{VALID}{text}"), &[], &[]), expected);
     check("", &[]);
     check(
@@ -90,7 +90,7 @@ fn a_problem_names_key_place_and_remedy() {
 }
 
 #[test]
-fn routes_and_brokers() {
+fn invalid_route_and_broker_tables_are_reported() {
     let check = |text: &str, expected: &[&str]| {
         assert_eq!(problems(&format!("[database]\nurl = 'postgres://x'\n{text}"), &[], &[]), expected);
     };
@@ -141,7 +141,7 @@ fn routes_and_brokers() {
 }
 
 #[test]
-fn contradictions_between_keys_are_found() {
+fn conflicting_keys_are_reported() {
     let table = "[route.rabbitmq]\nurl = 'amqp://x'\nexchange = ''\n";
     let check = |keys: &str, in_all: Option<&str>| {
         let found = problems(&VALID.replace("[route.stdout]", &format!("{table}{keys}")), &[], &[]);
@@ -165,7 +165,7 @@ fn contradictions_between_keys_are_found() {
 mod routes;
 
 #[test]
-fn a_broker_that_is_not_compiled_in_names_its_feature() {
+fn disabled_broker_error_names_its_feature() {
     let env = |name: &str, value: &str| (OsString::from(name), OsString::from(value));
     let env = vec![
         env("OUTBOX__DATABASE__URL", "postgres://x"),
@@ -182,7 +182,7 @@ fn a_broker_that_is_not_compiled_in_names_its_feature() {
 }
 
 #[test]
-fn what_comes_later_is_refused_with_a_sentence() {
+fn invalid_retention_and_route_options_are_explained() {
     let check = |text: &str, key: &str, sentence: &str| {
         let found = problems(&format!("{VALID}{text}"), &[], &[]);
         assert_eq!(found.len(), 1, "{found:?}");
@@ -204,7 +204,7 @@ fn what_comes_later_is_refused_with_a_sentence() {
 }
 
 #[test]
-fn the_api_has_a_token_and_a_login_of_its_own() {
+fn api_uses_its_own_token_and_database_url() {
     let env =
         [("OUTBOX__ADMIN__TOKEN", "geheim-0123456789"), ("OUTBOX__ADMIN__DATABASE_URL", "postgres://ops:geheim@x")];
     let settings = load_text(&format!("{VALID}[admin]\nlisten = '0.0.0.0:9464'"), &env, &[]).unwrap();
@@ -232,7 +232,7 @@ fn trailing_line_breaks_in_variables_are_ignored() {
 }
 
 #[test]
-fn the_environment_is_checked_as_strictly() {
+fn invalid_environment_variables_are_reported() {
     let check = |name: &str, value: &str, expected: &str| {
         assert_eq!(problems(VALID, &[(name, value)], &[]), [expected]);
     };
@@ -261,7 +261,7 @@ fn the_environment_is_checked_as_strictly() {
 
 #[cfg(unix)]
 #[test]
-fn a_variable_that_is_no_utf8_is_refused() {
+fn non_utf8_variable_is_rejected() {
     use std::os::unix::ffi::OsStringExt as _;
     let env = vec![("OUTBOX__RELAY__NAME".into(), OsString::from_vec(vec![0xff]))];
     let found = load_with(&Inputs { env, ..Inputs::default() }, Needs { database: false, route: false }, ALL);
@@ -269,7 +269,7 @@ fn a_variable_that_is_no_utf8_is_refused() {
 }
 
 #[test]
-fn flags_win_over_env_over_file_over_default() {
+fn precedence_is_flags_then_env_then_file_then_default() {
     let window = |text: &str, env: &[(&str, &str)], flags: &[&str]| {
         let settings = load_text(&format!("{VALID}{text}"), env, flags).unwrap();
         let shown = settings.shown.iter().find(|shown| shown.key == "relay.window").unwrap();
@@ -292,7 +292,7 @@ fn flags_win_over_env_over_file_over_default() {
 }
 
 #[test]
-fn the_environment_alone_suffices() {
+fn configuration_can_come_entirely_from_the_environment() {
     let env = [("OUTBOX__DATABASE__URL", "postgres://x"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let settings = load_text("", &env, &["route.name=orders"]).unwrap();
     assert_eq!(settings.routes[0].broker.name(), "stdout");
@@ -306,7 +306,7 @@ fn the_environment_alone_suffices() {
 }
 
 #[test]
-fn secrets_come_from_files_and_never_show() {
+fn secrets_load_from_files_and_are_redacted() {
     let directory = tempfile::tempdir().unwrap();
     let secret = directory.path().join("url");
     std::fs::write(&secret, "postgres://relay:versteckt@localhost/app\n").unwrap();
@@ -340,7 +340,7 @@ fn secrets_come_from_files_and_never_show() {
     check(Some("\n"), "is empty");
     check(Some("postgres://u@h/app\ngeheim\n"), "must be one line");
     check(None, "can't be read");
-    // The secret itself where its file is expected.
+    // The user supplies the secret itself instead of a file path.
     for slip in ["postgres://u:geheim@h/d", "geheim", "/postgres://u:geheim@h/d"] {
         let found = problems(VALID, &[("OUTBOX__DATABASE__URL_FILE", slip)], &[]);
         assert!(found.len() == 1 && found[0].contains("can't be read") && !found[0].contains("geheim"), "{found:?}");
@@ -350,18 +350,18 @@ fn secrets_come_from_files_and_never_show() {
 }
 
 #[test]
-fn every_default_reads_back() {
+fn every_default_parses() {
     for key in registry::keys(crate::brokers::ALL) {
         if let Some(text) = key.default_text() {
             key.parse(&text).unwrap_or_else(|error| panic!("{}: {error}", key.name));
         }
     }
-    // What the table says without being read from the engine's own defaults.
+    // Defaults that the key table states as literals must match those of the engine.
     let settings = load_text(VALID, &[], &[]).unwrap();
     assert_eq!(settings.routes[0].config, RouteConfig::new("default"));
 }
 
-/// What a broker's table with nothing but its required keys makes, against the publisher's own defaults.
+/// Checks that a broker table with only its required keys produces the publisher's default config.
 macro_rules! the_defaults_are_those_of_the_publisher {
     ($($test:ident: $feature:literal, $table:literal, $own:expr;)*) => {$(
         #[cfg(feature = $feature)]
@@ -370,28 +370,28 @@ macro_rules! the_defaults_are_those_of_the_publisher {
             let text = VALID.replace("[route.stdout]", concat!("[route.", $feature, "]\n", $table));
             let settings = load_text_for(&text, &[], &[], &[$feature]).unwrap();
             let mut made = $own;
-            made = settings.routes[0].broker.config().map_err(|_| made).expect("the table makes a config");
-            assert!(made == $own, "{made:?} against {:?}", $own);
+            made = settings.routes[0].broker.config().map_err(|_| made).expect("the table deserializes");
+            assert!(made == $own, "{made:?} differs from {:?}", $own);
         }
     )*};
 }
 
 the_defaults_are_those_of_the_publisher! {
-    rabbitmq_has_its_publishers_defaults: "rabbitmq", "url = 'amqp://x'\nexchange = 'x'",
+    rabbitmq_defaults_match_the_publisher: "rabbitmq", "url = 'amqp://x'\nexchange = 'x'",
         outbox_rabbitmq::RabbitMqConfig::new("amqp://x", "x");
-    nats_has_its_publishers_defaults: "nats", "url = 'nats://x'",
+    nats_defaults_match_the_publisher: "nats", "url = 'nats://x'",
         outbox_nats::NatsConfig::new("nats://x", outbox_nats::DEFAULT_TOPIC);
-    sqs_has_its_publishers_defaults: "sqs", "queue_url = 'https://x/1/q'\nregion = 'r'",
+    sqs_defaults_match_the_publisher: "sqs", "queue_url = 'https://x/1/q'\nregion = 'r'",
         outbox_sqs::SqsConfig::new("https://x/1/q").with_region("r");
-    kafka_has_its_publishers_defaults: "kafka", "brokers = 'x:9092'", outbox_kafka::KafkaConfig::new("x:9092");
-    webhook_has_its_publishers_defaults: "webhook", "url = 'https://x/'\nsecret = 'whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw'",
+    kafka_defaults_match_the_publisher: "kafka", "brokers = 'x:9092'", outbox_kafka::KafkaConfig::new("x:9092");
+    webhook_defaults_match_the_publisher: "webhook", "url = 'https://x/'\nsecret = 'whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw'",
         outbox_webhook::WebhookConfig::new("https://x/", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
 }
 
-/// Problems between keys and problems of a publisher are told together, each with its place.
+/// Cross-key problems and the publisher's own validation errors are reported together.
 #[cfg(all(feature = "rabbitmq", feature = "nats", feature = "sqs"))]
 #[test]
-fn all_problems_of_a_brokers_table_are_told_at_once_with_their_places() {
+fn all_broker_table_problems_are_reported_with_their_origins() {
     let check = |table: &str, env: &[(&str, &str)], expected: &[&str]| {
         let text = VALID.replace("[route.stdout]\n", &format!("[route.{table}"));
         let found = load_text_for(&text, env, &[], &["rabbitmq", "nats", "sqs"]).err().unwrap_or_default();
@@ -427,7 +427,7 @@ fn all_problems_of_a_brokers_table_are_told_at_once_with_their_places() {
             "route[0].rabbitmq.format (outbox.toml:7): unknown key; it belongs in `[[route]]`, above `[route.rabbitmq]`: set `route[0].format`",
         ],
     );
-    // A file that is missing is told at the start, not once the broker is needed.
+    // A missing file is reported at startup, not at the first connection.
     for key in ["creds_file", "password_file", "ca_file"] {
         let user = if key == "password_file" { "user = 'relay'\n" } else { "" };
         let missing = format!(
@@ -442,7 +442,7 @@ fn all_problems_of_a_brokers_table_are_told_at_once_with_their_places() {
 }
 
 #[test]
-fn a_route_has_one_number() {
+fn non_canonical_route_index_is_rejected() {
     for name in ["OUTBOX__ROUTE__00__NAME", "OUTBOX__ROUTE__+0__NAME"] {
         let expected = format!("{name}: unknown variable; did you mean `OUTBOX__ROUTE__0__NAME`?");
         assert_eq!(problems(VALID, &[(name, "orders")], &[]), [expected]);

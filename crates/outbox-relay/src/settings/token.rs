@@ -1,4 +1,4 @@
-//! The token of the API.
+//! The bearer token of the admin API.
 
 use std::fmt;
 
@@ -9,7 +9,7 @@ use subtle::ConstantTimeEq as _;
 /// Rejects guessable tokens.
 const MIN_BYTES: usize = 16;
 
-/// Servers and proxies cut long headers.
+/// Servers and proxies limit the length of headers.
 const MAX_BYTES: usize = 512;
 
 /// A secret with a redacting `Debug`.
@@ -19,7 +19,7 @@ pub(crate) struct Token {
 }
 
 impl Token {
-    /// `Err` says what is wrong, without the token.
+    /// Validates the token. The error never quotes it.
     pub(crate) fn new(text: String) -> Result<Self, String> {
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("must be visible ASCII characters without spaces, on one line".to_owned());
@@ -63,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_whole_token_passes_and_it_never_shows() {
+    fn token_requires_an_exact_match_and_is_redacted() {
         let token = Token::new("0123456789abcdef".to_owned()).unwrap();
         assert!(token.is(b"0123456789abcdef"));
         for wrong in ["", "0123456789abcde", "0123456789abcdeF", "0123456789abcdef0"] {

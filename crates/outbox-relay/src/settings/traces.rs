@@ -39,7 +39,7 @@ fn absent() -> Problem {
 }
 
 #[test]
-fn a_binary_without_traces_says_so() {
+fn missing_traces_feature_is_named_in_the_error() {
     assert_eq!(absent().to_string(), "traces.endpoint: traces are not compiled in; enable feature `traces`");
 }
 
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn a_problem_names_the_key_and_what_helps() {
+    fn invalid_trace_settings_report_key_and_remedy() {
         let check = |keys: &[(&str, &str)], expected: &[&str]| assert_eq!(problems(keys), expected, "{keys:?}");
         let login = ("AUTHORIZATION", "Bearer geheim");
         check(&[], &[]);

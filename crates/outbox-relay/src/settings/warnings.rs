@@ -55,7 +55,7 @@ fn of_routes(routes: &[RouteSettings]) -> Vec<String> {
     let mut warnings = Vec::new();
     for (index, route) in routes.iter().enumerate() {
         let (name, filter) = (&route.config.name, &route.config.filter);
-        // A catch-all route is meant to get only what is left.
+        // A catch-all route is meant to receive only the remaining events.
         if !filter.matches_all()
             && let Some(earlier) = routes[..index].iter().find(|earlier| earlier.config.filter.overlaps(filter))
         {

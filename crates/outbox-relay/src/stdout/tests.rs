@@ -19,7 +19,7 @@ fn json(aggregate_id: &str) -> Envelope {
     event(aggregate_id, Payload::raw_json("{}"))
 }
 
-/// A writer that does what its script says, one entry a call: take that many bytes, or fail.
+/// A writer that follows a script with one entry per call: accept that many bytes, or fail.
 #[derive(Clone, Default)]
 struct Scripted {
     script: Arc<Mutex<VecDeque<Result<usize, io::ErrorKind>>>>,
@@ -54,7 +54,7 @@ fn kinds(report: PublishReport, events: usize) -> Vec<&'static str> {
 }
 
 #[tokio::test]
-async fn golden_lines() {
+async fn events_are_encoded_as_json_lines() {
     let check = async |payload: Payload, tail: &str| {
         let out = Scripted::default();
         let publisher = StdoutPublisher::from_writer(out.clone());
@@ -86,14 +86,14 @@ async fn golden_lines() {
 }
 
 #[tokio::test]
-async fn outcomes_tell_what_went_out() {
+async fn outcomes_reflect_how_much_was_written() {
     let check = async |script: &[Result<usize, io::ErrorKind>], expected: [&str; 3], whole_lines: usize| {
         let out = Scripted::new(script);
         let publisher = StdoutPublisher::from_writer(out.clone());
         let report = publisher.publish(&[json("1"), json("2"), json("3")]).await;
         assert_eq!(kinds(report, 3), expected, "{script:?}");
         assert_eq!(out.text().matches('\n').count(), whole_lines);
-        // The next call works again, and what broke off does not swallow its first line.
+        // The next call succeeds, and its first line is not joined to the partial line.
         assert_eq!(kinds(publisher.publish(&[json("4")]).await, 1), ["ok"]);
         let text = out.text();
         let last = text.lines().last().unwrap();
@@ -110,7 +110,7 @@ async fn outcomes_tell_what_went_out() {
 }
 
 #[tokio::test]
-async fn a_failed_flush_confirms_nothing() {
+async fn failed_flush_confirms_no_event() {
     let out = Scripted::default();
     *out.flush.lock().unwrap() = Some(io::ErrorKind::StorageFull);
     let publisher = StdoutPublisher::from_writer(out);
@@ -119,7 +119,7 @@ async fn a_failed_flush_confirms_nothing() {
 }
 
 #[tokio::test]
-async fn a_payload_that_is_no_json_is_rejected_alone() {
+async fn invalid_json_payload_does_not_affect_other_aggregates() {
     let out = Scripted::default();
     let publisher = StdoutPublisher::from_writer(out.clone());
     let bad = |aggregate: &str, text: &'static str| event(aggregate, Payload::raw_json(text));
@@ -129,20 +129,20 @@ async fn a_payload_that_is_no_json_is_rejected_alone() {
 }
 
 #[tokio::test]
-async fn nothing_of_an_aggregate_is_written_after_its_event_that_is_rejected() {
+async fn rejected_event_skips_later_events_of_its_aggregate() {
     let out = Scripted::default();
     let publisher = StdoutPublisher::from_writer(out.clone());
     let bad = event("1", Payload::raw_json("1,2"));
     let report = publisher.publish(&[json("1"), bad.clone(), json("1"), json("2"), bad, json("1")]).await;
     assert_eq!(kinds(report, 6), ["ok", "rejected", "unavailable", "ok", "unavailable", "unavailable"]);
     assert_eq!(out.text().lines().count(), 2);
-    assert_eq!(kinds(publisher.publish(&[json("1")]).await, 1), ["ok"], "decided meanwhile");
+    assert_eq!(kinds(publisher.publish(&[json("1")]).await, 1), ["ok"], "a later call is not affected");
 }
 
 mod contract;
 
 #[tokio::test]
-async fn after_close_nothing_is_written() {
+async fn closed_publisher_writes_nothing() {
     let out = Scripted::default();
     let publisher = StdoutPublisher::from_writer(out.clone());
     publisher.close().await;
@@ -152,7 +152,7 @@ async fn after_close_nothing_is_written() {
     assert_eq!(out.text(), "");
 }
 
-/// A writer that blocks in its second line until told to go on.
+/// A writer that blocks on its second write until it is released.
 struct Blocking {
     inner: Scripted,
     calls: usize,
@@ -174,16 +174,16 @@ impl Write for Blocking {
     }
 }
 
-/// The clock stands still while a line is being written: time passes only where the test says so.
+/// Paused time does not auto-advance during a blocking write, so only the test advances the clock.
 #[tokio::test(start_paused = true)]
-async fn a_reader_that_does_not_read_blocks_neither_the_runtime_nor_the_truth() {
+async fn blocked_reader_times_out_without_blocking_the_runtime() {
     const LIMIT: Duration = Duration::from_millis(50);
     let out = Scripted::default();
     let (entered, mut has_entered) = unbounded_channel();
     let (let_go, go_on) = mpsc::channel();
     let blocking = Blocking { inner: out.clone(), calls: 0, entered, go_on };
     let publisher = StdoutPublisher::from_writer(blocking).with_timeout(LIMIT);
-    // One thread runs this test: were it blocked, the time-out could not end the call.
+    // The runtime has one thread, so the timeout could not fire if the write blocked it.
     let batch = [json("1"), json("2"), json("3")];
     let (report, ()) = tokio::join!(publisher.publish(&batch), async {
         has_entered.recv().await.unwrap();
@@ -197,7 +197,7 @@ async fn a_reader_that_does_not_read_blocks_neither_the_runtime_nor_the_truth() 
     let_go.send(()).unwrap();
     let publisher = publisher.with_timeout(Duration::from_secs(10));
     publisher.check().await.unwrap();
-    // The line that was under way came, the one that was not begun did not.
+    // The line in progress was completed, and the next one was never started.
     assert_eq!(out.text().lines().count(), 2);
 }
 

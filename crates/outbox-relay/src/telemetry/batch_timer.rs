@@ -13,7 +13,7 @@ use super::health::Counters;
 pub(crate) struct BatchTimer {
     counters: Arc<Counters>,
     begun: Instant,
-    /// Microseconds after `begun` until the last settle, plus 1; 0 when nothing was settled.
+    /// Microseconds from `begun` to the last settle, plus 1. Zero means that no event was settled.
     last_settle: AtomicU64,
 }
 

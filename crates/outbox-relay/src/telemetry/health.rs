@@ -25,7 +25,7 @@ pub enum DestinationState {
     TopicsPaused(usize, String),
 }
 
-/// A route's state at one moment.
+/// A snapshot of a route's state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RouteStatus {
@@ -62,7 +62,7 @@ impl RouteStatus {
             return Some(format!("database: {error}"));
         }
         if !self.owner {
-            return None; // another relay does the work; this one is ready to take over
+            return None; // another relay owns the route, and this one is ready to take over
         }
         match &self.destination {
             // Only a publish can clear a destination error.
@@ -121,7 +121,7 @@ pub struct Counters {
     pub history_lost: AtomicU64,
     /// Leases lost.
     pub lease_losses: AtomicU64,
-    /// Reads made.
+    /// Reads of the outbox.
     pub reads: AtomicU64,
     /// Times an event was spilled: dropped from memory to be read again.
     pub spilled: AtomicU64,

@@ -8,14 +8,14 @@ use std::time::Duration;
 pub(crate) const BOUNDS_MS: [u64; 17] =
     [1, 2, 5, 10, 25, 50, 100, 250, 500, 1_000, 2_500, 5_000, 10_000, 30_000, 60_000, 600_000, 7_200_000];
 
-/// Counts by duration. The last one is above all bounds.
+/// Counts durations per bucket. The last bucket holds values above the highest bound.
 #[derive(Debug, Default)]
 pub(crate) struct Histogram {
     counts: [AtomicU64; BOUNDS_MS.len() + 1],
     sum_micros: AtomicU64,
 }
 
-/// A histogram at one moment.
+/// A point-in-time copy of a histogram.
 #[derive(Debug)]
 pub(crate) struct Snapshot {
     /// Non-cumulative bucket counts.
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bound_belongs_to_its_bucket() {
+    fn bucket_upper_bounds_are_inclusive() {
         let histogram = Histogram::default();
         for millis in [0, 1, 2, 5_000, 5_001, 100_000_000] {
             histogram.observe(Duration::from_millis(millis));

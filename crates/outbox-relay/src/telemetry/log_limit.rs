@@ -10,7 +10,7 @@ pub(crate) const PERIOD: Duration = Duration::from_secs(20);
 /// Messages per period: enough to show which events are affected.
 pub(crate) const LINES: u32 = 20;
 
-/// Counts lines of one kind.
+/// A rate limiter for one kind of log message.
 #[derive(Debug)]
 pub(crate) struct LogLimit {
     most: u32,
@@ -29,7 +29,7 @@ impl LogLimit {
         Self { period, ..Self::new(1) }
     }
 
-    /// Whether one more line may be written; otherwise it is counted.
+    /// Returns whether a message may be logged. If not, it is counted as suppressed.
     pub(crate) fn permit(&mut self, now: Instant) -> bool {
         if self.is_over(now) {
             self.begun = Some(now);
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_a_few_lines_and_a_count() {
+    fn excess_messages_are_suppressed_and_counted() {
         let begun = Instant::now();
         let mut limit = LogLimit::new(LINES);
         let written = (0..1_000).filter(|_| limit.permit(begun)).count();

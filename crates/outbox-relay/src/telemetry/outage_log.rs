@@ -8,7 +8,7 @@ use super::log_limit::{LogLimit, PERIOD};
 /// only if they persist.
 const OUTAGES: u32 = 2;
 
-/// The log of one dependency.
+/// Logs the outages of one dependency.
 #[derive(Debug)]
 pub(crate) struct OutageLog {
     what: &'static str,
@@ -31,7 +31,7 @@ impl OutageLog {
         Self { what, route: route.to_owned(), outage: None, limit: LogLimit::new(OUTAGES) }
     }
 
-    /// Returns whether it wrote a line.
+    /// Records an error. Returns whether a message was logged.
     pub(crate) fn failed(&mut self, now: Instant, kind: &str, error: &str) -> bool {
         let (what, route) = (self.what, self.route.as_str());
         match &mut self.outage {
@@ -68,7 +68,7 @@ impl OutageLog {
         }
     }
 
-    /// Returns whether it wrote a line.
+    /// Records a success. Returns whether a recovery message was logged.
     pub(crate) fn works(&mut self, now: Instant) -> bool {
         let Some(outage) = self.outage.take().filter(|outage| outage.told) else { return false };
         let (errors, seconds) = (outage.errors, (now - outage.since).as_secs_f64());
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_that_goes_on_is_told_three_times_a_minute() {
+    fn ongoing_outage_is_logged_three_times_per_minute() {
         let begun = Instant::now();
         let mut log = OutageLog::new("the destination", "orders");
         let times = (0..600_u32).map(|n| begun + n * Duration::from_millis(100));
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn outages_that_come_and_go_are_few_lines() {
+    fn flapping_outages_are_rate_limited() {
         let begun = Instant::now();
         let mut log = OutageLog::new("the destination", "orders");
         let mut lines = 0;
@@ -110,6 +110,6 @@ mod tests {
             lines += usize::from(log.failed(now, "throttled", "full"));
             lines += usize::from(log.works(now));
         }
-        assert_eq!(lines, 12, "two beginnings and two ends in each of three periods");
+        assert_eq!(lines, 12, "two outages and two recoveries in each of three periods");
     }
 }

@@ -23,7 +23,7 @@ pub(crate) type ByKind = BTreeMap<&'static str, u64>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Recorded {
-    /// By event type; at most [`MAX_EVENT_TYPES`] and [`OTHER`].
+    /// Keyed by event type, with at most [`MAX_EVENT_TYPES`] entries plus [`OTHER`].
     failures: Mutex<HashMap<String, ByKind>>,
     dead: Mutex<ByKind>,
     wakeups: Mutex<ByKind>,
@@ -34,7 +34,7 @@ pub(crate) struct Recorded {
 }
 
 impl Recorded {
-    /// An event was not confirmed.
+    /// Counts a publish failure.
     pub(crate) fn failed(&self, event_type: &str, kind: ErrorKind) {
         let mut failures = lock(&self.failures);
         let known = failures.contains_key(event_type);
@@ -48,7 +48,7 @@ impl Recorded {
         *kinds.entry(kind.as_str()).or_default() += 1;
     }
 
-    /// An event has become a dead letter.
+    /// Counts a dead letter.
     pub(crate) fn died(&self, kind: &'static str) {
         *lock(&self.dead).entry(kind).or_default() += 1;
     }
@@ -94,7 +94,7 @@ mod tests {
     use crate::telemetry::{BatchTimer, Counters};
 
     #[test]
-    fn only_so_many_event_types_have_a_name() {
+    fn event_type_label_cardinality_is_bounded() {
         let recorded = Recorded::default();
         for n in 0..10_000 {
             recorded.failed(&format!("type {n}"), ErrorKind::Failed);
@@ -109,14 +109,14 @@ mod tests {
     }
 
     #[test]
-    fn a_claim_lasts_until_its_last_settle() {
+    fn batch_timer_measures_until_the_last_settle() {
         let (counters, now) = (Arc::<Counters>::default(), Instant::now());
         let claim = Some(BatchTimer::begin(&counters, now));
         BatchTimer::settled(claim.as_ref(), now + Duration::from_secs(2));
         BatchTimer::settled(claim.as_ref(), now + Duration::from_secs(7));
         let last = claim.clone();
         drop(claim);
-        assert_eq!(counters.recorded.batches.snapshot().count(), 0, "one of its events is still there");
+        assert_eq!(counters.recorded.batches.snapshot().count(), 0, "one event of the batch is still pending");
         drop(last);
         let batches = counters.recorded.batches.snapshot();
         assert_eq!((batches.count(), batches.sum), (1, Duration::from_secs(7)));

@@ -16,7 +16,7 @@ use crate::observer::Observers;
 /// Kinds of store calls, tracked separately because a missing privilege, a lock or a corrupt index can affect only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum StoreCall {
-    /// Acquiring, confirming and opening a lane.
+    /// Acquiring the route, confirming ownership and opening a lane.
     Own,
     Read,
     Refill,
@@ -43,13 +43,13 @@ const LOCKED_LINES: Duration = Duration::from_secs(60);
 /// Kinds of rate-limited log messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Lines {
-    /// An attempt failed, or an event becomes a dead letter.
+    /// A failed attempt or a dead letter.
     Events,
     /// A topic is paused or resumed.
     Topics,
-    /// Found only by the full sweep.
+    /// An event that only the full sweep found.
     Sweep,
-    /// A panic of the publisher.
+    /// A publisher panic.
     Panics,
     /// A write-back or a deletion that the database refuses.
     Refused,
@@ -229,7 +229,7 @@ impl Reporter {
         self.update(|status| status.store_error = error);
     }
 
-    /// Whether one more line of this kind may be written in full.
+    /// Returns whether the rate limit allows another message of this kind.
     pub(crate) fn may_log(&mut self, lines: Lines, now: Instant) -> bool {
         let at = Lines::ALL.iter().position(|(kind, _)| *kind == lines);
         at.and_then(|at| self.limits.get_mut(at)).is_none_or(|limit| limit.permit(now))
@@ -253,7 +253,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_call_that_works_does_not_hide_another_that_fails() {
+    fn successful_call_does_not_clear_an_error_of_another_kind() {
         let mut reporter = Reporter::new("orders");
         let status = reporter.subscribe();
         let error = || status.borrow().store_error.clone();
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn each_kind_of_line_has_a_limit_of_its_own() {
+    fn each_message_kind_has_its_own_rate_limit() {
         let now = Instant::now();
         let mut reporter = Reporter::new("orders");
         for (lines, _) in Lines::ALL {

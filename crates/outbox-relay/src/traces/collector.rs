@@ -1,4 +1,4 @@
-//! One request to the collector and what its answer means.
+//! Sends export requests to the collector and classifies its responses.
 
 use std::error::Error;
 use std::time::Duration;
@@ -19,15 +19,15 @@ use tokio::time::timeout;
 use super::config::{Target, TracesConfig};
 use crate::ConfigError;
 
-/// How long connection, request and answer may take together: OpenTelemetry's own default.
+/// Total timeout for connecting, sending and receiving. This is the OpenTelemetry default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An answer is a few bytes; nobody else's pages are read to their end.
+/// OTLP responses are tiny. The limit protects against an endpoint that returns a large page instead.
 const MAX_ANSWER_BYTES: usize = 64 * 1024;
 
 const AGENT: &str = concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION"));
 
-/// A collector that speaks OTLP over HTTP.
+/// An OTLP/HTTP client for one collector.
 #[derive(Debug)]
 pub(super) struct Collector {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
@@ -35,17 +35,17 @@ pub(super) struct Collector {
     authorization_source: Option<outbox_core::SecretSource>,
 }
 
-/// Why spans were not taken. The text holds no secret.
+/// A failed export. The message contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Refused {
-    /// The same request can pass later.
+    /// The request may succeed if it is retried.
     ForNow(String),
-    /// It never will.
+    /// The request must not be retried.
     ForGood(String),
 }
 
 impl Collector {
-    /// Connects to nothing yet.
+    /// Creates the client without connecting.
     pub(super) fn new(config: &TracesConfig) -> Result<Self, Vec<ConfigError>> {
         let target = config.target()?;
         let tls = match target.uri.scheme_str() {
@@ -61,12 +61,12 @@ impl Collector {
         })
     }
 
-    /// Where it is, without what could be a secret.
+    /// The collector's host and port, which are safe to log.
     pub(super) fn name(&self) -> &str {
         self.target.uri.authority().map_or("", |authority| authority.as_str())
     }
 
-    /// Hands over a request and tells how many of its spans were left out.
+    /// Sends an export request and returns the number of spans that the collector rejected.
     pub(super) async fn post(&self, body: Bytes) -> Result<u64, Refused> {
         let asked = timeout(REQUEST_TIMEOUT, self.exchange(body)).await;
         let late = |_| Refused::ForNow(format!("no response within {REQUEST_TIMEOUT:?}"));
@@ -87,13 +87,13 @@ impl Collector {
         }
         let response = self.client.request(request).await.map_err(|error| with_causes(&error))?;
         let (head, body) = response.into_parts();
-        // What can't be read of an answer says nothing against its status.
+        // If the body cannot be read, the status alone decides the outcome.
         let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await;
         Ok((head.status, body.map(|body| body.to_bytes()).unwrap_or_default()))
     }
 }
 
-/// As OTLP defines it: these statuses ask to try again, all others don't.
+/// Classifies a response. OTLP defines only 429, 502, 503 and 504 as retryable.
 fn judge(status: StatusCode, answer: &[u8]) -> Result<u64, Refused> {
     if status.is_success() {
         let left_out = ExportTraceServiceResponse::decode(answer).ok().and_then(|answer| answer.partial_success);
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_means_what_otlp_says() {
+    fn responses_are_classified_as_otlp_specifies() {
         let partial = ExportTracePartialSuccess { rejected_spans: 3, error_message: "too old".to_owned() };
         let partial = ExportTraceServiceResponse { partial_success: Some(partial) }.encode_to_vec();
         assert_eq!(judge(StatusCode::OK, b""), Ok(0));
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn any_process_can_make_one() {
+    fn plain_http_client_builds_without_a_runtime() {
         assert!(Collector::new(&TracesConfig::new("http://127.0.0.1:4318")).is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! Where spans go, checked before anything is sent.
+//! Trace export settings and their validation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 
 use crate::{ConfigError, Errors};
 
-/// Where OTLP over HTTP takes spans, below the endpoint.
+/// The OTLP/HTTP path for spans, relative to the endpoint.
 const PATH: &str = "/v1/traces";
 
 /// Trace export settings.
@@ -34,7 +34,7 @@ pub struct TracesConfig {
     pub resource_attributes: BTreeMap<String, String>,
 }
 
-/// What a request needs.
+/// The validated URL and headers of export requests.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) uri: Uri,
@@ -151,7 +151,7 @@ fn header_map(headers: &[(String, String)]) -> Option<HeaderMap> {
 
 fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
     const SHAPE: &str = "must be a URL such as `http://127.0.0.1:4318`";
-    // Of the whole text: the parser drops what follows a `#`, and takes a login with `/` or `#` in it for a host and a path.
+    // Check the raw text: the parser drops fragments and misreads credentials that contain `/` or `#` as host and path.
     if endpoint.contains('@') {
         return Err("must not contain credentials; use `authorization`");
     }
@@ -165,7 +165,7 @@ fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
         Some(_) => return Err("must begin with `http://` or `https://`: OTLP over gRPC is not supported"),
         None => return Err(SHAPE),
     }
-    // It takes anything for a port, too.
+    // The parser also accepts a non-numeric port.
     if authority.as_str() != authority.host() && authority.port_u16().is_none() {
         return Err(SHAPE);
     }
@@ -179,7 +179,7 @@ fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
     Uri::from_parts(parts).map_err(|_| SHAPE)
 }
 
-/// Whether nobody else can read what goes there.
+/// Whether traffic to the URI is encrypted or stays on loopback.
 fn is_private(uri: &Uri) -> bool {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     uri.scheme_str() == Some("https")
@@ -187,7 +187,7 @@ fn is_private(uri: &Uri) -> bool {
         || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Without the login.
+/// Omits the credentials.
 impl fmt::Debug for TracesConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TracesConfig").field("service_name", &self.service_name).finish_non_exhaustive()
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_a_base_or_the_whole_address() {
+    fn endpoint_is_validated_and_gets_the_traces_path() {
         let check = |endpoint: &str, address: &str| {
             let target = TracesConfig::new(endpoint).target().unwrap();
             assert_eq!(target.uri.to_string(), address, "{endpoint}");
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn a_login_goes_only_where_nobody_else_reads_it_and_never_shows() {
+    fn authorization_requires_https_or_loopback_and_is_redacted() {
         let with = |endpoint: &str| TracesConfig::new(endpoint).with_authorization("Bearer geheim");
         for endpoint in ["http://127.0.0.1:4318", "http://localhost", "http://[::1]:4318", "https://example.com"] {
             assert_eq!(wrong(&with(endpoint)), Vec::<&str>::new(), "{endpoint}");

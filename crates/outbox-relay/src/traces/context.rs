@@ -1,4 +1,4 @@
-//! The header `traceparent` as the W3C's Trace Context defines it. Pure.
+//! Parses the W3C Trace Context `traceparent` header. Pure.
 
 use outbox_core::Envelope;
 
@@ -10,12 +10,12 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// That of an event's headers; `None` unless it is valid and sampled.
+    /// Reads the context from an event's headers. Returns `None` unless it is valid and sampled.
     pub(super) fn of(event: &Envelope) -> Option<Self> {
         event.header("traceparent").and_then(Self::sampled)
     }
 
-    /// Reads `version-trace-parent-flags`. Later versions may have more behind it.
+    /// Parses `version-trace-parent-flags`. Versions above 0 may append more fields.
     fn sampled(text: &str) -> Option<Self> {
         let mut parts = text.split('-');
         let mut part = || parts.next();
@@ -27,7 +27,7 @@ impl Context {
     }
 }
 
-/// Exactly so many bytes in lower-case hexadecimal digits.
+/// Decodes exactly `N` bytes from lowercase hexadecimal.
 fn bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
     let digit = |digit: u8| match digit {
         b'0'..=b'9' => Some(digit - b'0'),
@@ -52,7 +52,7 @@ mod tests {
     const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 
     #[test]
-    fn only_a_valid_and_sampled_context_counts() {
+    fn only_valid_sampled_traceparent_is_accepted() {
         let valid = Context {
             trace: [0x0a, 0xf7, 0x65, 0x19, 0x16, 0xcd, 0x43, 0xdd, 0x84, 0x48, 0xeb, 0x21, 0x1c, 0x80, 0x31, 0x9c],
             parent: [0xb7, 0xad, 0x6b, 0x71, 0x69, 0x20, 0x33, 0x31],

@@ -1,4 +1,4 @@
-//! Between publishers, which never wait, and a collector, which may be slow: a queue that drops what has no room.
+//! Exports spans in batches. The queue drops spans when it is full, so a slow collector never blocks a publisher.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,26 +16,26 @@ use super::collector::{Collector, Refused};
 use super::outage::Outage;
 use super::span::{Sent, request};
 
-/// Spans that wait: a few MB, and some seconds of a fast relay.
+/// Queue capacity in spans: a few MB, or several seconds of output from a fast relay.
 const QUEUE: usize = 8192;
 
-/// Spans in one request: some 200 KB, which every collector takes.
+/// Maximum spans per request: about 200 KB, which every collector accepts.
 const BATCH: usize = 512;
 
-/// How long the first span of a request waits for others.
+/// How long a partial batch waits for more spans.
 const LINGER: Duration = Duration::from_secs(1);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The publishers' end of the queue.
+/// The sending half of the span queue, used by publishers.
 #[derive(Debug, Clone)]
 pub(super) struct Spans {
     queue: mpsc::Sender<Sent>,
-    /// Spans that nobody will see, since the log last told.
+    /// Spans dropped since their number was last logged.
     lost: Arc<AtomicU64>,
 }
 
-/// The collector's end.
+/// Drains the span queue and sends batches to the collector.
 #[derive(Debug)]
 pub(super) struct Exporter {
     queue: mpsc::Receiver<Sent>,
@@ -51,7 +51,7 @@ impl Spans {
         (Self { queue: sender, lost: Arc::default() }, queue)
     }
 
-    /// Never waits.
+    /// Queues a span without waiting, or drops it if the queue is full.
     pub(super) fn add(&self, sent: Sent) {
         if self.queue.try_send(sent).is_err() {
             self.lost.fetch_add(1, Relaxed);
@@ -66,7 +66,7 @@ impl Exporter {
         (spans, Self { queue, lost, collector, resource, outage: Outage::default() })
     }
 
-    /// Sends spans until it is stopped or no publisher is left, then those that wait.
+    /// Exports spans until `stop` is cancelled or all publishers are dropped, then flushes the queue.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut batch = Vec::new();
         while stop.run_until_cancelled(fill(&mut self.queue, &mut batch)).await == Some(true) {
@@ -82,8 +82,8 @@ impl Exporter {
         }
     }
 
-    /// Tries until the collector has taken or refused it; meanwhile the queue may run full. Returns false when it was
-    /// stopped before that.
+    /// Retries until the collector accepts or permanently rejects the batch. The queue may overflow meanwhile. Returns
+    /// `false` if `stop` is cancelled first.
     async fn deliver(&mut self, batch: &mut Vec<Sent>, stop: &CancellationToken) -> bool {
         let spans = batch.len() as u64;
         let body = Bytes::from(request(&self.resource, batch.drain(..)).encode_to_vec());
@@ -127,16 +127,16 @@ impl Exporter {
     }
 }
 
-/// Waits for spans, and a moment for more. Returns whether there were any: without publishers there never will be.
+/// Waits for a span, then up to [`LINGER`] for more. Returns `false` if the queue is closed and empty.
 ///
 /// # Cancel safety
-/// What was taken from the queue is in the batch.
+/// Spans taken from the queue are already in `batch`, so none is lost.
 async fn fill(queue: &mut mpsc::Receiver<Sent>, batch: &mut Vec<Sent>) -> bool {
     if queue.recv_many(batch, BATCH).await == 0 {
         return false;
     }
     let more = async { while batch.len() < BATCH && queue.recv_many(batch, BATCH - batch.len()).await > 0 {} };
-    // What is there by then goes.
+    // On timeout, the partial batch is sent.
     let _ = timeout(LINGER, more).await;
     true
 }

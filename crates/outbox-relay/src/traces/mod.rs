@@ -1,4 +1,4 @@
-//! Spans for events that belong to a trace, sent to an OpenTelemetry collector by OTLP over HTTP (feature `traces`).
+//! Exports spans for traced events to an OpenTelemetry collector over OTLP/HTTP (feature `traces`).
 //!
 //! An event belongs to a trace if its `traceparent` header is a valid, *sampled* W3C trace context. Each publish of
 //! such an event produces one span with its destination, duration and outcome. Messages are unchanged. A slow or
@@ -10,7 +10,7 @@
 //! # async fn example(publisher: Arc<dyn outbox_core::Publisher>) -> Result<(), outbox_relay::Errors<outbox_relay::ConfigError>> {
 //! let traces = Traces::start(&TracesConfig::new("http://127.0.0.1:4318"))?;
 //! let publisher = traces.watch(publisher, "orders", "rabbitmq");
-//! // Give it to a route, run the relay to its end, and then:
+//! // Pass the publisher to a route. After the relay has stopped:
 //! traces.finish().await;
 //! # Ok(())
 //! # }
@@ -40,7 +40,7 @@ use self::publisher::TracedPublisher;
 use self::span::Watched;
 use crate::{ConfigError, Errors};
 
-/// How long [`Traces::finish`] waits for the collector: nobody holds up a shutdown for spans.
+/// How long [`Traces::finish`] waits for the collector. It is short so that spans do not delay shutdown.
 const GOODBYE: Duration = Duration::from_secs(2);
 
 /// Sends the spans of watched publishers to a collector.
@@ -52,13 +52,13 @@ pub struct Traces {
 }
 
 impl Traces {
-    /// Starts a task that sends spans. It connects when there is one to send.
+    /// Starts the export task, which connects when it has a span to send.
     ///
     /// # Errors
     /// Returns all validation errors.
     ///
     /// # Panics
-    /// Outside of a tokio runtime.
+    /// Panics if called outside a Tokio runtime.
     pub fn start(config: &TracesConfig) -> Result<Self, Errors<ConfigError>> {
         let collector = Collector::new(config)?;
         let (spans, exporter) = Exporter::new(collector, config.resource());

@@ -1,4 +1,4 @@
-//! When the log tells of a collector: once that it fails, once that it works again. Pure.
+//! Decides when to log a collector outage: once when it starts and once on recovery. Pure.
 
 use std::time::Duration;
 
@@ -6,10 +6,10 @@ use tokio::time::Instant;
 
 use crate::telemetry::LogLimit;
 
-/// So much time lies between two troubles that are told: spans are no reason to read a log.
+/// Minimum interval between warnings. It is long because lost spans do not affect delivery.
 const QUIET: Duration = Duration::from_secs(600);
 
-/// What the log has said.
+/// Tracks the current outage and whether it was logged.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
     limit: Option<LogLimit>,
@@ -18,7 +18,7 @@ pub(super) struct Outage {
 }
 
 impl Outage {
-    /// Whether to say that spans are being lost.
+    /// Records a failure. Returns whether to log the start of an outage.
     pub(super) fn fails(&mut self, now: Instant) -> bool {
         if std::mem::replace(&mut self.is_failing, true) {
             return false;
@@ -27,12 +27,12 @@ impl Outage {
         self.is_told
     }
 
-    /// Whether one more trouble may be told.
+    /// Returns whether the rate limit allows another warning.
     pub(super) fn may_tell(&mut self, now: Instant) -> bool {
         self.limit.get_or_insert_with(|| LogLimit::once_per(QUIET)).permit(now)
     }
 
-    /// Whether to say that this is over.
+    /// Records a success. Returns whether to log a recovery.
     pub(super) fn works(&mut self) -> bool {
         std::mem::take(&mut self.is_failing) && self.is_told
     }
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_is_two_lines_and_a_flapping_collector_no_more() {
+    fn outage_is_logged_once_and_flapping_is_rate_limited() {
         let begun = Instant::now();
         let mut outage = Outage::default();
         assert!(!outage.works());

@@ -1,4 +1,4 @@
-//! A publisher that notes what became of events that belong to a trace.
+//! A publisher wrapper that records a span for each traced event.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -12,10 +12,10 @@ use super::context::Context;
 use super::exporter::Spans;
 use super::span::{Sent, Watched};
 
-/// The longest topic and event type of a span, in bytes; no broker knows longer names.
+/// Topics and event types in spans are truncated to this many bytes. No broker allows longer names.
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// Does what the publisher within does, and notes it.
+/// Delegates to the wrapped publisher and records the outcomes as spans.
 #[derive(Debug)]
 pub(super) struct TracedPublisher {
     within: Arc<dyn Publisher>,
@@ -71,10 +71,10 @@ impl Publisher for TracedPublisher {
     }
 }
 
-/// The events of a call that belong to a trace, until their outcomes are known.
+/// The traced events of a publish call in progress.
 struct Call<'a> {
     spans: &'a Spans,
-    /// With their places among the events of the call.
+    /// Each event's index in the call, and its span.
     sent: Vec<(usize, Sent)>,
     clock: Instant,
 }
@@ -107,7 +107,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The relay has stopped waiting, or the publisher has panicked: nobody knows what the broker said.
+/// If the call was cancelled or the publisher panicked, the outcomes are unknown and are recorded as unconfirmed.
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.end(&[]);

@@ -1,4 +1,4 @@
-//! What became of an event that was sent, as a span of OTLP. Pure, except that a span's id is random.
+//! Converts publish outcomes to OTLP spans. Pure, except for the random span ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,15 +15,15 @@ use outbox_core::{ErrorKind, EventId};
 
 use super::context::Context;
 
-/// What the spans of a publisher have in common.
+/// Attributes shared by all spans of one publisher.
 #[derive(Debug)]
 pub(super) struct Watched {
     pub(super) route: String,
-    /// As OpenTelemetry names it.
+    /// The OpenTelemetry `messaging.system` value.
     pub(super) system: &'static str,
 }
 
-/// An event that was sent once. Nothing of its payload and headers but the context.
+/// One publish attempt of an event. Contains the trace context, but no payload or other headers.
 #[derive(Debug)]
 pub(super) struct Sent {
     pub(super) context: Context,
@@ -33,14 +33,14 @@ pub(super) struct Sent {
     pub(super) event_type: String,
     pub(super) begun: SystemTime,
     pub(super) took: Duration,
-    /// Who is to blame; `None` when it was confirmed.
+    /// The error kind, or `None` if the event was acknowledged.
     pub(super) error: Option<ErrorKind>,
 }
 
 impl Sent {
     fn into_span(self) -> Span {
         let destination = match self.by.system {
-            // A queue is known by its name, not by its URL.
+            // Report the queue's name instead of its URL.
             "aws_sqs" => self.topic.rsplit('/').next().unwrap_or_default().to_owned(),
             _ => self.topic,
         };
@@ -61,9 +61,9 @@ impl Sent {
             parent_span_id: self.context.parent.to_vec(),
             // Sampled, and the parent is known to be in another process.
             flags: 1 | SpanFlags::ContextHasIsRemoteMask as u32 | SpanFlags::ContextIsRemoteMask as u32,
-            // Without the destination, which can be another one for each event.
+            // The name omits the destination, which may differ for every event.
             name: "publish".to_owned(),
-            // Not that of a producer: the message keeps the context in which the event was written.
+            // Not `Producer`, because the message keeps the trace context of the span that wrote the event.
             kind: SpanKind::Client.into(),
             start_time_unix_nano: nanoseconds(self.begun),
             end_time_unix_nano: nanoseconds(self.begun + self.took),
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_tells_where_an_event_went_and_what_the_broker_said() {
+    fn span_records_destination_and_outcome() {
         let check = |sent: Sent, code: StatusCode, expected: &str| {
             let span = sent.into_span();
             let text = |attribute: &KeyValue| match attribute.value.as_ref().unwrap().value.as_ref().unwrap() {

@@ -1,4 +1,4 @@
-//! The API of a running relay beside the commands.
+//! The HTTP API of a running relay, compared with the equivalent CLI commands.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use crate::api_client::Client;
 use crate::binary::relay;
 use crate::running::Running;
 
-/// Six dead letters of two kinds, three blocked events, and one that waits.
+/// Six dead letters of two kinds, three blocked events and one event awaiting a retry.
 const FILL: &str = "\
 INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at, \
     attempts, reason_kind, reason, died_at) \
@@ -21,7 +21,7 @@ INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, 
   SELECT id, event_id, bucket, aggregate_type, aggregate_id, 10, id < 4, 'failed', 'refused', now() + interval '1 hour' \
     FROM outbox.events";
 
-/// Without what passes while one is asked after the other.
+/// Removes the `*_seconds` fields, which change between two requests.
 fn timeless(mut value: Value) -> Value {
     match &mut value {
         Value::Object(fields) => {
@@ -35,7 +35,7 @@ fn timeless(mut value: Value) -> Value {
 }
 
 #[test]
-fn it_answers_what_the_commands_print_and_does_what_they_do() {
+fn api_matches_cli_output_and_applies_changes() {
     let Some(db) = test_database_or_skip("cli_api") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -75,7 +75,7 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
     let audit = db.psql("SELECT os_user, action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
     assert_eq!(audit, "|blocked skip|1|by hand\n|blocked retry|2|\n|dead-letters redrive|2|");
 
-    // One that is no event any more is passed over, and each request comes further.
+    // An invalid dead letter is skipped, and every request still makes progress.
     db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 3").unwrap();
     let mut body = json!({ "kind": "failed", "event_type": "placed", "since": "1d", "new_id": true });
     let (mut sent, mut unfit) = (0, Vec::new());
@@ -89,7 +89,7 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
     assert_eq!((sent, unfit.len()), (4, 1), "{unfit:?}");
     assert!(unfit[0].as_str().unwrap().starts_with("00000000-0000-4000-8000-000000000003: "), "{unfit:?}");
 
-    // More than one transaction's worth, and one too large to be held in the relay's memory.
+    // Add more dead letters than one transaction handles, and make one too large for the relay to load.
     let many = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
                   attempts, reason_kind, reason) SELECT i, gen_random_uuid(), 'order', '7', 'placed', '1', now(), 1, 'failed', \
                   'refused' FROM generate_series(101, 1100) AS i";
@@ -118,7 +118,7 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
 }
 
 #[test]
-fn a_token_is_asked_for_where_one_is_set_and_never_shows() {
+fn configured_token_is_required_and_never_displayed() {
     let Some(db) = test_database_or_skip("cli_api_token") else { return };
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("token");
@@ -135,7 +135,7 @@ fn a_token_is_asked_for_where_one_is_set_and_never_shows() {
     assert!(shown.contains("admin.token = ***") && !shown.contains("geheim"), "{shown}");
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
-    // From a web page as well: who has the token may use it there.
+    // With a valid token, cross-origin requests are accepted too.
     let api = Client::new(
         &address,
         "Host: relay.example\r\nOrigin: https://admin.example\r\nAuthorization: Bearer geheim-0123456789\r\n",
@@ -159,7 +159,7 @@ fn a_token_is_asked_for_where_one_is_set_and_never_shows() {
 }
 
 #[test]
-fn without_a_database_it_says_so_and_shows_no_password() {
+fn database_outage_returns_503_without_the_password() {
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"),

@@ -1,4 +1,4 @@
-//! A program that uses the API: it asks by hand, and holds each answer against the API's own description.
+//! A minimal HTTP client for the API that validates each response against the relay's OpenAPI document.
 
 use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
@@ -27,7 +27,7 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Reads the description first; `headers` go with each request, each ending in a line break.
+    /// Fetches the OpenAPI document. `headers` are sent with every request, and each must end in CRLF.
     pub(crate) fn new(address: &str, headers: &str) -> Self {
         let (address, headers) = (address.to_owned(), headers.to_owned());
         let mut client = Self { address, headers, description: Value::Null, schemas: Rc::default() };
@@ -38,7 +38,7 @@ impl Client {
         client
     }
 
-    /// The same program with other headers.
+    /// A copy of this client that sends different headers.
     pub(crate) fn with_headers(&self, headers: &str) -> Self {
         Self { headers: headers.to_owned(), ..self.clone() }
     }
@@ -51,7 +51,7 @@ impl Client {
         self.expect(200, "POST", path, body)
     }
 
-    /// Asks again while it is told to come later, and holds the answer against the description.
+    /// Sends a request, retrying on 429, and checks the response's status and schema.
     pub(crate) fn expect(&self, status: u16, method: &str, path: &str, body: &str) -> Value {
         let headers = if method == "POST" { "Content-Type: application/json\r\n" } else { "" };
         let mut answer = None;
@@ -60,7 +60,7 @@ impl Client {
             answer = Some(found).filter(|found| found.status != 429);
             answer.is_some()
         });
-        assert!(found, "{method} {path}: too many requests, for long");
+        assert!(found, "{method} {path}: still rate-limited at the deadline");
         let answer = answer.unwrap();
         assert_eq!(answer.status, status, "{method} {path} {body}: {answer:?}");
         self.validate(method, path, &answer);
@@ -73,18 +73,18 @@ impl Client {
         let (own, length) = (&self.headers, body.len());
         let head = format!("{method} /api/v1{path} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n");
         stream.write_all(format!("{head}{own}{headers}\r\n").as_bytes()).unwrap();
-        // A body that is refused may not be read to its end.
+        // The server may reject the request before reading the whole body.
         let _ = stream.write_all(body);
         let mut answer = Vec::new();
         let read = stream.read_to_end(&mut answer);
         let answer = String::from_utf8(answer).unwrap();
         let whole = answer.split_once("\r\n\r\n");
-        let (head, body) = whole.unwrap_or_else(|| panic!("{method} {path}: no answer: {read:?} {answer:?}"));
+        let (head, body) = whole.unwrap_or_else(|| panic!("{method} {path}: no response: {read:?} {answer:?}"));
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         Answer { status, head: head.to_lowercase(), body: serde_json::from_str(body).unwrap_or_default() }
     }
 
-    /// Panics if the answer is none that the description knows for this operation.
+    /// Panics if the response does not match the operation's schema in the OpenAPI document.
     pub(crate) fn validate(&self, method: &str, path: &str, answer: &Answer) {
         let path = path.split('?').next().unwrap();
         let paths = &self.description["paths"];
@@ -103,7 +103,7 @@ impl Client {
     }
 }
 
-/// The schemas of a description, by what refers to them.
+/// Compiles the document's schemas and indexes them by `$ref`.
 fn compiled(description: &Value) -> (Schemas, HashMap<String, SchemaIndex>) {
     let (mut schemas, mut compiler) = (Schemas::new(), Compiler::new());
     compiler.enable_format_assertions();

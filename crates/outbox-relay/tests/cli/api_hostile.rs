@@ -1,5 +1,4 @@
-//! Requests that are wrong in every way that the API's description leaves open: each gets an answer that helps, and the
-//! relay goes on.
+//! Malformed requests derived from the OpenAPI document. Each must get a useful error and leave the relay running.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 use serde_json::{Value, json};
@@ -10,7 +9,7 @@ use crate::running::Running;
 
 const JSON: &str = "Content-Type: application/json\r\n";
 
-/// Of each type, and at the edges of each.
+/// Ordinary and boundary values of every JSON type.
 fn values() -> Vec<Value> {
     let long = "ä".repeat(5_000);
     let texts = [
@@ -37,7 +36,7 @@ fn encoded(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
 
-/// Never this relay's fault, always with a text that says where and what.
+/// Asserts that the response is not a server error, and that any error names both a location and a problem.
 fn judge(api: &Client, method: &str, path: &str, answer: &Answer) {
     let Answer { status, body, .. } = answer;
     assert!([200, 400, 404, 405, 413, 415, 429, 431].contains(status), "{method} {path}: {answer:?}");
@@ -47,7 +46,7 @@ fn judge(api: &Client, method: &str, path: &str, answer: &Answer) {
 }
 
 #[test]
-fn whatever_is_asked_gets_an_answer_that_helps() {
+fn malformed_requests_get_descriptive_client_errors() {
     let Some(db) = test_database_or_skip("cli_api_hostile") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -60,7 +59,7 @@ fn whatever_is_asked_gets_an_answer_that_helps() {
         judge(&api, method, path, &answer);
         answer.status
     };
-    // The same ones each time, or all.
+    // Use a fixed sample of the values, or all of them in a full run.
     let mut random = fastrand::Rng::with_seed(7);
     let some = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { values().len() } else { 4 };
     let (mut asked, parameters) = (0, &api.description["paths"]["/retries"]["get"]["parameters"]);
@@ -87,7 +86,7 @@ fn whatever_is_asked_gets_an_answer_that_helps() {
         let names: Vec<&String> = schema["properties"].as_object().unwrap().keys().collect();
         for name in &names {
             for value in random.choose_multiple(values(), some) {
-                // Beside others that may be right.
+                // Combine the value with other fields, which may be valid.
                 let mut body = json!({ "reason": "test", "aggregate_type": "order" });
                 body[random.choice(&names).unwrap().as_str()] = random.choice(values()).unwrap();
                 body[name.as_str()] = value;
@@ -114,7 +113,7 @@ fn whatever_is_asked_gets_an_answer_that_helps() {
         assert_eq!(ask("GET", &format!("/dead-letters/{id}"), "", b""), 400, "{id:.20}");
     }
     assert_eq!(ask("GET", "/status", &format!("X-Long: {}\r\n", "x".repeat(20_000)), b""), 431);
-    // A place that no table has.
+    // A cursor beyond the end of every table.
     let nothing =
         api.post("/history/purge", &json!({ "before": "1d", "after": i64::MAX, "reason": "test" }).to_string());
     assert_eq!(nothing, json!({ "affected": 0 }));

@@ -4,7 +4,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// What a finished command left behind.
+/// The exit code and output of a finished command.
 #[derive(Debug)]
 pub(crate) struct Finished {
     pub(crate) code: Option<i32>,
@@ -19,7 +19,7 @@ impl Finished {
     }
 }
 
-/// A command in `directory` with nothing in its environment but `env`.
+/// Builds a command that runs in `directory` with only `env` as its environment.
 pub(crate) fn command(directory: &Path, args: &[&str], env: &[(&str, &str)]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_outbox-relay"));
     command.args(args).current_dir(directory).env_clear().envs(env.iter().copied());
@@ -27,10 +27,10 @@ pub(crate) fn command(directory: &Path, args: &[&str], env: &[(&str, &str)]) -> 
     command
 }
 
-/// Runs a command to its end with `input` as stdin.
+/// Runs a command to completion with `input` as stdin.
 pub(crate) fn relay(directory: &Path, args: &[&str], env: &[(&str, &str)], input: &str) -> Finished {
     let mut child = command(directory, args, env).spawn().unwrap();
-    // A command that refuses its arguments does not read; its exit code tells.
+    // A command that rejects its arguments exits without reading stdin. Tests detect that from the exit code.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
     let output = child.wait_with_output().unwrap();
     Finished {

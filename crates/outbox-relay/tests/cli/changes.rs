@@ -1,10 +1,10 @@
-//! What all changes of operators have in common: they take what was there when they began, and each of it once.
+//! Bulk operator commands affect only the events that existed when they started, and each only once.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 
 use crate::binary::relay;
 
-/// One more than a transaction changes, and another one as soon as the first are changed.
+/// Inserts one row more than a transaction handles, and adds triggers that insert another row after each batch.
 const GROWING: &str = "
   INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
   SELECT 'order', i, 'placed', '1' FROM generate_series(1, 10001) AS i;
@@ -32,7 +32,7 @@ const GROWING: &str = "
   CREATE TRIGGER more AFTER DELETE ON outbox.dead_letters FOR EACH STATEMENT EXECUTE FUNCTION one_more_dead()";
 
 #[test]
-fn what_comes_meanwhile_is_left_alone() {
+fn bulk_commands_skip_events_added_while_they_run() {
     let Some(db) = test_database_or_skip("cli_meanwhile") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];

@@ -1,4 +1,4 @@
-//! The commands against a real database.
+//! CLI commands against a real database.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 
@@ -6,7 +6,7 @@ use crate::api_client::Client;
 use crate::binary::{command, relay};
 use crate::running::Running;
 
-/// The bookkeeping of an application that has its migrations run by sqlx.
+/// The migrations table of an application that also uses sqlx.
 const OF_AN_APPLICATION: &str = "
     CREATE TABLE _sqlx_migrations (version bigint PRIMARY KEY, description text NOT NULL, installed_on timestamptz NOT NULL,
                                    success boolean NOT NULL, checksum bytea NOT NULL, execution_time bigint NOT NULL);
@@ -15,7 +15,7 @@ const OF_AN_APPLICATION: &str = "
 const ORDER: [&str; 8] = ["--aggregate-type", "o", "--aggregate-id", "1", "--event-type", "e", "--payload", "1"];
 
 #[test]
-fn a_schema_with_migrations_of_an_application_is_refused_everywhere_for_the_same_reason() {
+fn commands_reject_a_schema_with_another_applications_migrations() {
     let Some(db) = test_database_or_skip("cli_foreign") else { return };
     let directory = tempfile::tempdir().unwrap();
     let url = db.url.as_str();
@@ -32,7 +32,7 @@ fn a_schema_with_migrations_of_an_application_is_refused_everywhere_for_the_same
 }
 
 #[test]
-fn migrate_enqueue_status_check() {
+fn migrate_enqueue_status_and_check_work_on_a_new_database() {
     let Some(db) = test_database_or_skip("cli_commands") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -181,7 +181,7 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("USER", "ewa")];
     let run = |args: &[&str]| relay(directory.path(), args, &env, "");
     assert_eq!(run(&["migrate", "up"]).code, Some(0));
-    // Two kinds, two ages; the ids run against the ages.
+    // Dead letters of two kinds. Higher IDs are older.
     let fill = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, \
                   created_at, attempts, reason_kind, reason, died_at) \
                 SELECT i, ('00000000-0000-4000-8000-00000000000' || i)::uuid, 'order', '7', 'placed', '{\"n\": 1.10}', \
@@ -242,7 +242,7 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
         (db.psql(&same).unwrap(), db.psql("SELECT count(*) FROM outbox.events").unwrap()),
         ("0".into(), "5".into())
     );
-    // One that is no event any more holds up no other.
+    // Invalid dead letters do not prevent the others from being redriven.
     db.psql(&fill.replace("generate_series(1, 6)", "generate_series(7, 9)")).unwrap();
     db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 8").unwrap();
     let of_their_own = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -258,14 +258,14 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
     assert_eq!(run(&["dead-letters", "redrive", "--event-id", &sixth.replace('6', "7")]).code, Some(0));
     db.psql("UPDATE outbox.dead_letters SET died_at = 'infinity' WHERE id = 8").unwrap();
     assert_eq!(ids(&[]), [8]);
-    // Who dates one so keeps it.
+    // A dead letter dated `infinity` is never before the command's start time, so it is kept.
     assert_eq!(run(&["dead-letters", "discard", "--all", "--reason", "test data"]).stdout, "0 deleted\n");
     db.psql("UPDATE outbox.dead_letters SET died_at = now() WHERE id = 8").unwrap();
     let discarded = run(&["dead-letters", "discard", "--all", "--reason", "test data", "--output", "json"]);
     assert_eq!(discarded.json(), serde_json::json!({ "affected": 1 }));
     let audit = db.psql("SELECT os_user = 'ewa', action, filter, affected, reason FROM outbox.audit ORDER BY id");
     let audit = audit.unwrap();
-    // Each is told with the time at which it began: what dies later is not its business.
+    // Each audit entry records the command's start time as its `before` filter, which excludes later dead letters.
     let filters = ["\"kind\":\"failed\"", &format!("\"event_ids\":[\"{sixth}\"]")];
     for (line, filter) in audit.lines().zip([filters[0], filters[0], filters[1]]) {
         assert!(line.starts_with(&format!("t|dead-letters redrive|{{{filter},\"before\":\"20")), "{audit}");
@@ -277,9 +277,9 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
     assert!(gone.stderr.contains("run `outbox-relay migrate up`"), "{gone:?}");
 }
 
-/// Whatever was sent again is dead again before the next page is asked for.
+/// A trigger dead-letters each redriven event again before the next page is read.
 #[test]
-fn a_redrive_ends_though_nothing_was_mended() {
+fn redrive_terminates_when_events_fail_again() {
     let Some(db) = test_database_or_skip("cli_bounce") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -317,7 +317,7 @@ fn a_redrive_ends_though_nothing_was_mended() {
 }
 
 #[test]
-fn a_purge_says_until_when_and_for_dead_letters_why() {
+fn purge_requires_a_cutoff_and_a_reason_for_dead_letters() {
     let Some(db) = test_database_or_skip("cli_purge") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];

@@ -9,7 +9,7 @@ fn check(config: &str) -> Finished {
 }
 
 #[test]
-fn only_the_first_of_many_problems_are_reported() {
+fn number_of_reported_problems_is_capped() {
     for (table, value) in [("", "1"), ("[relay]", "1"), ("[[route]]", "{}")] {
         let keys: String = (0..60_000).map(|key| format!("k{key}={value}\n")).collect();
         let refused = check(&format!("{table}\n{keys}"));
@@ -38,7 +38,7 @@ fn near_miss_variable_gets_a_hint_whether_or_not_the_configuration_is_valid() {
 }
 
 #[test]
-fn duplicate_key_is_named() {
+fn duplicate_key_error_names_the_key() {
     let refused = check("[admin]\ntoken = 's3cret'\ntoken = 's3cret'").stderr;
     assert!(refused.contains("duplicate key `token`") && !refused.contains("s3cret"), "{refused}");
 }

@@ -9,7 +9,7 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use crate::binary::relay;
 use crate::running::Running;
 
-/// Goes into every field that a user controls. The script checks that no `<mark>` element ever appears.
+/// Inserted into every user-controlled field. The script checks that no `<mark>` element ever appears.
 const MARKUP: &str = r#""><mark>&amp;</mark>"#;
 
 const FAILING: &str = "00000000-0000-4000-8000-000000000001";

@@ -1,4 +1,4 @@
-//! What stands in `deploy` fits this binary.
+//! Checks that the files in `deploy` work with this binary.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ fn generate_secrets(directory: &Path) -> PathBuf {
     directory.join("secrets")
 }
 
-/// The variables that a file sets for a relay; one that the relay does not know stops it.
+/// The `OUTBOX__` variables that a file mentions. The relay refuses to start with an unknown one.
 #[cfg(feature = "rabbitmq")]
 fn variables(text: &str) -> impl Iterator<Item = &str> {
     text.split(|c: char| !c.is_ascii_uppercase() && c != '_').filter(|word| word.starts_with("OUTBOX__"))
@@ -35,12 +35,12 @@ fn variables(text: &str) -> impl Iterator<Item = &str> {
 
 #[cfg(feature = "rabbitmq")]
 #[test]
-fn each_configuration_is_valid_with_the_secrets_of_the_script() {
+fn deployment_configs_are_valid_with_generated_secrets() {
     let directory = tempfile::tempdir().unwrap();
     let secrets = generate_secrets(directory.path());
     let definitions = fs::read(secrets.join("rabbitmq.json")).unwrap();
     let definitions: serde_json::Value = serde_json::from_slice(&definitions).unwrap();
-    // A configuration, where its secrets are on the machine that it is for, and what sets variables beside it.
+    // Each entry is a configuration, its secrets directory when deployed, and the file that sets its environment.
     let places = [
         ("systemd/outbox.toml", "/run/credentials/outbox-relay.service", "systemd/outbox-relay.service"),
         ("docker/outbox.toml", "/run/secrets", "docker/compose.yaml"),
@@ -66,7 +66,7 @@ fn each_configuration_is_valid_with_the_secrets_of_the_script() {
 
 #[cfg(feature = "rabbitmq")]
 #[test]
-fn the_configuration_of_the_readme_is_valid() {
+fn readme_configuration_is_valid() {
     let readme = text("../README.md");
     let (_, config) = readme.split_once("```toml\n# outbox.toml").unwrap();
     let (_, config) = config.split_once('\n').unwrap();
@@ -77,7 +77,7 @@ fn the_configuration_of_the_readme_is_valid() {
 }
 
 #[test]
-fn the_compose_file_is_valid_and_opens_ports_on_the_loopback_address_only() {
+fn compose_file_is_valid_and_publishes_ports_only_on_loopback() {
     let Some(compose) = require_or_skip("docker-compose", install::compose(&|line| println!("{line}"))) else { return };
     let mut config = Command::new(compose);
     config.arg("--file").arg(deploy("docker/compose.yaml")).args(["config", "--format", "json"]);
@@ -104,13 +104,13 @@ fn compose_database_url_connects_to_a_remote_host_without_tls() {
 }
 
 #[test]
-fn the_chart_is_of_this_version() {
+fn chart_version_matches_the_crate_version() {
     let version = env!("CARGO_PKG_VERSION");
     assert!(text("helm/Chart.yaml").contains(&format!("\nversion: {version}\nappVersion: {version}\n")));
 }
 
 #[test]
-fn the_health_check_of_the_image_tells_a_live_relay_from_none() {
+fn docker_health_check_passes_only_with_a_running_relay() {
     let dockerfile = text("docker/Dockerfile");
     let check = dockerfile.lines().find(|line| line.starts_with("HEALTHCHECK")).unwrap();
     let command: Vec<String> = serde_json::from_str(check.split_once(" CMD ").unwrap().1).unwrap();

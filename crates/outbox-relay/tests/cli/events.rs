@@ -58,7 +58,8 @@ impl Outbox {
         (running, api)
     }
 
-    /// The first renewal may have begun earlier, and the third shows that the relay has processed the second.
+    /// Waits for three lease renewals. The first may have begun before this call, and the third proves that the relay
+    /// has processed the second.
     fn await_heartbeats(&self) {
         for _ in 0..3 {
             let renewed =
@@ -69,7 +70,7 @@ impl Outbox {
 }
 
 #[test]
-fn show_names_the_cause_of_each_wait() {
+fn events_show_explains_why_an_event_is_waiting() {
     let Some(outbox) = Outbox::new("cli_causes") else { return };
     let [head, behind, other, unrouted] =
         [("order", 1), ("order", 1), ("order", 2), ("invoice", 1)].map(|(kind, id)| outbox.enqueue(kind, id));
@@ -77,7 +78,7 @@ fn show_names_the_cause_of_each_wait() {
     assert_eq!(cause(&other), "no_relay");
 
     outbox.sql(FAIL_FIRST);
-    // The rows of a live relay of the previous release.
+    // Simulate a live relay of the previous release.
     outbox.sql(
         r#"UPDATE outbox.config_in_force SET routes = '[{"name":"orders","match":{"aggregate_type":["order"]}}]';
            UPDATE outbox.events SET created_at = now() - interval '1 hour';

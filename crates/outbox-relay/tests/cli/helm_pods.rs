@@ -165,7 +165,7 @@ fn job_migrates_the_schema_that_relays_use() {
 }
 
 #[test]
-fn pods_are_instances_of_one_service() {
+fn pods_report_one_otel_service_with_distinct_instance_ids() {
     let values = json!({ "config": "[[route]]", "env": { "OTEL_RESOURCE_ATTRIBUTES": "team=shop" } });
     let Some(release) = Release::render(&values, json!({ "outbox-relay": {} })) else { return };
     let env = release.pod("Deployment").env;

@@ -1,9 +1,9 @@
-//! The help teaches: every command has a sentence and those with arguments an example.
+//! Help output: every command has a description, and every command with arguments has an example.
 
 use crate::binary::relay;
 
 #[test]
-fn every_command_helps() {
+fn help_lists_options_and_examples_for_every_command() {
     let directory = tempfile::tempdir().unwrap();
     let check = |args: &[&str], parts: &[&str]| {
         let done = relay(directory.path(), args, &[], "");
@@ -43,7 +43,7 @@ fn every_command_helps() {
 }
 
 #[test]
-fn completions_and_man_pages_know_the_commands_and_need_no_configuration() {
+fn completions_and_man_pages_list_commands_without_a_configuration() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("outbox.toml"), "not = 'a configuration'").unwrap();
     for shell in ["bash", "zsh", "fish"] {

@@ -1,4 +1,4 @@
-//! Published events that are kept, over the API: sent again and removed, a request at a time.
+//! Paginated replay and purge of event history.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 use serde_json::{Value, json};
@@ -7,13 +7,13 @@ use crate::api_client::Client;
 use crate::binary::relay;
 use crate::running::Running;
 
-/// Half of them are old.
+/// Inserts 5,000 history rows, half of them 40 days old.
 const KEPT: &str = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
                       attempts, published_at) \
                     SELECT i, gen_random_uuid(), 'order', i % 7, 'placed', '1', now(), 0, now() - i % 2 * interval '40 days' \
                       FROM generate_series(1, 5000) AS i";
 
-/// Sends the same again until nothing is left. How many requests that took, and how many events were affected.
+/// Repeats a request until its last page. Returns the number of requests and of affected events.
 fn to_the_end(api: &Client, path: &str, mut body: Value) -> (u32, u64) {
     let (mut requests, mut affected) = (0, 0);
     loop {
@@ -24,18 +24,18 @@ fn to_the_end(api: &Client, path: &str, mut body: Value) -> (u32, u64) {
         if let Some(until) = answer.get("until") {
             body["until"] = until.clone();
         }
-        assert!(requests < 100, "it never ends");
+        assert!(requests < 100, "pagination does not terminate");
     }
 }
 
 #[test]
-fn kept_events_are_sent_again_and_removed_over_the_api() {
+fn history_is_replayed_and_purged_over_the_api() {
     let Some(db) = test_database_or_skip("cli_history") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     db.psql(KEPT).unwrap();
-    // What is sent again is kept again at once.
+    // With history enabled, replayed events return to the table while the replay is running.
     let keeping = [&env[..], &[("OUTBOX__HISTORY__KEEP", "36500d")]].concat();
     let running = Running::start(directory.path(), &keeping);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
@@ -57,9 +57,9 @@ fn kept_events_are_sent_again_and_removed_over_the_api() {
     assert_eq!(db.psql(audit).unwrap(), "purge|2500|disk is full\nreplay|2500|lost by a consumer");
 }
 
-/// Their rows are written anew while they are sent again, and one is removed; another one is no event any more.
+/// A trigger updates every history row and deletes one during the replay. Another row is not a valid event.
 #[test]
-fn a_replay_finds_what_has_moved_and_names_what_is_refused() {
+fn replay_follows_updated_rows_and_reports_invalid_ones() {
     let Some(db) = test_database_or_skip("cli_replay") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];

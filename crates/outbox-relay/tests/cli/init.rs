@@ -30,7 +30,7 @@ fn every_template_passes_the_offline_check() {
 }
 
 #[test]
-fn failures_name_the_cause_and_change_no_file() {
+fn failed_init_reports_the_cause_and_changes_no_file() {
     let directory = tempfile::tempdir().unwrap();
     fs::write(directory.path().join("taken"), "mine").unwrap();
     for (arguments, code, message) in [

@@ -1,4 +1,4 @@
-//! The Helm chart renders the plain manifests, and Kubernetes knows every field of both.
+//! The Helm chart reproduces the plain manifests, and both pass Kubernetes schema validation.
 
 use std::fs;
 use std::path::Path;
@@ -10,10 +10,10 @@ use outbox_testkit::services::{install, require_or_skip};
 
 use crate::deploy::{deploy, text};
 
-/// The oldest version that the chart takes, and the newest with schemas.
+/// The oldest Kubernetes version that the chart supports, and the newest one with available schemas.
 const VERSIONS: [&str; 4] = ["-k", "1.27", "-k", "1.37"];
 
-/// Everything that is not in the plain manifests.
+/// Sets every chart value that the plain manifests do not use.
 const ALL_VALUES: &str = "secret=a,migrate.secret=b,image.repository=registry.example.com/relay,image.tag=v1,replicas=3,\
     env.OUTBOX__DATABASE__SCHEMA=orders,terminationGracePeriodSeconds=60,pod.priorityClassName=high,\
     pod.nodeSelector.disk=ssd,pod.imagePullSecrets[0].name=c,pod.tolerations[0].operator=Exists,\
@@ -24,7 +24,7 @@ fn said(command: &mut Command) -> String {
 }
 
 #[test]
-fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
+fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
     let progress = |line: &str| println!("{line}");
     let Some([helm, kubectl]) = require_or_skip("helm", install::kubernetes_tools(&progress)) else { return };
     let Some(schemas) = require_or_skip("kubernetes-validate", install::kubernetes_schemas(&progress)) else { return };
@@ -39,7 +39,7 @@ fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
     let manifests = plain.split("---\n# Source: outbox-relay/templates/").skip(1);
     for (name, manifest) in manifests.map(|part| part.split_once('\n').unwrap()) {
         let place = if name == "job.yaml" { "kubernetes/migrate" } else { "kubernetes" };
-        // Helm 4 ends each with an empty line, Helm 3 does not.
+        // Helm 4 ends each manifest with an empty line, but Helm 3 does not.
         golden::check(deploy(place).join(name), &format!("{}\n", manifest.trim_end()));
     }
 
@@ -66,7 +66,7 @@ fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
             .env("PYTHONPATH", schemas)
             .current_dir(directory.path()),
     );
-    // The Prometheus operator's own kind.
+    // `PodMonitor` is a custom resource of the Prometheus operator and has no built-in schema.
     assert!(warnings.lines().all(|line| line.contains("schema for kind PodMonitor")), "{warnings}");
 
     let misspelled = run(&mut helm(&["template", "orders", ".", "--set", "replica=3"])).unwrap_err();

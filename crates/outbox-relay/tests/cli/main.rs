@@ -1,6 +1,6 @@
-//! The binary as its users see it: arguments, files, variables, output and exit codes.
+//! Black-box tests of the binary: arguments, files, environment variables, output and exit codes.
 
-#![allow(clippy::unwrap_used, reason = "tests; the lint spares only functions marked as such")]
+#![allow(clippy::unwrap_used, reason = "the lint exempts only `#[test]` functions, not their helpers")]
 
 mod api;
 mod api_client;

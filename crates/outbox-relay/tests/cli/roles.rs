@@ -1,16 +1,16 @@
-//! The roles of `migrate roles`: each does its commands with nothing more, and is told which GRANT it lacks for the rest.
+//! The roles created by `migrate roles`: each can run its own commands, and other commands name the missing `GRANT`.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 
 use crate::binary::{Finished, relay};
 
-/// What each role does, and one thing that it may not, with what is said then.
+/// A role, the commands that it may run, one command that it may not, and the expected parts of that error.
 type Duties<'a> = (&'a str, &'a [&'a [&'a str]], &'a [&'a str], &'a [&'a str]);
 
 const ID: &str = "00000000-0000-4000-8000-000000000001";
 
 #[test]
-fn each_role_does_its_commands_and_is_told_what_it_lacks() {
+fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
     let Some(db) = test_database_or_skip("cli_roles") else { return };
     let directory = tempfile::tempdir().unwrap();
     let run_as = |user: &str, args: &[&str]| -> Finished {
@@ -23,7 +23,7 @@ fn each_role_does_its_commands_and_is_told_what_it_lacks() {
         assert_eq!(finished.code, Some(0), "{user}: {args:?}: {finished:?}");
         finished.stdout
     };
-    // As an owner of before, who is no superuser, and keeps what is his.
+    // The schema starts with an existing non-superuser owner, which must keep its access.
     let login = |role: &str| format!("{role}_of_{}", db.name);
     let owner = login("owner");
     db.psql(&format!("CREATE ROLE {owner} LOGIN; GRANT CREATE ON DATABASE {} TO {owner}", db.name)).unwrap();
@@ -94,7 +94,7 @@ fn each_role_does_its_commands_and_is_told_what_it_lacks() {
         db.psql(&format!("CREATE ROLE {user} LOGIN IN ROLE outbox_{role}")).unwrap();
         if role == "migrator" {
             db.psql(&format!("ALTER ROLE {user} SET role = outbox_migrator")).unwrap();
-            // The last step is to be done again.
+            // Undo one migration so that the role has to apply it again.
             db.psql(
                 "ALTER TABLE outbox.relays DROP COLUMN condition, DROP COLUMN renewed_at;
                  DELETE FROM outbox._sqlx_migrations WHERE version = 20261217000003",

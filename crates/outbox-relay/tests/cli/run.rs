@@ -1,4 +1,4 @@
-//! `run` as a process: probes, signals, delivery to stdout.
+//! The `run` command as a process: probes, signals and delivery to stdout.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,7 +13,7 @@ use outbox_testkit::services::process::wait_until;
 use crate::binary::{command, relay};
 use crate::running::{PATIENCE, Running, lines};
 
-/// Status and body of a probe.
+/// Requests a probe endpoint and returns the status and body.
 fn get(address: &str, path: &str) -> (u16, serde_json::Value) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -26,7 +26,7 @@ fn get(address: &str, path: &str) -> (u16, serde_json::Value) {
 }
 
 #[test]
-fn it_delivers_answers_probes_and_stops_in_order() {
+fn run_delivers_events_serves_probes_and_stops_gracefully() {
     let Some(db) = test_database_or_skip("cli_run") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -61,14 +61,14 @@ fn it_delivers_answers_probes_and_stops_in_order() {
 
     running.signal("-TERM");
     assert_eq!(running.exit_code(), Some(0));
-    assert!(running.stdout.recv_timeout(PATIENCE).is_err(), "a copy without a crash");
-    // Given back, so that the next relay need not wait for the lease.
+    assert!(running.stdout.recv_timeout(PATIENCE).is_err(), "an event was duplicated without a crash");
+    // The buckets are released, so the next relay does not have to wait for the lease to expire.
     let owned = db.psql("SELECT count(owner) FROM outbox.buckets").unwrap();
     assert_eq!(owned, "0");
 }
 
 #[test]
-fn it_starts_without_a_database_and_says_so() {
+fn run_starts_without_a_database_and_reports_not_ready() {
     let directory = tempfile::tempdir().unwrap();
     let url = "postgres://relay:geheim@127.0.0.1:1/app";
     let env = [("OUTBOX__DATABASE__URL", url), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -84,7 +84,7 @@ fn it_starts_without_a_database_and_says_so() {
 }
 
 #[test]
-fn debug_tells_of_each_batch_and_trace_of_each_event() {
+fn debug_logs_each_batch_and_trace_logs_each_event() {
     let Some(db) = test_database_or_skip("cli_log_levels") else { return };
     for (level, batches, each) in [("info", false, false), ("debug", true, false), ("trace", true, true)] {
         let directory = tempfile::tempdir().unwrap();
@@ -108,9 +108,9 @@ fn debug_tells_of_each_batch_and_trace_of_each_event() {
     }
 }
 
-/// Connections that say nothing, or begin a request and stop, are as many as the listener holds and more.
+/// Opens more idle and half-written connections than the listener's limit.
 #[test]
-fn silent_connections_do_not_hold_up_the_probes() {
+fn idle_connections_do_not_block_probes() {
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let running = Running::start(directory.path(), &env);
@@ -120,7 +120,7 @@ fn silent_connections_do_not_hold_up_the_probes() {
     let overtaken = wait_until(PATIENCE, || {
         silent = (0..200).map(|_| TcpStream::connect(&address).unwrap()).collect();
         for stream in silent.iter_mut().step_by(2) {
-            // It may have been closed already.
+            // The server may already have evicted this connection.
             let _ = stream.write_all(b"GET /livez HTTP/1.1\r\nHost: ");
         }
         for _ in 0..20 {
@@ -135,7 +135,7 @@ fn silent_connections_do_not_hold_up_the_probes() {
     for mut stream in silent {
         stream.set_nonblocking(false).unwrap();
         stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        // Its end, or a reset when it had sent something.
+        // Expect EOF, or a reset if the client had sent data.
         let ended = stream.read(&mut [0; 1]);
         assert!(
             ended.as_ref().map_or_else(|error| error.kind() == std::io::ErrorKind::ConnectionReset, |read| *read == 0),
@@ -145,7 +145,7 @@ fn silent_connections_do_not_hold_up_the_probes() {
 }
 
 #[test]
-fn a_taken_port_stops_the_start() {
+fn port_in_use_fails_startup() {
     let directory = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
@@ -160,7 +160,7 @@ fn a_taken_port_stops_the_start() {
     assert!(done.stderr.contains(&expected) && done.stderr.contains("choose another port"), "{}", done.stderr);
 }
 
-/// With SIGHUP as a terminal's shell has it, or ignored.
+/// Starts the relay through `env`, whose option `how` sets SIGHUP to its default action or to ignored.
 #[cfg(target_os = "linux")]
 fn start_with_hangup(how: &str, directory: &std::path::Path, env: &[(&str, &str)]) -> Running {
     let mut run = Command::new("/usr/bin/env");
@@ -173,7 +173,7 @@ fn start_with_hangup(how: &str, directory: &std::path::Path, env: &[(&str, &str)
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
+fn sighup_stops_gracefully_unless_ignored() {
     let Some(db) = test_database_or_skip("cli_hangup") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -182,7 +182,7 @@ fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
 
     let mut running = start_with_hangup("--default-signal=HUP", directory.path(), &env);
     assert!(wait_until(PATIENCE, || owned() == "64"));
-    // Nobody reads any more what it says, and the shell tells as well.
+    // Simulate a closed terminal: the output has no reader, and both the terminal and the shell send SIGHUP.
     (running.stdout, running.stderr) = (channel().1, channel().1);
     running.signal("-HUP");
     running.signal("-HUP");
@@ -201,12 +201,12 @@ fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
 }
 
 #[test]
-fn a_second_signal_exits_at_once() {
+fn second_signal_exits_immediately() {
     let Some(db) = test_database_or_skip("cli_second_signal") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
-    // Nobody reads stdout: the pipe fills, the publisher hangs, and an orderly stop has to wait for it.
+    // Stdout is not read, so the pipe fills up, the publisher blocks and a graceful shutdown has to wait for it.
     let args = ["run", "--set", "admin.listen=off"];
     let mut child = command(directory.path(), &args, &env).spawn().unwrap();
     let stderr = lines(child.stderr.take().unwrap());
@@ -218,7 +218,7 @@ fn a_second_signal_exits_at_once() {
     db.psql(&sql).unwrap();
     let mut stdout = child.stdout.take().unwrap();
     let mut first = [0; 1];
-    stdout.read_exact(&mut first).unwrap(); // it is writing
+    stdout.read_exact(&mut first).unwrap(); // wait until the relay is writing
     let mut running = Running { child, stdout: channel().1, stderr };
     running.signal("-TERM");
     let asked = running.stderr.iter().find(|line| line.contains("waiting for broker acknowledgements"));
@@ -231,9 +231,9 @@ fn a_second_signal_exits_at_once() {
     assert!(running.stderr.iter().any(|line| line.contains("exiting immediately")));
 }
 
-/// A run that was killed, or had no more room, leaves a piece of a line: the next one's first event must not become part of it.
+/// A crash or a full disk can leave a partial line. The next run must not append its first event to that line.
 #[test]
-fn in_a_file_each_run_begins_on_a_line_of_its_own() {
+fn output_after_a_partial_line_starts_on_a_new_line() {
     let Some(db) = test_database_or_skip("cli_torn_file") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -257,7 +257,7 @@ fn in_a_file_each_run_begins_on_a_line_of_its_own() {
 }
 
 #[test]
-fn a_closed_stdout_is_refused_before_an_event_is_lost() {
+fn closed_stdout_fails_startup() {
     let directory = tempfile::tempdir().unwrap();
     let script = format!("exec {} run >&-", env!("CARGO_BIN_EXE_outbox-relay"));
     let output = Command::new("sh")

@@ -1,4 +1,4 @@
-//! `run` as a process that tests talk to.
+//! Starts `outbox-relay run` as a child process and captures its output.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -12,7 +12,7 @@ use crate::binary::command;
 
 pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 
-/// A running relay whose output lines arrive as they are written. Dropped, it is killed.
+/// A running relay process whose output is streamed line by line. The process is killed on drop.
 pub(crate) struct Running {
     pub(crate) child: Child,
     pub(crate) stdout: Receiver<String>,
@@ -36,7 +36,7 @@ impl Running {
         Self { child, stdout, stderr }
     }
 
-    /// The first log line with this field, as JSON.
+    /// Waits for the next JSON log line that has this field.
     pub(crate) fn log_with(&self, field: &str) -> serde_json::Value {
         let deadline = Instant::now() + PATIENCE;
         loop {
@@ -61,7 +61,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = self.child.kill(); // it may have ended
+        let _ = self.child.kill(); // it may already have exited
         let _ = self.child.wait();
     }
 }

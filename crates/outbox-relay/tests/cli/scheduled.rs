@@ -1,4 +1,4 @@
-//! Scheduled events as operators see them, by the commands and over the API.
+//! Managing scheduled events through the CLI and the API.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 use serde_json::json;

@@ -1,4 +1,4 @@
-//! Wrong calls and wrong configurations: exit 2, everything listed, no secret shown.
+//! Invalid arguments and configurations exit with code 2, list every problem and reveal no secrets.
 
 use crate::binary::relay;
 
@@ -29,7 +29,7 @@ fn all_problems_are_listed_at_once() {
 }
 
 #[test]
-fn bad_calls_exit_2() {
+fn invalid_arguments_exit_with_code_2() {
     let directory = tempfile::tempdir().unwrap();
     let check = |args: &[&str], part: &str| {
         let done = relay(directory.path(), args, &[], "");
@@ -47,7 +47,7 @@ fn bad_calls_exit_2() {
 }
 
 #[test]
-fn show_tells_value_and_origin_and_hides_secrets() {
+fn check_show_prints_values_and_origins_and_hides_secrets() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("outbox.toml"), format!("{GOOD}[relay]\nwindow = 5\nlease = '1m'\n")).unwrap();
     let env = [("OUTBOX__RELAY__WINDOW", "6")];
@@ -71,7 +71,7 @@ fn show_tells_value_and_origin_and_hides_secrets() {
 }
 
 #[test]
-fn a_database_that_is_away_fails_without_its_password() {
+fn unreachable_database_error_omits_the_password() {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("outbox.toml"), GOOD).unwrap();
     for args in [&["migrate", "status"][..], &["status"], &["migrate", "up"], &["check", "--connect"]] {
@@ -84,7 +84,7 @@ fn a_database_that_is_away_fails_without_its_password() {
 
 #[cfg(feature = "rabbitmq")]
 #[test]
-fn what_only_the_publisher_knows_is_checked_offline_too() {
+fn offline_check_runs_publisher_validation() {
     let directory = tempfile::tempdir().unwrap();
     let table = "[route.rabbitmq]\nurl = 'amqp://u:geheim@h'\nexchange = 'x'\ntopic = 'orders.#'\nchannels = 0\n";
     std::fs::write(directory.path().join("outbox.toml"), GOOD.replace("[route.stdout]\n", table)).unwrap();
@@ -105,7 +105,7 @@ fn what_only_the_publisher_knows_is_checked_offline_too() {
 
 #[cfg(not(feature = "rabbitmq"))]
 #[test]
-fn a_broker_that_is_not_compiled_in_names_its_feature() {
+fn disabled_broker_error_names_its_feature() {
     let directory = tempfile::tempdir().unwrap();
     let table = "[route.rabbitmq]\nurl = 'amqp://h'\nexchange = 'x'\n";
     std::fs::write(directory.path().join("outbox.toml"), GOOD.replace("[route.stdout]\n", table)).unwrap();
@@ -116,7 +116,7 @@ fn a_broker_that_is_not_compiled_in_names_its_feature() {
 }
 
 #[test]
-fn a_match_that_divides_an_aggregate_is_warned_of() {
+fn check_warns_when_routes_may_split_an_aggregate() {
     let directory = tempfile::tempdir().unwrap();
     let of = |matches: &str| format!("[[route]]\nname = 'placed'\nmatch = {matches}\n[route.stdout]\n");
     let check = |routes: &str, expected: Option<&str>| {
@@ -136,10 +136,10 @@ fn a_match_that_divides_an_aggregate_is_warned_of() {
     }
 }
 
-/// Twelve routes make eleven lines, not one for each of their 66 pairs.
+/// Twelve routes produce 11 warnings, instead of one for each of their 66 pairs.
 #[cfg(feature = "rabbitmq")]
 #[test]
-fn routes_that_divide_aggregates_are_warned_of_once_each() {
+fn aggregate_split_warning_is_printed_once_per_route() {
     let directory = tempfile::tempdir().unwrap();
     let route = |number: usize| {
         let head = format!("[[route]]\nname = 'r{number}'\nmatch = {{ event_type = ['e{number}'] }}\n");
@@ -160,9 +160,9 @@ fn routes_that_divide_aggregates_are_warned_of_once_each() {
     assert!(warnings[10].contains("routes `r10` and `r11` may split"), "{}", warnings[10]);
 }
 
-/// What clap refuses, too.
+/// This includes errors from clap's argument parsing.
 #[test]
-fn programs_get_errors_in_json() {
+fn usage_errors_are_json_with_json_output() {
     let directory = tempfile::tempdir().unwrap();
     for arguments in
         [&["--output", "json", "replay", "--rate", "0"][..], &["dead-letters", "show", "x", "--output=json"]]
@@ -175,7 +175,7 @@ fn programs_get_errors_in_json() {
 }
 
 #[test]
-fn the_sql_needs_no_database() {
+fn migrate_sql_and_roles_need_no_database() {
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__SCHEMA", "my \"box\"")];
     let done = relay(directory.path(), &["migrate", "sql"], &env, "");

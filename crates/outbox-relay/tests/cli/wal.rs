@@ -51,7 +51,7 @@ fn start(directory: &TempDir) -> (Running, String) {
     (running, address)
 }
 
-/// Skips duplicates of earlier events.
+/// Waits for an event of this type, skipping duplicates of earlier events.
 fn published(running: &Running, event_type: &str) -> serde_json::Value {
     let events = std::iter::repeat_with(|| running.stdout.recv_timeout(PATIENCE).unwrap());
     let mut events = events.map(|line| serde_json::from_str::<serde_json::Value>(&line).unwrap());

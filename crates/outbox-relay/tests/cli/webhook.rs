@@ -34,7 +34,7 @@ fn static_headers_are_sent_and_w3c_headers_are_unchanged() {
     }
 }
 
-/// Answers every request with `status`, and reports its head.
+/// Starts a server that responds to every request with `status` and sends each request's head to the channel.
 fn serve(status: &'static str) -> (SocketAddr, Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let (address, (sender, heads)) = (listener.local_addr().unwrap(), channel());

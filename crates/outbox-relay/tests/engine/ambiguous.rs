@@ -13,7 +13,7 @@ use crate::rig::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, 
 const LATENCY: Duration = Duration::from_millis(10);
 const REQUESTS: usize = 32;
 
-/// The aggregate type is the topic.
+/// A webhook-like publisher whose topic is the aggregate type.
 fn endpoint(script: impl Fn(&Envelope) -> Scripted + Send + Sync + 'static) -> Arc<MemoryPublisher> {
     let capabilities = Capabilities::CAUTIOUS.with_max_requests(REQUESTS).with_max_requests_per_topic(24);
     let publisher = MemoryPublisher::new().with_capabilities(capabilities).with_latency(LATENCY);
@@ -31,7 +31,7 @@ fn insert_for(store: &MemoryStore, tenant: &str, aggregates: impl IntoIterator<I
 }
 
 #[tokio::test(start_paused = true)]
-async fn healthy_aggregates_keep_their_rate_beside_failing_ones() {
+async fn failing_aggregates_do_not_slow_healthy_ones() {
     for kind in [ErrorKind::Failed, ErrorKind::Misconfigured, ErrorKind::Unconfirmed] {
         let store = MemoryStore::new();
         let publisher =
@@ -43,7 +43,7 @@ async fn healthy_aggregates_keep_their_rate_beside_failing_ones() {
         insert(&store, (50..150).map(|n| format!("bad{n}")));
         let (running, started) = (run(config().with_max_attempts(3), &store, &publisher), Instant::now());
         publisher.wait_for(200).await;
-        // Requests without a response earn no slots, so the first 50 are sent two at a time.
+        // Requests without a response do not raise the concurrency limit, so the first 50 are sent two at a time.
         let slow_start = if kind == ErrorKind::Unconfirmed { 25 * LATENCY } else { Duration::ZERO };
         assert!(started.elapsed() < slow_start + 2 * 20 * LATENCY, "{kind}: {:?}", started.elapsed());
         // An occasional success is enough to exhaust the failing events' attempts.
@@ -60,7 +60,7 @@ async fn healthy_aggregates_keep_their_rate_beside_failing_ones() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn lone_event_uses_attempts_only_after_the_ceiling() {
+async fn lone_failing_event_uses_attempts_only_after_blame_after() {
     let (store, publisher) = (MemoryStore::new(), endpoint(|_| ambiguous(ErrorKind::Failed)));
     insert(&store, ["a"]);
     let running = run(config().with_blame_after(600 * SECOND).with_max_attempts(3), &store, &publisher);
@@ -114,9 +114,9 @@ async fn outage_limits_requests_and_uses_no_attempts() {
     }
 }
 
-/// The hanging topic's backlog comes first and is larger than a read.
+/// The hanging topic's backlog is first in the table and exceeds one read.
 #[tokio::test(start_paused = true)]
-async fn hanging_topic_takes_few_requests_and_delays_no_other() {
+async fn hanging_topic_uses_few_requests_and_does_not_delay_others() {
     let (store, hold) = (MemoryStore::new(), Hold::new());
     let hangs = hold.clone();
     let publisher = endpoint(move |event| match &*event.aggregate_type {

@@ -1,4 +1,4 @@
-//! Stuck aggregates with more behind them than memory may hold.
+//! Backlogs that exceed the in-memory queue, including those behind stuck aggregates.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
-// A blocked key must not starve the others, nor cost more the deeper it is.
+// A stuck aggregate must not starve the others, and its cost must not grow with its backlog.
 #[tokio::test(start_paused = true)]
-async fn a_deep_stuck_aggregate_starves_nobody() {
+async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
     const DEEP: usize = 5_000;
     let store = MemoryStore::new();
     let mended = Arc::new(AtomicBool::new(false));
@@ -38,7 +38,7 @@ async fn a_deep_stuck_aggregate_starves_nobody() {
     assert!(inserted.elapsed() < 2 * poll, "z waited {:?}", inserted.elapsed());
     let (gauges, spilled) = (running.health.gauges(), &running.health.counters().spilled);
     assert!(gauges.waiting.load(Relaxed) <= 64 && gauges.spilled_aggregates.load(Relaxed) == 1);
-    assert!(spilled.load(Relaxed) < 5_500, "a stuck aggregate is not read over and over: {spilled:?}");
+    assert!(spilled.load(Relaxed) < 5_500, "a stuck aggregate must not be reread repeatedly: {spilled:?}");
 
     let (reads, healed) = (store.calls(Call::Read), Instant::now());
     mended.store(true, Relaxed);
@@ -46,12 +46,12 @@ async fn a_deep_stuck_aggregate_starves_nobody() {
     assert_once_in_order(&store, &publisher, DEEP + 2_001);
     let reads = store.calls(Call::Read) - reads;
     let polls = u64::try_from(healed.elapsed().as_millis() / 40).unwrap();
-    assert!(reads <= polls + 250, "48 events a read: {reads} reads, {polls} of them polls");
+    assert!(reads <= polls + 250, "expected 48 events per read: {reads} reads, {polls} of them polls");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_events_keep_to_their_budget() {
+async fn waiting_events_stay_within_the_queue_limit() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
         let mended = Arc::new(AtomicBool::new(false));
@@ -86,7 +86,7 @@ async fn waiting_events_keep_to_their_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_paused_topic_with_a_backlog_is_not_read_over_and_over() {
+async fn paused_topic_backlog_is_not_reread_repeatedly() {
     let store = MemoryStore::new();
     let mended = Arc::new(AtomicBool::new(false));
     let fails = Arc::clone(&mended);
@@ -120,10 +120,9 @@ async fn a_paused_topic_with_a_backlog_is_not_read_over_and_over() {
     running.stop().await;
 }
 
-/// The whole backlog of a paused topic is looked at once a minute at most, however it is divided among aggregates, and
-/// also where it is more than a batch.
+/// A paused topic's backlog is rescanned at most once per minute, even if it spans many aggregates and exceeds a batch.
 #[tokio::test(start_paused = true)]
-async fn a_topic_that_stays_paused_for_long_is_read_rarely() {
+async fn long_paused_topic_is_rescanned_at_most_once_per_minute() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| {
         Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("order"))

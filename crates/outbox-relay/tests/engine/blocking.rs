@@ -1,4 +1,4 @@
-//! `on_dead = "block"`: what is given up keeps its place, and its aggregate waits for an operator.
+//! With `on_dead = "block"`, a permanently failed event stays in the outbox and blocks its aggregate.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -16,7 +16,7 @@ fn blocking() -> RouteConfig {
     config
 }
 
-/// Events of these aggregates fail each time.
+/// A publisher that always fails the events of these aggregates.
 fn failing(aggregates: &'static [&'static str], kind: ErrorKind) -> Arc<MemoryPublisher> {
     let script = move |event: &outbox_core::Envelope, _| match aggregates.contains(&event.aggregate_id.as_str()) {
         true => Scripted::fail(kind),
@@ -26,7 +26,7 @@ fn failing(aggregates: &'static [&'static str], kind: ErrorKind) -> Arc<MemoryPu
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_after_its_last_attempt_keeps_its_place_and_only_its_aggregate_waits() {
+async fn permanently_failed_event_blocks_only_its_aggregate() {
     for kind in [ErrorKind::Failed, ErrorKind::Rejected] {
         let store = MemoryStore::new();
         let publisher = failing(&["bad"], kind);
@@ -58,16 +58,16 @@ async fn an_event_after_its_last_attempt_keeps_its_place_and_only_its_aggregate_
     }
 }
 
-// Also where one call could bring several events of an aggregate: none goes with one that is given up.
+// This also holds when a batch may contain several events of one aggregate.
 #[tokio::test(start_paused = true)]
-async fn nothing_passes_an_event_that_cannot_be_decoded() {
+async fn undecodable_event_blocks_its_successors() {
     for keeps_order_in_batch in [false, true] {
         let store = MemoryStore::new();
         let mut capabilities = Capabilities::CAUTIOUS;
         capabilities.keeps_order_in_batch = keeps_order_in_batch;
         let publisher = Arc::new(MemoryPublisher::new().with_capabilities(capabilities));
         insert(&store, ["a"]);
-        store.insert_defective(&event("a"), "its headers are no object");
+        store.insert_defective(&event("a"), "headers are not an object");
         insert(&store, ["a", "a", "b"]);
         let running = run(blocking(), &store, &publisher);
         store.wait_until(|view| view.retry(2).is_some_and(|row| row.blocked) && view.pending() == 3).await;
@@ -80,7 +80,7 @@ async fn nothing_passes_an_event_that_cannot_be_decoded() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn it_is_blocked_also_after_a_restart_and_a_take_over() {
+async fn block_survives_takeover_and_database_restart() {
     let store = MemoryStore::new();
     let publisher = failing(&["bad"], ErrorKind::Rejected);
     insert(&store, ["bad", "bad", "a"]);
@@ -97,7 +97,7 @@ async fn it_is_blocked_also_after_a_restart_and_a_take_over() {
     other.wait_for(2).await;
     elapse(60 * SECOND).await;
     assert_eq!(other.delivered_ids(), [4, 6]);
-    // An operator skips it: the row is gone from the table.
+    // An operator skips the event, which deletes its row.
     let changed = Instant::now();
     assert!(store.delete_event(1));
     settled(&store).await;
@@ -108,7 +108,7 @@ async fn it_is_blocked_also_after_a_restart_and_a_take_over() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_an_order_only_the_event_itself_waits() {
+async fn unordered_route_blocks_only_the_failed_event() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
         (1, _) => Scripted::fail(ErrorKind::Failed),
@@ -128,9 +128,9 @@ async fn without_an_order_only_the_event_itself_waits() {
     assert_nothing_charged(&store);
 }
 
-// Whatever waits, memory is bounded; what gave up its place there is let go as soon as any other.
+// Blocked events respect the queue limit, and spilled ones resume as promptly as those in memory.
 #[tokio::test(start_paused = true)]
-async fn very_many_blocked_aggregates_fit_and_are_let_go_in_order() {
+async fn many_blocked_aggregates_stay_within_the_queue_limit_and_resume_in_order() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
         let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.len() {
@@ -167,9 +167,9 @@ async fn very_many_blocked_aggregates_fit_and_are_let_go_in_order() {
     }
 }
 
-// With `continue` the same row is a dead letter, and blocked ones of before stay blocked.
+// After a switch to `on_dead = "continue"`, new failures are dead-lettered but existing blocks remain.
 #[tokio::test(start_paused = true)]
-async fn a_route_that_no_longer_blocks_leaves_what_is_blocked() {
+async fn switching_to_continue_keeps_existing_blocks() {
     let store = MemoryStore::new();
     let publisher = failing(&["bad"], ErrorKind::Rejected);
     insert(&store, ["bad"]);

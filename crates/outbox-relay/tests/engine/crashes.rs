@@ -1,4 +1,4 @@
-//! Runs that end at any moment, as by kill -9, and go on over the same tables.
+//! Relays that are killed or stopped at random moments and restarted on the same store.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -8,7 +8,7 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted
 
 use crate::rig::{MILLI, config, elapse, insert, is_full, run, settled};
 
-/// A number that depends on nothing but its seeds.
+/// A deterministic pseudo-random number below `sides`.
 fn dice(seeds: impl Hash, sides: u64) -> u64 {
     let mut hasher = DefaultHasher::new();
     seeds.hash(&mut hasher);
@@ -30,7 +30,7 @@ fn publisher(seed: u64) -> MemoryPublisher {
 }
 
 #[tokio::test(start_paused = true)]
-async fn killed_at_any_moment_nothing_is_lost_and_the_order_holds() {
+async fn random_kills_lose_no_event_and_preserve_order() {
     const KILLS: u64 = 4;
     let seeds = if is_full() { 60 } else { 15 };
     for seed in 0..seeds {
@@ -57,7 +57,7 @@ async fn killed_at_any_moment_nothing_is_lost_and_the_order_holds() {
             assert_eq!(view.inversions(), [], "seed {seed}");
             assert_eq!(view.delivered().len() - view.copies(), 230, "seed {seed}");
             let most = usize::try_from(KILLS).unwrap() * 20;
-            assert!(view.copies() <= most, "seed {seed}: {} copies after {KILLS} kills", view.copies());
+            assert!(view.copies() <= most, "seed {seed}: {} duplicates after {KILLS} kills", view.copies());
         });
         assert_eq!(running.health.counters().late_full_sweep.load(std::sync::atomic::Ordering::Relaxed), 0);
         running.stop().await;
@@ -65,7 +65,7 @@ async fn killed_at_any_moment_nothing_is_lost_and_the_order_holds() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn stopped_at_any_moment_nothing_is_copied() {
+async fn random_graceful_stops_cause_no_duplicates() {
     for seed in 100..130 {
         let store = MemoryStore::new();
         let mut config = config();

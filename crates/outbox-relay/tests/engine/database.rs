@@ -1,4 +1,4 @@
-//! The database is away, loses answers, or is replaced.
+//! Database outages, lost responses, restarts and full sweeps.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -10,8 +10,8 @@ use tokio::time::Instant;
 use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_stops_at_the_window_and_copies_nothing() {
-    // Shorter than the lease, and longer.
+async fn database_outage_stops_publishing_at_the_window_without_duplicates() {
+    // One outage is shorter than the lease, and one is longer.
     for outage in [5 * SECOND, 120 * SECOND] {
         let store = MemoryStore::new();
         let publisher = Arc::new(MemoryPublisher::new().with_latency(5 * MILLI));
@@ -25,7 +25,7 @@ async fn an_outage_stops_at_the_window_and_copies_nothing() {
         running.status(|status| status.store_error.is_some()).await;
         elapse(outage).await;
         let unsettled = publisher.view(|view| view.delivered().len()) - usize::try_from(settled_before).unwrap();
-        assert!(unsettled <= 10, "{unsettled} went out that could not be settled");
+        assert!(unsettled <= 10, "{unsettled} events were published but not settled");
         let calls = [Call::Settle, Call::Read, Call::Renew].map(|call| store.calls(call));
         let most = outage.as_secs() * 5 + 100;
         assert!(calls.iter().sum::<u64>() <= 2 * most, "{calls:?} calls");
@@ -40,7 +40,7 @@ async fn an_outage_stops_at_the_window_and_copies_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_settle_whose_answer_is_lost_is_repeated() {
+async fn settle_is_retried_after_a_lost_response() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     store.script(Call::Settle, Fault::FailAfterWork(StoreErrorKind::Unavailable));
@@ -53,7 +53,7 @@ async fn a_settle_whose_answer_is_lost_is_repeated() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_attempt_counts_once_however_often_it_is_written() {
+async fn retried_write_back_counts_one_attempt() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         1 => Scripted::fail(ErrorKind::Failed),
@@ -72,7 +72,7 @@ async fn an_attempt_counts_once_however_often_it_is_written() {
     (config.retry_initial, config.retry_max) = (60 * SECOND, 60 * SECOND);
     let running = run(config, &store, &publisher);
     publisher.wait_for(1).await;
-    // Refused as a whole, the two are written one by one.
+    // After the batch is rejected, its two write-backs are retried individually.
     store.wait_until(|view| view.calls(Call::WriteBack) >= 5).await;
     elapse(SECOND).await;
     store.view(|view| {
@@ -86,7 +86,7 @@ async fn an_attempt_counts_once_however_often_it_is_written() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_failed_read_loses_nothing() {
+async fn failed_reads_lose_no_events() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     for n in 0..30 {
@@ -101,9 +101,9 @@ async fn a_failed_read_loses_nothing() {
     running.stop().await;
 }
 
-/// It waited for a lock, or the process stood still: all is well again.
+/// A read can be slow once because of a lock wait or a paused process. That must not delay later reads.
 #[tokio::test(start_paused = true)]
-async fn what_comes_after_a_slow_read_does_not_wait_for_as_long() {
+async fn slow_read_does_not_delay_the_next_read() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));
     insert(&store, ["a"]);
     store.script(Call::Read, Fault::Delay(15 * SECOND));
@@ -117,7 +117,7 @@ async fn what_comes_after_a_slow_read_does_not_wait_for_as_long() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_restarted_server_is_read_from_zero_without_copies() {
+async fn database_restart_rereads_from_the_start_without_duplicates() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(3 * MILLI));
     insert(&store, (0..600).map(|n| n % 20));
@@ -135,7 +135,7 @@ async fn a_restarted_server_is_read_from_zero_without_copies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn ids_that_begin_anew_are_delivered() {
+async fn events_are_delivered_after_the_id_sequence_restarts() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     insert(&store, 0..50);
@@ -150,7 +150,7 @@ async fn ids_that_begin_anew_are_delivered() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_sweep_finds_what_no_read_can_find_and_nothing_else() {
+async fn full_sweep_finds_only_events_that_reads_miss() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     let mut config = config();
@@ -169,7 +169,7 @@ async fn the_sweep_finds_what_no_read_can_find_and_nothing_else() {
     assert_eq!(late.load(Relaxed), 0);
     let hidden = store.insert_with_id(5, &event("hidden"));
     elapse(SECOND).await;
-    assert!(store.view(|view| view.contains(hidden.id)), "no read can see it");
+    assert!(store.view(|view| view.contains(hidden.id)), "normal reads must miss this event");
     settled(&store).await;
     assert_eq!(late.load(Relaxed), 1);
     assert_eq!(publisher.delivered_ids().last(), Some(&hidden.id));
@@ -177,7 +177,7 @@ async fn the_sweep_finds_what_no_read_can_find_and_nothing_else() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sweep_goes_on_beside_a_backlog_that_never_ends() {
+async fn full_sweep_runs_during_a_long_backlog() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let mut config = config();

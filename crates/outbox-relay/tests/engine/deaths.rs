@@ -1,4 +1,4 @@
-//! Deaths of the process that no event has caused.
+//! Relay crashes that no event caused must not dead-letter or penalize events.
 
 use std::sync::Arc;
 
@@ -8,9 +8,10 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use crate::killers::{short_lease, twice_dead};
 use crate::rig::{ROUTE, SECOND, assert_nothing_charged, elapse, insert, run, settled};
 
-// kill -9 by an operator, again and again: only what was out pays, and a confirm takes it back.
+// After repeated `kill -9`, a crash is recorded only for the event in flight, and its acknowledgement clears the
+// record.
 #[tokio::test(start_paused = true)]
-async fn an_ordinary_kill_charges_what_is_out_and_a_confirm_takes_it_back() {
+async fn crash_is_recorded_for_the_in_flight_event_and_cleared_on_acknowledgement() {
     let store = MemoryStore::new();
     insert(&store, 0..20);
     let config = short_lease();
@@ -25,7 +26,7 @@ async fn an_ordinary_kill_charges_what_is_out_and_a_confirm_takes_it_back() {
     hold.reached().await;
     store.view(|view| {
         let charged: Vec<_> = view.retries().iter().map(|row| (row.id, row.attempts, row.crashes)).collect();
-        assert_eq!(charged, [(5, 0, 1)], "the one that is out, before it is out");
+        assert_eq!(charged, [(5, 0, 1)], "only the in-flight event is marked, before it is sent");
     });
     elapse(2 * SECOND).await;
     assert_eq!(publisher.delivered_ids(), [1, 2, 3, 4], "one at a time");
@@ -33,15 +34,15 @@ async fn an_ordinary_kill_charges_what_is_out_and_a_confirm_takes_it_back() {
     store.end_leases(ROUTE);
     let running = run(config, &store, &publisher);
     settled(&store).await;
-    assert_eq!(publisher.delivered_ids().last(), Some(&5), "it went after the others");
+    assert_eq!(publisher.delivered_ids().last(), Some(&5), "the suspect is sent last");
     assert_nothing_charged(&store);
     store.wait_until(|view| view.deaths(ROUTE) == 0).await;
     running.stop().await;
 }
 
-// A confirm that is not in the table yet: a kill now must not find two events charged.
+// If the relay crashes before an acknowledged event is deleted, two events must not both have a crash recorded.
 #[tokio::test(start_paused = true)]
-async fn nobody_is_charged_before_the_one_before_is_deleted() {
+async fn crash_recovery_settles_each_event_before_marking_the_next() {
     let store = MemoryStore::new();
     insert(&store, 0..3);
     let config = short_lease();
@@ -60,7 +61,7 @@ async fn nobody_is_charged_before_the_one_before_is_deleted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn care_ends_by_itself_after_a_window() {
+async fn crash_recovery_ends_after_one_window_of_events() {
     let store = MemoryStore::new();
     insert(&store, 0..30);
     let mut config = short_lease();
@@ -70,16 +71,16 @@ async fn care_ends_by_itself_after_a_window() {
     let running = run(config, &store, &publisher);
     settled(&store).await;
     let publishes = publisher.view(|view| view.publishes());
-    assert!((10..=20).contains(&publishes), "five alone, then as many as the window takes: {publishes}");
-    assert_eq!(store.calls(Call::WriteBack), 5, "a charge each");
+    assert!((10..=20).contains(&publishes), "five single events, then full batches: {publishes}");
+    assert_eq!(store.calls(Call::WriteBack), 5, "one crash mark per isolated event");
     store.wait_until(|view| view.deaths(ROUTE) == 0).await;
     running.stop().await;
     assert_nothing_charged(&store);
 }
 
-// A relay that never crashed twice pays nothing: no charge, no write but one that forgets the death.
+// A single crash does not start crash recovery. The only extra write resets the crash count.
 #[tokio::test(start_paused = true)]
-async fn one_death_changes_nothing() {
+async fn single_crash_does_not_trigger_isolation() {
     let store = MemoryStore::new();
     insert(&store, 0..30);
     let publisher = Arc::new(MemoryPublisher::new());
@@ -95,9 +96,9 @@ async fn one_death_changes_nothing() {
     running.stop().await;
 }
 
-// Nothing is sent while the broker is away, so nothing may be charged for longer than it takes to find out.
+// A crash mark must be cleared as soon as the publish fails for a reason that is not the event's fault.
 #[tokio::test(start_paused = true)]
-async fn an_unavailable_broker_charges_nothing() {
+async fn broker_outage_during_crash_recovery_leaves_no_crash_marks() {
     for kind in [ErrorKind::Unavailable, ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
         let store = MemoryStore::new();
         insert(&store, ["a", "a", "b"]);
@@ -121,9 +122,9 @@ async fn an_unavailable_broker_charges_nothing() {
     }
 }
 
-// A process that dies of something else two seconds after each start, whatever it sends.
+// The process crashes two seconds after each start, regardless of the events that it sends.
 #[tokio::test(start_paused = true)]
-async fn who_dies_soon_after_each_start_convicts_no_event() {
+async fn unrelated_crash_loop_dead_letters_no_event() {
     let store = MemoryStore::new();
     let publisher =
         Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::hold(&Hold::new(), Scripted::Confirm)));

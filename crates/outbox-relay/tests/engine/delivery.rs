@@ -1,4 +1,4 @@
-//! The ordinary case: once, in order, with few statements.
+//! Normal delivery: each event arrives once and in order, using few store calls.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -24,14 +24,17 @@ async fn ten_thousand_events_arrive_once_and_in_order() {
         settled(&store).await;
         assert_once_in_order(&store, &publisher, 10_000);
         let overlaps = publisher.view(|view| view.overlaps());
-        assert!(capabilities.keeps_order_in_batch || overlaps == 0, "{overlaps} sent beside an earlier one");
+        assert!(
+            capabilities.keeps_order_in_batch || overlaps == 0,
+            "{overlaps} events were sent while a predecessor was in flight"
+        );
         assert_eq!(running.health.counters().published.load(Relaxed), 10_000);
         running.stop().await;
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn statements_are_counted() {
+async fn delivery_uses_the_expected_number_of_store_calls() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     insert(&store, 0..1_500);
@@ -39,11 +42,11 @@ async fn statements_are_counted() {
     settled(&store).await;
     let calls = |call| store.calls(call);
     assert_eq!([calls(Call::Acquire), calls(Call::OpenLane), calls(Call::Renew)], [1, 1, 1]);
-    // Two batches fill two reads; the second one found the end.
+    // Each batch takes one read, and the second read reaches the end of the backlog.
     assert_eq!(calls(Call::Read), 2);
     assert_eq!(calls(Call::Settle), 2);
     assert_eq!([calls(Call::WriteBack), calls(Call::RetryStates), calls(Call::Sweep), calls(Call::Release)], [0; 4]);
-    // The first read takes 1000, which go out at once as one call.
+    // The first read returns 1,000 events, which are published in one call.
     assert_eq!(publisher.view(|view| view.publishes()), 2);
     assert_eq!(publisher.checks(), 1);
     running.stop().await;
@@ -51,7 +54,7 @@ async fn statements_are_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_idle_route_polls_and_delivers_within_one_interval() {
+async fn idle_route_delivers_within_one_poll_interval() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config(), &store, &publisher);
@@ -68,7 +71,7 @@ async fn an_idle_route_polls_and_delivers_within_one_interval() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_commit_arrives_before_its_successor() {
+async fn late_commit_is_delivered_before_its_successor() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config(), &store, &publisher);
@@ -91,7 +94,7 @@ async fn a_late_commit_arrives_before_its_successor() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_window_bounds_what_is_at_the_broker() {
+async fn window_limits_events_in_flight() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(20 * MILLI));
     insert(&store, 0..500);
@@ -105,7 +108,7 @@ async fn the_window_bounds_what_is_at_the_broker() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_larger_than_every_limit_passes_alone() {
+async fn event_exceeding_all_byte_limits_is_sent_in_its_own_batch() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     insert(&store, (0..30).map(|n| n % 10));
@@ -119,7 +122,7 @@ async fn an_event_larger_than_every_limit_passes_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_an_order_nothing_is_held_back() {
+async fn unordered_route_does_not_wait_for_a_retry() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     publisher.set_script(|event, nth| match (event.id, nth) {

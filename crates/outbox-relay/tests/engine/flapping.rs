@@ -1,4 +1,4 @@
-//! A dependency that works in part, or comes and goes: it is told a few times, and readiness does not flicker.
+//! Partial and intermittent failures are reported as few outages, and readiness does not flap.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,22 +11,23 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
 
-/// Whether the route was ready, at each change of its status from now on.
+/// Records the route's not-ready reason at every later status change.
 fn record(health: &RouteHealth) -> Arc<Mutex<Vec<Option<String>>>> {
     let seen = Arc::new(Mutex::new(Vec::new()));
     let (mut watch, into) = (health.watch(), Arc::clone(&seen));
     tokio::spawn(async move {
         while watch.changed().await.is_ok() {
             let reason = RouteStatus::not_ready(&watch.borrow_and_update());
-            into.lock().expect("no panic under it").push(reason);
+            into.lock().expect("the mutex is not poisoned").push(reason);
         }
     });
     seen
 }
 
-// Probes succeed, events do not: a full queue, lost answers, a closed pipe, an error about another topic.
+// Probes succeed while publishes fail, as with a full queue, lost responses, a closed pipe or an error for another
+// topic.
 #[tokio::test(start_paused = true)]
-async fn a_destination_that_only_answers_probes_is_one_outage() {
+async fn failing_publishes_with_passing_probes_count_as_one_outage() {
     let kinds = [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured, ErrorKind::Unavailable];
     for (kind, most) in kinds.map(|kind| (kind, if kind == ErrorKind::Unavailable { 2 } else { 1 })) {
         let store = MemoryStore::new();
@@ -38,7 +39,7 @@ async fn a_destination_that_only_answers_probes_is_one_outage() {
         }));
         insert(&store, ["first"]);
         let mut config = config();
-        // A lone suspect would be charged: its answer is lost while probes succeed.
+        // Avoid dead letters: an isolated event can use attempts if its response is lost while probes succeed.
         config.max_attempts = 1_000;
         let running = run(config, &store, &publisher);
         settled(&store).await;
@@ -47,7 +48,7 @@ async fn a_destination_that_only_answers_probes_is_one_outage() {
         insert(&store, 0..50);
         running.status(|status| status.not_ready().is_some()).await;
         if most == 2 {
-            // Once a probe is believed: events then prove it wrong.
+            // The first successful probe ends the outage, and the next failed publish starts another.
             elapse(SECOND).await;
         }
         let (seen, turns) = (record(&running.health), running.health.turns());
@@ -55,14 +56,14 @@ async fn a_destination_that_only_answers_probes_is_one_outage() {
         let outages = running.health.counters().outages.load(Relaxed);
         let flickers = seen.lock().unwrap().iter().filter(|reason| reason.is_none()).count();
         if kind != ErrorKind::Unconfirmed {
-            assert!(outages <= most, "{kind}: {outages} outages told");
-            assert_eq!(flickers, 0, "{kind}: ready in between");
+            assert!(outages <= most, "{kind}: {outages} outages reported");
+            assert_eq!(flickers, 0, "{kind}: became ready during the outage");
             assert_nothing_charged(&store);
             let calls = publisher.view(|view| view.publishes());
-            assert!(calls < 150, "{kind}: the pauses grow; {calls} calls in a minute");
+            assert!(calls < 150, "{kind}: the backoff must grow; {calls} calls in a minute");
         }
         let turns = running.health.turns() - turns;
-        assert!(turns < 60 * 150, "{kind}: {turns} turns in a minute");
+        assert!(turns < 60 * 150, "{kind}: {turns} loop iterations in a minute");
         mended.store(true, Relaxed);
         settled(&store).await;
         running.status(|status| status.not_ready().is_none()).await;
@@ -71,9 +72,9 @@ async fn a_destination_that_only_answers_probes_is_one_outage() {
     }
 }
 
-// Some of a batch pass, some do not: the pauses grow all the same, and the outage goes on.
+// While only part of each batch succeeds, the outage continues and the backoff keeps growing.
 #[tokio::test(start_paused = true)]
-async fn a_confirm_beside_a_refusal_ends_nothing() {
+async fn partial_batch_success_does_not_end_an_outage() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
         "refused" => Scripted::fail(ErrorKind::Misconfigured),
@@ -92,12 +93,12 @@ async fn a_confirm_beside_a_refusal_ends_nothing() {
     assert!(calls < 90, "{calls} calls in a minute");
     assert!(seen.lock().unwrap().iter().all(Option::is_some), "{seen:?}");
     assert_eq!(running.health.counters().outages.load(Relaxed), 1);
-    assert!(publisher.view(|view| view.delivered().len()) > 200, "the others go on");
+    assert!(publisher.view(|view| view.delivered().len()) > 200, "other events are still delivered");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_whose_events_are_gone_ends_without_a_confirm() {
+async fn outage_ends_when_its_last_event_is_dead_lettered() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Throttled),
@@ -112,9 +113,9 @@ async fn an_outage_whose_events_are_gone_ends_without_a_confirm() {
     running.stop().await;
 }
 
-// Leases are renewed and confirmed events deleted while reads fail: that hides nothing.
+// Successful lease renewals and settles must not mask failing reads.
 #[tokio::test(start_paused = true)]
-async fn reads_that_fail_are_told_although_other_calls_work() {
+async fn failing_reads_fail_readiness_while_other_calls_succeed() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config(), &store, &publisher);

@@ -1,4 +1,4 @@
-//! A store whose history refuses the copies of published events: it costs the copies and nothing else.
+//! Failed history inserts may lose history rows, but never affect delivery.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -9,13 +9,13 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
-/// So many settles in a row are refused for the sake of the history.
+/// Makes the next `settles` settle calls fail on their history insert.
 fn refuse(store: &MemoryStore, settles: usize) {
     (0..settles).for_each(|_| store.script(Call::Settle, Fault::Refuse(StoreErrorKind::HistoryRefused)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn events_whose_copies_are_refused_are_deleted_without_after_half_a_minute() {
+async fn events_are_deleted_without_history_after_30_seconds_of_failed_inserts() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     refuse(&store, 1_000);
@@ -24,8 +24,8 @@ async fn events_whose_copies_are_refused_are_deleted_without_after_half_a_minute
     insert(&store, (0..100).map(|n| n % 10));
     publisher.wait_for(100).await;
     elapse(20 * SECOND).await;
-    assert_eq!(store.view(|view| view.pending()), 100, "their copies may be taken later");
-    assert_eq!(running.health.status().not_ready(), None, "it holds up no event");
+    assert_eq!(store.view(|view| view.pending()), 100, "the history insert is still being retried");
+    assert_eq!(running.health.status().not_ready(), None, "history failures do not affect readiness");
     settled(&store).await;
     assert!(begun.elapsed() < 35 * SECOND, "{:?}", begun.elapsed());
     assert_eq!(running.health.counters().history_lost.load(Relaxed), 100);
@@ -34,7 +34,7 @@ async fn events_whose_copies_are_refused_are_deleted_without_after_half_a_minute
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_history_that_works_again_in_time_loses_nothing() {
+async fn brief_history_failure_loses_no_history() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     refuse(&store, 20);
@@ -47,9 +47,9 @@ async fn a_history_that_works_again_in_time_loses_nothing() {
     running.stop().await;
 }
 
-/// What waits for its copy takes up half of the window at most, and a shutdown does not wait for it.
+/// Events waiting for a history insert use at most half of the window, and shutdown does not wait for them.
 #[tokio::test(start_paused = true)]
-async fn neither_delivery_nor_a_shutdown_waits_for_a_copy() {
+async fn history_failures_delay_neither_delivery_nor_shutdown() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     refuse(&store, 100_000);

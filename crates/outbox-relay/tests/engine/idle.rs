@@ -1,4 +1,4 @@
-//! Runs until idle: what they send, what they leave, and what they wait for.
+//! `run_until_idle`: which events it publishes, which it leaves, and when it returns.
 
 use std::sync::Arc;
 
@@ -17,11 +17,11 @@ fn relay(store: &MemoryStore, publisher: &Arc<impl Publisher>) -> Relay {
 }
 
 async fn drain(store: &MemoryStore, publisher: &Arc<impl Publisher>) -> Rest {
-    relay(store, publisher).run_until_idle(std::future::pending()).await.expect("it ends well")
+    relay(store, publisher).run_until_idle(std::future::pending()).await.expect("the run succeeds")
 }
 
 #[tokio::test(start_paused = true)]
-async fn everything_is_sent_and_the_route_given_back() {
+async fn run_until_idle_publishes_everything_and_closes_the_publisher() {
     let store = MemoryStore::new();
     for events in [0, 1, 5_000] {
         let publisher = Arc::new(MemoryPublisher::new());
@@ -34,9 +34,9 @@ async fn everything_is_sent_and_the_route_given_back() {
     }
 }
 
-/// A timer starts it every minute, and an event kills the process. It comes to a verdict all the same.
+/// A timer starts the relay every minute. An event that crashes each run is still dead-lettered eventually.
 #[tokio::test(start_paused = true)]
-async fn an_event_that_kills_run_after_run_is_found() {
+async fn crashing_event_is_dead_lettered_across_separate_runs() {
     let store = MemoryStore::new();
     insert(&store, ["killer", "killer", "good"]);
     let (publisher, mut deaths) = killing("killer");
@@ -44,10 +44,10 @@ async fn an_event_that_kills_run_after_run_is_found() {
         let route =
             Relay::builder(Arc::new(store.clone())).route(short_lease(), Arc::<MemoryPublisher>::clone(&publisher));
         tokio::select! {
-            changed = deaths.changed() => changed.expect("the publisher is there"),
+            changed = deaths.changed() => changed.expect("the publisher is alive"),
             rest = route.build().expect("a valid config").run_until_idle(std::future::pending()) => {
-                assert_eq!(rest.expect("it ends well"), Rest::Idle);
-                assert_eq!(store.view(|view| view.pending()), 0, "it left nothing that could go");
+                assert_eq!(rest.expect("the run succeeds"), Rest::Idle);
+                assert_eq!(store.view(|view| view.pending()), 0, "no publishable event remains");
             }
         }
         store.end_leases(ROUTE);
@@ -56,9 +56,9 @@ async fn an_event_that_kills_run_after_run_is_found() {
     assert_eq!(store.view(|view| (view.pending(), view.dead_letters().len())), (0, 2));
 }
 
-/// A right on the table `scheduled` is missing, say: that is told, and what can go goes.
+/// If promotion fails, for example for lack of a privilege on `scheduled`, other events are still published.
 #[tokio::test(start_paused = true)]
-async fn scheduled_events_that_can_not_be_moved_keep_nobody() {
+async fn failed_promotion_does_not_block_run_until_idle() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));
     (0..1_000).for_each(|_| store.script(Call::Promote, Fault::Refuse(StoreErrorKind::Unprepared)));
     insert(&store, ["a"]);
@@ -68,7 +68,7 @@ async fn scheduled_events_that_can_not_be_moved_keep_nobody() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_waits_for_its_time_or_a_person_stays() {
+async fn run_until_idle_leaves_retries_and_future_events() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
         "fails" => Scripted::fail(ErrorKind::Failed),
@@ -92,7 +92,7 @@ async fn what_waits_for_its_time_or_a_person_stays() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broker_that_is_away_is_waited_for_until_asked_to_stop() {
+async fn run_until_idle_waits_for_an_unavailable_broker_until_shutdown() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     publisher.set_down();
@@ -102,20 +102,20 @@ async fn a_broker_that_is_away_is_waited_for_until_asked_to_stop() {
     elapse(60 * SECOND).await;
     assert!(!running.is_finished());
     stop.cancel();
-    assert_eq!(running.await.expect("no panic").expect("it ends well"), Rest::Stopped);
+    assert_eq!(running.await.expect("no panic").expect("the run succeeds"), Rest::Stopped);
 
     let publisher = Arc::new(MemoryPublisher::new());
     publisher.set_down();
     let running = tokio::spawn(relay(&store, &publisher).run_until_idle(std::future::pending()));
     elapse(60 * SECOND).await;
     publisher.set_up();
-    assert_eq!(running.await.expect("no panic").expect("it ends well"), Rest::Idle);
+    assert_eq!(running.await.expect("no panic").expect("the run succeeds"), Rest::Idle);
     assert_once_in_order(&store, &publisher, 1);
 }
 
-/// Its id is below what was read, and its commit comes after the read that found nothing more.
+/// The late event has an ID below the cursor and commits after the read that reached the end of the outbox.
 #[tokio::test(start_paused = true)]
-async fn what_commits_while_an_event_is_handled_is_sent_too() {
+async fn run_until_idle_publishes_an_event_that_commits_during_a_publish() {
     let store = MemoryStore::new();
     let hold = Hold::new();
     let answer = hold.clone();
@@ -131,13 +131,13 @@ async fn what_commits_while_an_event_is_handled_is_sent_too() {
     elapse(SECOND).await;
     late.commit();
     hold.release();
-    assert_eq!(running.await.expect("no panic").expect("it ends well"), Rest::Idle);
+    assert_eq!(running.await.expect("no panic").expect("the run succeeds"), Rest::Idle);
     assert_once_in_order(&store, &publisher, 2);
 }
 
-/// Each handler enqueues for the other route, so that each rests several times before it is over.
+/// Each handler enqueues an event for the other route, so both routes go idle several times before the run ends.
 #[tokio::test(start_paused = true)]
-async fn what_handlers_enqueue_for_other_routes_is_handled() {
+async fn run_until_idle_handles_events_enqueued_by_handlers() {
     let store = MemoryStore::new();
     let passes_on = |store: &MemoryStore, to: &'static str| {
         let store = store.clone();
@@ -159,12 +159,12 @@ async fn what_handlers_enqueue_for_other_routes_is_handled() {
         .route(only("pong"), passes_on(&store, "ping"))
         .build()
         .expect("valid configs");
-    assert_eq!(relay.run_until_idle(std::future::pending()).await.expect("it ends well"), Rest::Idle);
+    assert_eq!(relay.run_until_idle(std::future::pending()).await.expect("the run succeeds"), Rest::Idle);
     store.view(|view| assert_eq!((view.pending(), view.settled()), (0, 21)));
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_dead_relay_is_waited_for_and_a_live_one_keeps_its_share() {
+async fn run_until_idle_takes_over_from_a_crashed_relay_but_not_a_live_one() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let dead = run(config(), &store.another_relay(), &publisher);

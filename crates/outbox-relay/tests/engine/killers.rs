@@ -1,4 +1,4 @@
-//! Events that kill the process, as by an abort: the run ends at once and gives nothing back.
+//! Events that crash the relay. A crash is simulated by aborting the task, which releases no leases.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use crate::rig::{ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
 
-/// A publisher that kills the process over events of this aggregate: the killer is held for ever, and the test told.
+/// A publisher that hangs on this aggregate's events and signals the test, which then kills the relay.
 pub(crate) fn killing(aggregate: &'static str) -> (Arc<MemoryPublisher>, watch::Receiver<usize>) {
     let (died, deaths) = watch::channel(0);
     let publisher = MemoryPublisher::new().with_script(move |event, _| {
@@ -24,7 +24,7 @@ pub(crate) fn killing(aggregate: &'static str) -> (Arc<MemoryPublisher>, watch::
     (Arc::new(publisher), deaths)
 }
 
-/// Starts runs as a supervisor would, until one outlives what it took over. How often the process died.
+/// Restarts the relay after each crash, like a supervisor, until `is_over` holds. Returns the number of crashes.
 async fn supervise(
     config: &RouteConfig,
     store: &MemoryStore,
@@ -35,18 +35,18 @@ async fn supervise(
     for died in 0..20 {
         let running = run(config.clone(), store, publisher);
         tokio::select! {
-            changed = deaths.changed() => changed.expect("the publisher is there"),
+            changed = deaths.changed() => changed.expect("the publisher is alive"),
             () = store.wait_until(&is_over) => {
                 running.stop().await;
                 return died;
             }
         }
         running.kill().await;
-        // Nobody takes over before the lease has ended.
+        // The next relay can take over only after the lease has expired.
         store.end_leases(ROUTE);
         elapse(SECOND).await;
     }
-    panic!("20 deaths: {:?}", store.view(|view| view.retries()));
+    panic!("20 crashes: {:?}", store.view(|view| view.retries()));
 }
 
 pub(crate) fn short_lease() -> RouteConfig {
@@ -56,7 +56,7 @@ pub(crate) fn short_lease() -> RouteConfig {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_killing_event_becomes_a_dead_letter_and_its_neighbours_go_on() {
+async fn crashing_event_is_dead_lettered_and_others_are_delivered() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
         let (publisher, mut deaths) = killing("killer");
@@ -65,12 +65,12 @@ async fn a_killing_event_becomes_a_dead_letter_and_its_neighbours_go_on() {
         config.ordering = ordering;
         let over = |view: &StoreView<'_>| view.pending() == 0;
         let died = supervise(&config, &store, &publisher, &mut deaths, over).await;
-        assert!((4..=5).contains(&died), "{died} deaths");
+        assert!((4..=5).contains(&died), "{died} crashes");
         store.view(|view| {
             let [dead] = view.dead_letters() else { panic!("{:?}", view.dead_letters()) };
             assert_eq!((dead.envelope.id, dead.attempts, dead.kind.as_str()), (3, 0, "crash"));
             assert!(dead.reason.contains("3 relays in a row"), "{}", dead.reason);
-            assert_eq!(view.retries(), [], "nobody else is charged");
+            assert_eq!(view.retries(), [], "no other event has a retry row");
             assert_eq!(view.deaths(ROUTE), 0);
         });
         publisher.view(|view| assert!(view.inversions().is_empty()));
@@ -81,10 +81,10 @@ async fn a_killing_event_becomes_a_dead_letter_and_its_neighbours_go_on() {
     }
 }
 
-// The killer is one of an aggregate that is far behind: more events were confirmed before it, and not deleted yet, than the
-// next owner takes into memory at first.
+// The crashing event is deep in a hot aggregate. More of its predecessors are acknowledged but undeleted than the next
+// owner initially loads.
 #[tokio::test(start_paused = true)]
-async fn a_killer_in_the_middle_of_a_hot_aggregate_is_found() {
+async fn crashing_event_deep_in_a_hot_aggregate_is_dead_lettered() {
     const KILLER: i64 = 300;
     let store = MemoryStore::new();
     let (died, mut deaths) = watch::channel(0);
@@ -98,7 +98,7 @@ async fn a_killer_in_the_middle_of_a_hot_aggregate_is_found() {
     insert(&store, ["a"].repeat(600));
     let over = |view: &StoreView<'_>| view.pending() == 0;
     let died = supervise(&short_lease(), &store, &publisher, &mut deaths, over).await;
-    assert!(died <= 5, "{died} deaths");
+    assert!(died <= 5, "{died} crashes");
     store.view(|view| {
         assert_eq!(view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>(), [KILLER]);
         assert_eq!((view.retries(), view.deaths(ROUTE)), (Vec::new(), 0));
@@ -106,9 +106,9 @@ async fn a_killer_in_the_middle_of_a_hot_aggregate_is_found() {
     publisher.view(|view| assert_eq!(view.inversions(), []));
 }
 
-// The killer waits for its turn while others, also those behind it in the table, are delivered.
+// The suspected event is deferred, so other aggregates are delivered first, even those with higher IDs.
 #[tokio::test(start_paused = true)]
-async fn neighbours_are_delivered_before_the_killer_is_convicted() {
+async fn other_events_are_delivered_before_the_crashing_event_is_dead_lettered() {
     let store = MemoryStore::new();
     let (publisher, mut deaths) = killing("killer");
     insert(&store, ["killer", "killer"]);
@@ -116,9 +116,9 @@ async fn neighbours_are_delivered_before_the_killer_is_convicted() {
     let config = short_lease();
     let all_but_the_killers = |view: &StoreView<'_>| view.pending() == 2;
     let died = supervise(&config, &store, &publisher, &mut deaths, all_but_the_killers).await;
-    assert!(died <= 3, "{died} deaths before the neighbours went out");
+    assert!(died <= 3, "{died} crashes before the other events were delivered");
     store.view(|view| {
-        assert_eq!(view.retries().iter().map(|row| row.id).collect::<Vec<_>>(), [1], "the one behind it never went");
+        assert_eq!(view.retries().iter().map(|row| row.id).collect::<Vec<_>>(), [1], "its successor was never sent");
         assert_eq!(view.dead_letters(), []);
     });
     let mut times = BTreeMap::new();
@@ -127,7 +127,7 @@ async fn neighbours_are_delivered_before_the_killer_is_convicted() {
         neighbours.iter().for_each(|event| *times.entry(view.times(event.event_id)).or_insert(0) += 1);
     });
     assert!(times.keys().all(|times| (1..=4).contains(times)), "{times:?}");
-    // A second killer behind the first: each is convicted by itself.
+    // Its successor also crashes the relay, and each is dead-lettered separately.
     let over = |view: &StoreView<'_>| view.pending() == 0;
     let (publisher, mut deaths) = killing("killer");
     supervise(&config, &store, &publisher, &mut deaths, over).await;
@@ -136,7 +136,7 @@ async fn neighbours_are_delivered_before_the_killer_is_convicted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn with_block_a_killing_event_stays_and_is_not_sent() {
+async fn crashing_event_is_blocked_under_the_block_policy() {
     let store = MemoryStore::new();
     let (publisher, mut deaths) = killing("killer");
     insert(&store, ["killer", "a", "killer"]);
@@ -144,11 +144,11 @@ async fn with_block_a_killing_event_stays_and_is_not_sent() {
     config.on_dead = OnDead::Block;
     let blocked = |view: &StoreView<'_>| view.retry(1).is_some_and(|row| row.blocked) && view.pending() == 2;
     let died = supervise(&config, &store, &publisher, &mut deaths, blocked).await;
-    assert!((4..=5).contains(&died), "{died} deaths");
+    assert!((4..=5).contains(&died), "{died} crashes");
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config, &store, &publisher);
     elapse(60 * SECOND).await;
-    assert_eq!(publisher.view(|view| view.publishes()), 0, "neither a blocked event is sent nor one behind it");
+    assert_eq!(publisher.view(|view| view.publishes()), 0, "neither the blocked event nor its successor is sent");
     assert!(store.unblock(1));
     settled(&store).await;
     assert_eq!(publisher.delivered_ids(), [1, 3]);
@@ -156,7 +156,7 @@ async fn with_block_a_killing_event_stays_and_is_not_sent() {
     assert_nothing_charged(&store);
 }
 
-/// A run that is careful from its start, with its events at hand.
+/// Crashes the relay twice without delivering anything, so that the next run starts in crash recovery.
 pub(crate) fn twice_dead(config: &RouteConfig, store: &MemoryStore) -> impl Future<Output = ()> {
     let (config, store) = (config.clone(), store.clone());
     async move {
@@ -167,13 +167,13 @@ pub(crate) fn twice_dead(config: &RouteConfig, store: &MemoryStore) -> impl Futu
             running.status(|status| status.owner).await;
             running.kill().await;
             store.end_leases(ROUTE);
-            assert_eq!(store.view(|view| view.deaths(ROUTE)), deaths - 1, "counted by who takes over");
+            assert_eq!(store.view(|view| view.deaths(ROUTE)), deaths - 1, "a crash is counted at the next takeover");
         }
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_charged_attempt_takes_the_place_of_a_charged_crash() {
+async fn failed_attempt_replaces_the_crash_mark() {
     let store = MemoryStore::new();
     insert(&store, ["a"]);
     let config = short_lease();
@@ -189,9 +189,9 @@ async fn a_charged_attempt_takes_the_place_of_a_charged_crash() {
     assert_nothing_charged(&store);
 }
 
-// A deploy in the middle: the broker does not answer within the grace, and yet nobody is charged.
+// The relay is shut down during crash recovery, and the broker does not respond within the grace period.
 #[tokio::test(start_paused = true)]
-async fn a_shutdown_takes_back_what_it_leaves_unanswered() {
+async fn shutdown_clears_the_crash_mark_of_an_unacknowledged_event() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b"]);
     let mut config = short_lease();
@@ -205,12 +205,12 @@ async fn a_shutdown_takes_back_what_it_leaves_unanswered() {
     assert_eq!(store.view(|view| view.retries().len()), 1);
     running.stop().await;
     assert_nothing_charged(&store);
-    assert_eq!(store.view(|view| view.deaths(ROUTE)), 0, "given back");
+    assert_eq!(store.view(|view| view.deaths(ROUTE)), 0, "a clean release resets the crash count");
 }
 
-// The charge is fenced, its answer can be lost, and the database may refuse it.
+// Writing the crash mark can be fenced, lose its response or be rejected by the database.
 #[tokio::test(start_paused = true)]
-async fn a_charge_that_is_not_written_sends_nothing() {
+async fn event_is_not_sent_until_its_crash_mark_is_written() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b", "c"]);
     let config = short_lease();
@@ -232,15 +232,15 @@ async fn a_charge_that_is_not_written_sends_nothing() {
     hold.release();
     running.status(|status| !status.owner).await;
     settled(&store).await;
-    assert_eq!(publisher.view(|view| view.copies()), 0, "the fenced one sent nothing");
+    assert_eq!(publisher.view(|view| view.copies()), 0, "the fenced relay sent nothing");
     assert_nothing_charged(&store);
     taking_over.stop().await;
     running.stop().await;
 }
 
-// The database is replaced in the middle: the relay gives the route back and joins anew, which is no death.
+// After a database restart, the relay releases and reacquires the route, which does not count as a crash.
 #[tokio::test(start_paused = true)]
-async fn restarts_of_the_database_charge_nothing_and_end_care() {
+async fn database_restart_ends_crash_recovery_without_penalizing_events() {
     let store = MemoryStore::new();
     insert(&store, 0..40);
     let mut config = short_lease();
@@ -253,16 +253,16 @@ async fn restarts_of_the_database_charge_nothing_and_end_care() {
         store.restart();
     }
     settled(&store).await;
-    assert!((3..=10).contains(&store.calls(Call::WriteBack)), "{} charged", store.calls(Call::WriteBack));
+    assert!((3..=10).contains(&store.calls(Call::WriteBack)), "{} crash marks", store.calls(Call::WriteBack));
     assert_nothing_charged(&store);
     assert_eq!(store.view(|view| view.deaths(ROUTE)), 0);
     publisher.view(|view| assert_eq!((view.inversions(), view.copies()), (vec![], 0)));
     running.stop().await;
 }
 
-// A suspect of cutting the connection is tried as one, also while the relay is careful.
+// An event that keeps losing its acknowledgement still uses attempts during crash recovery.
 #[tokio::test(start_paused = true)]
-async fn a_suspect_is_convicted_also_while_the_relay_is_careful() {
+async fn unconfirmed_event_is_dead_lettered_during_crash_recovery() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b"]);
     let mut config = short_lease();
@@ -282,9 +282,9 @@ async fn a_suspect_is_convicted_also_while_the_relay_is_careful() {
     running.stop().await;
 }
 
-// One of two relays dies of it, is started again, and joins the other: the deaths go with the buckets.
+// Each crashed relay restarts and rejoins the other. Crash counts are stored per bucket, so they survive rebalancing.
 #[tokio::test(start_paused = true)]
-async fn among_relays_that_share_a_route_the_killer_is_found_too() {
+async fn crashing_event_is_dead_lettered_when_relays_share_a_route() {
     for first in ["a", "killer"] {
         let store = MemoryStore::new();
         let (one, two) = (store.clone(), store.another_relay());
@@ -298,13 +298,13 @@ async fn among_relays_that_share_a_route_the_killer_is_found_too() {
         loop {
             tokio::select! {
                 changed = deaths.changed() => {
-                    changed.expect("it is there");
+                    changed.expect("the publisher is alive");
                     running.kill().await;
                     elapse(SECOND).await;
                     running = run(config.clone(), &one, &publisher);
                 }
                 changed = other_deaths.changed() => {
-                    changed.expect("it is there");
+                    changed.expect("the publisher is alive");
                     beside.kill().await;
                     elapse(SECOND).await;
                     beside = run(config.clone(), &two, &other);
@@ -312,10 +312,10 @@ async fn among_relays_that_share_a_route_the_killer_is_found_too() {
                 () = store.wait_until(|view| view.pending() == 0) => break,
             }
             died += 1;
-            assert!(died < 15, "{died} deaths");
+            assert!(died < 15, "{died} crashes");
         }
         let killers = if first == "killer" { 2 } else { 1 };
-        assert!((4 * killers..=6 * killers).contains(&died), "{died} deaths of {killers} killers");
+        assert!((4 * killers..=6 * killers).contains(&died), "{died} crashes caused by {killers} events");
         store.view(|view| {
             let kinds: Vec<_> =
                 view.dead_letters().iter().map(|dead| (dead.kind.as_str(), &*dead.envelope.aggregate_id)).collect();

@@ -1,5 +1,4 @@
-//! A loop that is stuck can be told from one that waits, a panic of the publisher's pure parts ends nothing, and a
-//! stop gives the route back wherever it comes.
+//! Detection of stuck routes, containment of publisher panics, and lease release on shutdown.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -33,7 +32,7 @@ async fn idle_hanging_and_failing_routes_are_not_stuck() {
             assert!(!running.health.is_stuck(5 * SECOND), "{what}");
         }
         let turns = running.health.turns() - turns;
-        assert!((20..1_000).contains(&turns), "{what}: {turns} turns in a minute");
+        assert!((20..1_000).contains(&turns), "{what}: {turns} loop iterations in a minute");
     };
     running.status(|status| status.not_ready().is_none()).await;
     never_stuck("idle").await;
@@ -41,7 +40,7 @@ async fn idle_hanging_and_failing_routes_are_not_stuck() {
     for call in [Call::Renew, Call::RetryStates] {
         store.script(call, Fault::HoldBefore(hangs.clone()));
     }
-    never_stuck("calls of the store that hang").await;
+    never_stuck("hanging store calls").await;
     hangs.release();
     publisher.set_down();
     store.set_down(StoreErrorKind::Unavailable);
@@ -52,7 +51,7 @@ async fn idle_hanging_and_failing_routes_are_not_stuck() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_loop_that_does_not_turn_is_stuck_until_it_turns() {
+async fn stalled_loop_is_reported_as_stuck_until_it_resumes() {
     let store = MemoryStore::new();
     let hangs = Hold::new();
     store.script(Call::Acquire, Fault::HoldBefore(hangs.clone()));
@@ -68,7 +67,7 @@ async fn a_loop_that_does_not_turn_is_stuck_until_it_turns() {
     let health = running.health.clone();
     running.stop().await;
     elapse(60 * SECOND).await;
-    assert!(!health.is_stuck(30 * SECOND), "one that has ended is not stuck");
+    assert!(!health.is_stuck(30 * SECOND), "a stopped route is not stuck");
 }
 
 /// Panics when asked for the topic of one aggregate.
@@ -100,10 +99,10 @@ impl Publisher for NoTopic {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_over_a_topic_is_charged_to_its_event() {
+async fn panic_in_topic_lookup_uses_the_events_attempts() {
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, nth| match (event.aggregate_id.as_str(), nth) {
-        // Another topic of the destination is paused all the while, so that topics are asked for.
+        // Keep another topic paused throughout, so that the engine has to look up each event's topic.
         ("bad", _) | ("other", ..100) => {
             Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("order"))
         }
@@ -132,8 +131,8 @@ async fn a_panic_over_a_topic_is_charged_to_its_event() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_gives_the_route_back_also_between_two_sessions() {
-    // While no lane can be opened, and while a restart of the database is looked into.
+async fn shutdown_between_pipeline_runs_releases_the_route() {
+    // Stop the route while opening a lane fails, and while it is recovering from a database restart.
     for restarted in [false, true] {
         let store = MemoryStore::new();
         let publisher = Arc::new(MemoryPublisher::new());
@@ -160,9 +159,9 @@ async fn a_stop_gives_the_route_back_also_between_two_sessions() {
     }
 }
 
-// M9: an operator's change is seen within a minute, however far the retry lies ahead.
+// An operator's change is noticed within a minute, even if the event is spilled and its retry is a day away.
 #[tokio::test(start_paused = true)]
-async fn an_evicted_event_whose_retry_is_far_is_looked_at_each_minute() {
+async fn spilled_event_with_a_distant_retry_is_rechecked_every_minute() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),
@@ -182,11 +181,11 @@ async fn an_evicted_event_whose_retry_is_far_is_looked_at_each_minute() {
     elapse(70 * SECOND).await;
     assert_eq!(store.view(|view| view.pending()), 0);
     let polls = 70 * 20;
-    assert!(store.calls(Call::Read) - reads < polls + 50, "not read over and over");
+    assert!(store.calls(Call::Read) - reads < polls + 50, "spilled events must not be reread repeatedly");
     running.stop().await;
 }
 
-/// Where a publisher panics.
+/// The publisher method that panics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Spot {
     Capabilities,
@@ -199,7 +198,7 @@ struct PanicsAt(Spot, MemoryPublisher, AtomicU64);
 
 impl PanicsAt {
     fn pass(&self, spot: Spot) {
-        assert_ne!(self.0, spot, "as the test says");
+        assert_ne!(self.0, spot, "scripted panic");
     }
 }
 
@@ -219,7 +218,7 @@ impl Publisher for PanicsAt {
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        // The first ten; then it works.
+        // Only the first 10 checks panic.
         if self.2.fetch_add(1, Relaxed) < 10 {
             self.pass(Spot::Check);
         }
@@ -232,9 +231,9 @@ impl Publisher for PanicsAt {
     }
 }
 
-/// An error or an outage, never a relay that lives and does nothing.
+/// A panic must surface as an error or an outage, never as a live relay that does nothing.
 #[tokio::test(start_paused = true)]
-async fn a_panic_of_capabilities_check_or_close_is_no_hang() {
+async fn panic_in_capabilities_check_or_close_does_not_hang_the_relay() {
     for spot in [Spot::Capabilities, Spot::Check, Spot::Close] {
         let store = MemoryStore::new();
         let publisher = Arc::new(PanicsAt(spot, MemoryPublisher::new(), AtomicU64::new(0)));
@@ -254,14 +253,15 @@ async fn a_panic_of_capabilities_check_or_close_is_no_hang() {
             settled(&store).await;
             shutdown.cancel();
         }
-        let ended = tokio::time::timeout(60 * SECOND, running).await.expect("it ends").expect("the panic is caught");
+        let ended =
+            tokio::time::timeout(60 * SECOND, running).await.expect("the relay stops").expect("the panic is caught");
         assert_eq!(ended.is_err(), spot != Spot::Check, "{spot:?}: {ended:?}");
         if let Err(error) = ended {
-            assert!(error.to_string().contains("as the test says"), "{error}");
+            assert!(error.to_string().contains("scripted panic"), "{error}");
         }
         store.view(|view| {
             assert_eq!((view.retries(), view.dead_letters().len()), (vec![], 0), "{spot:?}");
-            // What a panicking close comes after is done: settled and given back.
+            // Events are settled and the route is released before `close` is called.
             if spot == Spot::Close {
                 assert_eq!((view.pending(), view.owner(crate::rig::ROUTE)), (0, None));
             }

@@ -1,4 +1,4 @@
-//! Somebody has locked rows of events that were sent, and forgotten it: it costs these events alone.
+//! Another session holds row locks on published events. Only those events are affected.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ fn lock(store: &MemoryStore, ids: impl IntoIterator<Item = i64>) -> MemoryTransa
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_locked_event_holds_up_no_other_and_goes_when_it_can() {
+async fn locked_event_does_not_delay_others_and_is_deleted_once_unlocked() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     let mut config = config();
@@ -40,9 +40,9 @@ async fn a_locked_event_holds_up_no_other_and_goes_when_it_can() {
     running.stop().await;
 }
 
-/// More than the window holds: what can't be helped is told, and ends with the lock.
+/// With more locked events than the window holds, the route reports not ready until the locks are released.
 #[tokio::test(start_paused = true)]
-async fn a_window_full_of_locked_events_is_not_ready() {
+async fn window_full_of_locked_events_fails_readiness() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let mut config = config();
@@ -52,7 +52,7 @@ async fn a_window_full_of_locked_events_is_not_ready() {
     let running = run(config, &store, &publisher);
     let full = "database: 20 sent events can't be deleted and fill the in-flight window: another session has locked them, or the database rejects the deletion";
     running.status(|status| status.not_ready().as_deref() == Some(full)).await;
-    assert_eq!(publisher.delivered().len(), 20, "copies after a crash stay within the window");
+    assert_eq!(publisher.delivered().len(), 20, "the window still bounds duplicates after a crash");
     session.rollback();
     settled(&store).await;
     running.status(|status| status.not_ready().is_none()).await;
@@ -61,7 +61,7 @@ async fn a_window_full_of_locked_events_is_not_ready() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_leaves_locked_events_to_the_next_run() {
+async fn shutdown_leaves_locked_events_for_the_next_run() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let all = insert(&store, 0..10);
@@ -74,7 +74,11 @@ async fn a_stop_leaves_locked_events_to_the_next_run() {
     brief.rollback();
     running.stop().await;
     assert!(asked.elapsed() < 7 * SECOND, "{:?}", asked.elapsed());
-    assert_eq!(store.view(|view| (view.ids(), view.owner(ROUTE))), (vec![1], None), "the brief one was waited for");
+    assert_eq!(
+        store.view(|view| (view.ids(), view.owner(ROUTE))),
+        (vec![1], None),
+        "shutdown waited for the brief lock"
+    );
 
     let publisher = Arc::new(MemoryPublisher::new());
     let next = run(config(), &store, &publisher);
@@ -85,9 +89,9 @@ async fn a_stop_leaves_locked_events_to_the_next_run() {
     next.stop().await;
 }
 
-/// The next owner of a bucket does not wait for a lock: it sends the locked event once more.
+/// A rebalance does not wait for row locks. The bucket's next owner publishes the locked events again.
 #[tokio::test(start_paused = true)]
-async fn buckets_are_given_back_although_some_of_their_events_are_locked() {
+async fn rebalance_releases_buckets_that_have_locked_events() {
     let store = MemoryStore::new();
     let (first, second) = (Arc::new(MemoryPublisher::new()), Arc::new(MemoryPublisher::new()));
     insert(&store, 0..1_000);
@@ -110,10 +114,10 @@ async fn buckets_are_given_back_although_some_of_their_events_are_locked() {
     newcomer.stop().await;
 }
 
-/// An open `UPDATE outbox.retries` keeps attempts from being written down: those of its own rows. What comes behind them, here
-/// more than a batch may have, takes no room from others.
+/// An open `UPDATE outbox.retries` blocks write-backs only for the rows that it locks. The events queued behind such a
+/// row, here more than one batch, must not displace other aggregates.
 #[tokio::test(start_paused = true)]
-async fn a_locked_retry_row_holds_up_its_own_aggregate_alone() {
+async fn locked_retry_row_delays_only_its_aggregate() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (&*event.aggregate_id, nth) {
         ("1" | "2", 1 | 2) => Scripted::fail(ErrorKind::Failed),
@@ -138,9 +142,9 @@ async fn a_locked_retry_row_holds_up_its_own_aggregate_alone() {
     running.stop().await;
 }
 
-/// What is sent alone, for fear that it kills the process, waits for other deletions, and not for these.
+/// In crash recovery, each event waits for earlier deletions, except for those of locked rows.
 #[tokio::test(start_paused = true)]
-async fn careful_events_do_not_wait_for_locked_ones() {
+async fn crash_recovery_does_not_wait_for_locked_events() {
     let store = MemoryStore::new();
     insert(&store, 0..30);
     for _ in 0..2 {

@@ -1,4 +1,4 @@
-//! How many lines the route writes: an outage or a flood of failures must not fill the log.
+//! Log volume: an outage or a burst of failures must not flood the log.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -15,7 +15,7 @@ use tracing::{Event, Level, Metadata, Subscriber};
 
 use crate::rig::{SECOND, config, elapse, insert, is_full, run};
 
-/// Keeps the messages of this thread's lines.
+/// A subscriber that collects this thread's log messages.
 #[derive(Debug, Default, Clone)]
 struct Lines(Arc<Mutex<Vec<String>>>);
 
@@ -49,7 +49,7 @@ impl Subscriber for Lines {
     fn event(&self, event: &Event<'_>) {
         let mut message = Message(String::new());
         event.record(&mut message);
-        self.0.lock().expect("no panic under it").push(message.0);
+        self.0.lock().expect("the mutex is not poisoned").push(message.0);
     }
 
     fn enter(&self, _: &Id) {}
@@ -65,13 +65,13 @@ impl Lines {
     }
 
     fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().expect("no panic under it"))
+        std::mem::take(&mut self.0.lock().expect("the mutex is not poisoned"))
     }
 }
 
-/// Of an outage the routes tell; that scheduled events can't be promoted is told when it is that alone.
+/// Routes already log database outages, so promotion failures are logged only when nothing else is failing.
 #[tokio::test(start_paused = true)]
-async fn scheduled_events_that_cannot_be_promoted_are_a_few_lines_a_minute() {
+async fn promotion_failures_are_logged_a_few_times_per_minute() {
     let (lines, _guard) = Lines::begin();
     let store = MemoryStore::new();
     let mut config = config();
@@ -92,17 +92,17 @@ async fn scheduled_events_that_cannot_be_promoted_are_a_few_lines_a_minute() {
     assert!((2..=4).contains(&told("the table `scheduled` is").await));
     assert_eq!(told("the table `scheduled` has recovered").await, 1);
     shutdown.cancel();
-    running.await.expect("run does not panic").expect("run ends well");
+    running.await.expect("run does not panic").expect("the run succeeds");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_is_a_few_lines_a_minute() {
+async fn full_broker_queue_is_logged_a_few_times_per_minute() {
     let (lines, _guard) = Lines::begin();
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Throttled)));
     let running = run(config(), &store, &publisher);
     running.status(|status| status.not_ready().is_none()).await;
-    assert!(lines.take().iter().any(|line| line.contains("owns the route")), "lines are seen");
+    assert!(lines.take().iter().any(|line| line.contains("owns the route")), "the subscriber captures messages");
     insert(&store, 0..50);
     elapse(60 * SECOND).await;
     let told = lines.take();
@@ -111,7 +111,7 @@ async fn a_full_queue_is_a_few_lines_a_minute() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_dead_letters_is_counted() {
+async fn dead_letter_log_messages_are_rate_limited() {
     let (lines, _guard) = Lines::begin();
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
@@ -126,7 +126,7 @@ async fn a_flood_of_dead_letters_is_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn very_many_paused_topics_are_counted() {
+async fn paused_topic_log_messages_are_rate_limited() {
     let (lines, _guard) = Lines::begin();
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_topic(|event| event.aggregate_id.clone()).with_script(|event, _| {

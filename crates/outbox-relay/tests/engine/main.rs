@@ -1,4 +1,4 @@
-//! The engine over a store and a publisher in memory, under paused time: every wait is virtual.
+//! Engine tests with an in-memory store and publisher. Time is paused, so every wait is virtual.
 
 mod ambiguous;
 mod backlog;

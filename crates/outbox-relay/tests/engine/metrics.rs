@@ -1,4 +1,4 @@
-//! The metrics of a route: they say what happened, and their number does not depend on what events hold.
+//! Route metrics: their values are accurate, and their cardinality does not depend on event data.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,14 +31,14 @@ impl Running {
         render(&self.health, &Outside::default())
     }
 
-    /// The value of a sample by its name and labels as they are written.
+    /// The value of a sample, identified by its name and labels in exposition format.
     fn value(&self, sample: &str) -> Option<f64> {
         let scrape = self.scrape();
         let line = scrape.lines().find(|line| line.rsplit_once(' ').is_some_and(|(name, _)| name == sample));
         line.map(|line| line.rsplit_once(' ').expect("a sample").1.parse().expect("a number"))
     }
 
-    /// The same for a family whose only label is the route.
+    /// The value of a metric whose only label is the route.
     fn of_route(&self, name: &str) -> Option<f64> {
         self.value(&format!("{name}{{route=\"{ROUTE}\"}}"))
     }
@@ -46,17 +46,17 @@ impl Running {
     async fn wait(&self, wanted: impl FnMut(&outbox_relay::RouteStatus) -> bool) {
         let mut watch = self.health.routes()[0].watch();
         let seen = tokio::time::timeout(outbox_testkit::memory::PATIENCE, watch.wait_for(wanted)).await;
-        assert!(seen.is_ok(), "the status never became as wanted");
+        assert!(seen.is_ok(), "timed out waiting for the expected status");
     }
 
     async fn stop(self) {
         self.shutdown.cancel();
-        self.task.await.expect("run does not panic").expect("run ends well");
+        self.task.await.expect("run does not panic").expect("the run succeeds");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn counts_are_what_happened() {
+async fn metrics_match_the_event_outcomes() {
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, nth| match event.aggregate_id.as_str() {
         "rejected" => Scripted::fail(ErrorKind::Rejected),
@@ -67,12 +67,12 @@ async fn counts_are_what_happened() {
     });
     insert(&store, (0..100).map(|n| n.to_string()));
     insert(&store, ["rejected", "failing", "late", "known"]);
-    store.insert_defective(&event("odd"), "its headers are no object");
+    store.insert_defective(&event("odd"), "headers are not an object");
     let mut config = config();
     config.max_attempts = 3;
     let running = Running::start(config, &store, &Arc::new(publisher));
     settled(&store).await;
-    elapse(SECOND).await; // the loop tells its last changes
+    elapse(SECOND).await; // let the route update its gauges
 
     let failed = |kind: &str| {
         let labels = format!("route=\"{ROUTE}\",event_type=\"order.placed\",kind=\"{kind}\"");
@@ -82,7 +82,8 @@ async fn counts_are_what_happened() {
     assert_eq!(running.of_route("outbox_duplicates_reported_total"), Some(1.0));
     assert_eq!((failed("failed"), failed("rejected"), failed("unavailable")), (Some(4.0), Some(1.0), None));
     let dead = |kind: &str| running.value(&format!("outbox_dead_letters_total{{route=\"{ROUTE}\",kind=\"{kind}\"}}"));
-    let kinds = ["rejected", "failed", "undecodable", "unconfirmed"].map(|kind| dead(kind).expect("from the start"));
+    let kinds =
+        ["rejected", "failed", "undecodable", "unconfirmed"].map(|kind| dead(kind).expect("exported from startup"));
     assert_eq!(kinds, [1.0, 1.0, 1.0, 0.0]);
     for (gauge, expected) in [
         ("outbox_events_in_flight", 0.0),
@@ -96,7 +97,7 @@ async fn counts_are_what_happened() {
         assert_eq!(running.of_route(gauge), Some(expected), "{gauge}");
     }
     assert_eq!(running.of_route("outbox_delivery_latency_seconds_count"), Some(102.0));
-    // Retries take seconds, and no longer belong to the batch that they came in.
+    // Retries take seconds and are excluded from the duration of their original batch.
     assert_eq!(running.of_route("outbox_batch_duration_seconds_count"), Some(1.0));
     assert!(running.of_route("outbox_batch_duration_seconds_sum").is_some_and(|sum| sum < 0.5));
     assert!(running.of_route("outbox_publish_duration_seconds_count") >= Some(3.0));
@@ -106,7 +107,7 @@ async fn counts_are_what_happened() {
         let sample = format!("outbox_late_events_total{{route=\"{ROUTE}\",found_by=\"{found_by}\"}}");
         assert_eq!(running.value(&sample), Some(0.0));
     }
-    // Nobody has asked the database, and nobody listens.
+    // These gauges are omitted because the test has no database sampler or doorbell.
     for left_out in ["outbox_events_pending", "outbox_dead_letters", "outbox_listener_up"] {
         assert!(running.scrape().lines().all(|line| !line.starts_with(&format!("{left_out}{{"))), "{left_out}");
     }
@@ -114,7 +115,7 @@ async fn counts_are_what_happened() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_outage_and_a_missing_topic_show() {
+async fn metrics_report_an_outage_and_a_paused_topic() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_topic(|event| event.aggregate_id.clone()));
     let running = Running::start(config(), &store, &publisher);
@@ -133,7 +134,7 @@ async fn an_outage_and_a_missing_topic_show() {
     publisher.set_down();
     insert(&store, ["there"]);
     running.wait(|status| matches!(status.destination, DestinationState::Paused(_))).await;
-    assert_eq!(running.of_route("outbox_paused_topics"), Some(1.0), "it is still paused");
+    assert_eq!(running.of_route("outbox_paused_topics"), Some(1.0), "the topic is still paused");
     assert!(running.of_route("outbox_breaker_state") >= Some(1.0));
 
     publisher.set_script(|_, _| Scripted::Confirm);
@@ -148,13 +149,13 @@ async fn an_outage_and_a_missing_topic_show() {
     let health = running.health.clone();
     running.stop().await;
     let scrape = render(&health, &Outside::default());
-    assert!(!scrape.contains("outbox_breaker_state{"), "of a route that is not ours nothing is known");
+    assert!(!scrape.contains("outbox_breaker_state{"), "an unowned route has no breaker state");
     assert!(scrape.contains(&format!("outbox_events_in_flight{{route=\"{ROUTE}\"}} 0\n")));
 }
 
-/// Each of 100 000 aggregates has its own id and payload, and 10 000 event types fail, each with a text of its own.
+/// Uses 100,000 aggregates with distinct IDs and payloads, and 10,000 event types that fail with distinct messages.
 #[tokio::test(start_paused = true)]
-async fn the_number_of_series_is_bounded() {
+async fn series_count_is_bounded() {
     const AGGREGATES: usize = 100_000;
     const EVENT_TYPES: usize = 10_000;
     let store = MemoryStore::new();

@@ -1,4 +1,4 @@
-//! Observers hear what became of each event once, and can't hold up the relay.
+//! Observers receive each event outcome once and cannot block the relay.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,10 +26,10 @@ fn start(config: RouteConfig, store: &MemoryStore, publisher: &Arc<MemoryPublish
 }
 
 impl Running {
-    /// Stops the relay, and tells what was not read yet.
+    /// Stops the relay and returns the unread notifications.
     async fn stop(mut self) -> Vec<Observed> {
         self.shutdown.cancel();
-        self.task.await.expect("run does not panic").expect("run ends well");
+        self.task.await.expect("run does not panic").expect("the run succeeds");
         let mut news = Vec::new();
         while let Some(event) = self.observer.next().await {
             news.push(event);
@@ -38,7 +38,7 @@ impl Running {
     }
 }
 
-/// One word for each of the news.
+/// Summarizes a notification as a short string.
 fn word(event: &Observed) -> String {
     match &event.became {
         Became::Published => "published".to_owned(),
@@ -50,19 +50,19 @@ fn word(event: &Observed) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_outcome_is_told_once_and_in_order() {
+async fn each_outcome_is_observed_once_and_in_order() {
     for (on_dead, end) in [(OnDead::Continue, "dead"), (OnDead::Block, "blocked")] {
         let store = MemoryStore::new();
         let publisher = MemoryPublisher::new().with_script(|event, nth| match event.aggregate_id.as_str() {
             "rejected" => Scripted::fail(ErrorKind::Rejected),
             "failing" => Scripted::fail(ErrorKind::Failed),
             "late" if nth == 1 => Scripted::fail(ErrorKind::Failed),
-            // An outage is no news of an event.
+            // Outages are not reported to observers.
             "away" if nth < 3 => Scripted::fail(ErrorKind::Unavailable),
             _ => Scripted::Confirm,
         });
         insert(&store, ["plain", "rejected", "failing", "late", "away"]);
-        store.insert_defective(&event("odd"), "its headers are no object");
+        store.insert_defective(&event("odd"), "headers are not an object");
         let mut config = config();
         (config.max_attempts, config.on_dead) = (3, on_dead);
         let running = start(config, &store, &Arc::new(publisher));
@@ -85,7 +85,7 @@ async fn each_outcome_is_told_once_and_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_is_never_read_holds_up_nothing_and_still_hears_of_a_dead_letter() {
+async fn unread_observer_does_not_block_and_still_receives_a_dead_letter() {
     const EVENTS: usize = 20_000;
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
@@ -105,14 +105,14 @@ async fn an_observer_that_is_never_read_holds_up_nothing_and_still_hears_of_a_de
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_panics_takes_nothing_with_it() {
+async fn panicking_observer_does_not_affect_the_relay() {
     let store = MemoryStore::new();
     insert(&store, 0..100);
     let publisher = Arc::new(MemoryPublisher::new());
     let Running { mut observer, shutdown, task } = start(config(), &store, &publisher);
     let reader = tokio::spawn(async move {
         let first = observer.next().await;
-        panic!("planted, over {first:?}");
+        panic!("scripted panic on {first:?}");
     });
     assert!(reader.await.unwrap_err().is_panic());
     insert(&store, 0..100);
@@ -123,7 +123,7 @@ async fn an_observer_that_panics_takes_nothing_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_sent_again_after_a_crash_is_told_again() {
+async fn event_resent_after_a_crash_is_observed_again() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let inserted = insert(&store, ["a"]);

@@ -40,7 +40,7 @@ async fn deferred_events_cost_no_attempt_or_delay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_passes_a_blocked_event_in_a_batch() {
+async fn blocked_event_is_not_overtaken_within_a_batch() {
     let script = |event: &outbox_core::Envelope, _| match event.id {
         5 => Scripted::fail(ErrorKind::Rejected),
         _ => Scripted::Confirm,

@@ -1,4 +1,4 @@
-//! Two relays and one route: leases, take-over, late answers.
+//! Two relays on one route: leases, takeover and late responses.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use crate::rig::{MILLI, ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_lease_stops_publishing_and_the_other_relay_goes_on_in_order() {
+async fn lost_lease_stops_publishing_and_the_new_owner_preserves_order() {
     let store = MemoryStore::new();
     let hold = Hold::new();
     let first = hold.clone();
@@ -28,7 +28,8 @@ async fn a_lost_lease_stops_publishing_and_the_other_relay_goes_on_in_order() {
     config.publish_timeout = 300 * SECOND;
     let old = run(config.clone(), &store, &publisher);
     hold.reached().await;
-    // Its renewals would still pass; the other relay must be the first to ask. They are tried at a pace of 0.75 to 1.5 s.
+    // Fail the old owner's renewals, which are retried every 0.75 to 1.5 s, so that the other relay acquires the route
+    // first.
     (0..20).for_each(|_| store.script(Call::Renew, Fault::Refuse(StoreErrorKind::Unavailable)));
     store.skip_time(20 * SECOND);
     let other = store.another_relay();
@@ -48,7 +49,7 @@ async fn a_lost_lease_stops_publishing_and_the_other_relay_goes_on_in_order() {
     publisher.wait_for(6).await;
     publisher.view(|view| {
         assert_eq!(view.inversions(), []);
-        assert_eq!(view.copies(), 1, "only what was in flight");
+        assert_eq!(view.copies(), 1, "only the in-flight event is duplicated");
     });
     old.status(|status| !status.owner).await;
     old.stop().await;
@@ -56,7 +57,7 @@ async fn a_lost_lease_stops_publishing_and_the_other_relay_goes_on_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_late_confirm_still_deletes_and_other_late_outcomes_change_nothing() {
+async fn former_owner_settles_acknowledged_events_but_cannot_write_back_failures() {
     let store = MemoryStore::new();
     let hold = Hold::new();
     let first = hold.clone();
@@ -94,7 +95,7 @@ async fn a_late_confirm_still_deletes_and_other_late_outcomes_change_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_lease_is_renewed_during_a_long_publish() {
+async fn lease_is_renewed_during_a_long_publish() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(100 * SECOND));
     insert(&store, ["a", "b"]);
@@ -104,7 +105,7 @@ async fn the_lease_is_renewed_during_a_long_publish() {
     publisher.wait_for(2).await;
     let other = store.another_relay();
     let sharing = run(config, &other, &publisher);
-    // What is at the publisher stays where it is; the rest of the share is given away meanwhile.
+    // Buckets with in-flight events stay with their owner while other buckets are handed over.
     other.wait_until(|view| view.shares(ROUTE).get(&other.owner_id()) == Some(&32)).await;
     assert_eq!(store.view(|view| view.shares(ROUTE)[&store.owner_id()]), 32);
     assert_eq!(store.view(|view| view.pending()), 2);
@@ -118,11 +119,11 @@ async fn the_lease_is_renewed_during_a_long_publish() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_is_published_past_the_end_of_an_unrenewed_lease() {
+async fn publishing_stops_when_the_lease_expires() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(100 * MILLI));
     insert(&store, ["a"].repeat(500));
-    // A lease lasts from before its renewal was asked for, however late the answer comes.
+    // The lease is measured from when the renewal was requested, however late the response arrives.
     let answer = Hold::new();
     store.script(Call::Renew, Fault::HoldAfter(answer.clone()));
     let running = run(config(), &store, &publisher);
@@ -137,14 +138,14 @@ async fn nothing_is_published_past_the_end_of_an_unrenewed_lease() {
     let stopped = publisher.view(|view| view.delivered().len());
     elapse(20 * SECOND).await;
     assert_eq!(publisher.view(|view| view.delivered().len()), stopped);
-    assert!((120..=185).contains(&stopped), "{stopped} went out in the 13.5 s of the lease");
+    assert!((120..=185).contains(&stopped), "{stopped} events were published during the 13.5 s of the lease");
     settled(&store).await;
     assert_once_in_order(&store, &publisher, 500);
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_lets_the_next_relay_take_over_at_once() {
+async fn graceful_shutdown_allows_immediate_takeover() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let mut long = config();
@@ -152,7 +153,7 @@ async fn a_stop_lets_the_next_relay_take_over_at_once() {
     let first = run(long.clone(), &store, &publisher);
     first.status(|status| status.owner).await;
     let other = store.another_relay();
-    // Closing belongs to the route that stops: the second has a publisher of its own.
+    // A route closes its publisher when it stops, so the second relay needs its own.
     let second_publisher = Arc::new(MemoryPublisher::new());
     let second = run(long, &other, &second_publisher);
     second.status(|status| status.not_ready().is_none()).await;
@@ -166,7 +167,7 @@ async fn a_stop_lets_the_next_relay_take_over_at_once() {
     second.stop().await;
 }
 
-/// A destination that can leave a probe without an answer.
+/// A publisher whose health check can be made to hang.
 #[derive(Debug)]
 struct SlowProbe {
     inner: MemoryPublisher,
@@ -201,9 +202,9 @@ impl Publisher for SlowProbe {
     }
 }
 
-// A probe that is under way when the route is lost must be made again by the next ownership.
+// A probe that is in flight when the route is lost must be repeated after the route is reacquired.
 #[tokio::test(start_paused = true)]
-async fn a_route_lost_during_a_probe_publishes_again_later() {
+async fn route_lost_during_a_probe_resumes_publishing() {
     let store = MemoryStore::new();
     let (inner, reached) = (MemoryPublisher::new(), Notify::new());
     let publisher = Arc::new(SlowProbe { inner, hanging: AtomicBool::new(false), reached });
@@ -213,7 +214,7 @@ async fn a_route_lost_during_a_probe_publishes_again_later() {
     publisher.inner.set_down();
     insert(&store, ["a"]);
     publisher.reached.notified().await;
-    // This probe never ends; all later ones do.
+    // The current probe hangs forever, but later probes complete.
     publisher.hanging.store(false, Relaxed);
     publisher.inner.set_up();
     store.restart();

@@ -1,4 +1,4 @@
-//! A publisher that panics, forgets, or refuses a part of a batch.
+//! Publishers that panic, omit an outcome or fail part of a batch.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use crate::rig::{SECOND, assert_nothing_charged, config, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn a_panic_is_charged_to_the_event_that_causes_it() {
+async fn publisher_panic_uses_attempts_of_only_the_causing_event() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
         "7" => Scripted::Panic,
@@ -22,14 +22,14 @@ async fn a_panic_is_charged_to_the_event_that_causes_it() {
     let running = run(config, &store, &publisher);
     let begun = Instant::now();
     store.wait_until(|view| view.pending() == 3).await;
-    assert!(begun.elapsed() < SECOND, "the neighbours waited {:?}", begun.elapsed());
+    assert!(begun.elapsed() < SECOND, "other events waited {:?}", begun.elapsed());
     let copies = publisher.view(|view| view.copies());
-    assert!(copies <= 20, "{copies} copies");
+    assert!(copies <= 20, "{copies} duplicates");
     settled(&store).await;
     publisher.view(|view| {
         assert_eq!(view.inversions(), []);
         assert_eq!(view.delivered().len() - view.copies(), 57);
-        assert!(view.copies() <= copies + 20, "a culprit that is known panics alone: {}", view.copies());
+        assert!(view.copies() <= copies + 20, "an identified poison event is sent alone: {}", view.copies());
     });
     store.view(|view| {
         let dead: Vec<_> = view.dead_letters().iter().map(|dead| (dead.attempts, dead.kind.as_str())).collect();
@@ -40,7 +40,7 @@ async fn a_panic_is_charged_to_the_event_that_causes_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_forgotten_slot_is_unconfirmed() {
+async fn missing_outcome_counts_as_unconfirmed() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
         (2, 1) => Scripted::Forget,
@@ -54,9 +54,9 @@ async fn a_forgotten_slot_is_unconfirmed() {
     running.stop().await;
 }
 
-// What follows a failed event of its aggregate was not sent: its outcome blames nobody.
+// Successors of a failed event are skipped, and their outcomes must not count against the destination.
 #[tokio::test(start_paused = true)]
-async fn followers_of_a_failed_event_do_not_stop_the_destination() {
+async fn skipped_successors_do_not_open_the_circuit_breaker() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
         let in_order = Capabilities::CAUTIOUS.keeping_order_in_batch();

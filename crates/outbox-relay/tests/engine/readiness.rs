@@ -1,4 +1,4 @@
-//! What a route says about itself.
+//! Route readiness and configuration validation.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore};
 use crate::rig::{ROUTE, SECOND, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn not_ready_until_both_sides_have_answered_and_whenever_one_is_away() {
+async fn readiness_requires_both_database_and_broker() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     store.set_down(StoreErrorKind::Unavailable);
@@ -25,7 +25,7 @@ async fn not_ready_until_both_sides_have_answered_and_whenever_one_is_away() {
     running.status(not_ready("the destination is down")).await;
     publisher.set_up();
     running.status(|status| status.not_ready().is_none()).await;
-    // An idle route notices the database's absence by itself; the broker's when it sends.
+    // An idle route detects a database outage by polling, but a broker outage only when it publishes.
     store.set_down(StoreErrorKind::Unavailable);
     running.status(not_ready("database: ")).await;
     store.set_up();
@@ -42,12 +42,12 @@ async fn not_ready_until_both_sides_have_answered_and_whenever_one_is_away() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_standby_is_ready() {
+async fn relay_without_buckets_is_ready() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let owner = run(config(), &store, &publisher);
     owner.status(|status| status.owner).await;
-    // What it should give back it can't.
+    // The owner cannot release any buckets, so the second relay gets none.
     (0..1_000).for_each(|_| store.script(Call::GiveBack, Fault::Refuse(StoreErrorKind::Unavailable)));
     let standby = run(config(), &store.another_relay(), &publisher);
     standby.status(|status| status.not_ready().is_none()).await;
@@ -60,7 +60,7 @@ async fn a_standby_is_ready() {
 }
 
 #[tokio::test]
-async fn a_bad_config_is_refused_with_everything_that_is_wrong() {
+async fn invalid_config_reports_all_errors() {
     let mut config = RouteConfig::new("");
     (config.window, config.lease) = (0, SECOND);
     let refused = Route::new(config, Arc::new(MemoryStore::new()), Arc::new(MemoryPublisher::new()));

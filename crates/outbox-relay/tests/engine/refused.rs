@@ -1,4 +1,4 @@
-//! A store that refuses one row, or answers for fewer than it was asked about.
+//! A store that rejects writes to individual rows or returns too few results.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -18,10 +18,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::rig::{MILLI, SECOND, config, elapse, event, insert};
 
-/// Says of each write-back whether the table takes it.
+/// A predicate that decides whether the store accepts a write-back.
 type Takes = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;
 
-/// The memory store behind a table that refuses what the test names, whole statements at a time.
+/// Wraps the memory store and fails every statement that touches a row chosen by the test.
 struct Picky {
     store: MemoryStore,
     takes: Mutex<Takes>,
@@ -29,9 +29,9 @@ struct Picky {
     keeps: Mutex<Option<i64>>,
     deletions: AtomicUsize,
     statements: Mutex<Vec<Vec<i64>>>,
-    /// Answers are cut to this many.
+    /// Results are truncated to this length.
     answers: usize,
-    /// So many calls meet nothing but scheduled events that the table refuses.
+    /// The number of upcoming `promote` calls that find only rejected scheduled events.
     refusing: AtomicUsize,
 }
 
@@ -82,7 +82,7 @@ impl Store for Picky {
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
         self.deletions.fetch_add(1, Relaxed);
-        let keeps = *self.keeps.lock().expect("no panic under it");
+        let keeps = *self.keeps.lock().expect("the mutex is not poisoned");
         if keeps.is_some_and(|id| confirmed.iter().any(|event| event.id == id)) {
             return Err(StoreError::new(StoreErrorKind::Failed, "a foreign key refers to it"));
         }
@@ -91,7 +91,7 @@ impl Store for Picky {
 
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
         if self.refusing.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok() {
-            let refusal = Some(StoreError::new(StoreErrorKind::Failed, "a check of somebody's own"));
+            let refusal = Some(StoreError::new(StoreErrorKind::Failed, "a custom check constraint"));
             return Ok(Promotion { events: 0, more: true, refusal });
         }
         self.store.promote(route).await
@@ -102,8 +102,11 @@ impl Store for Picky {
         ownership: &Ownership,
         changes: &[WriteBack],
     ) -> Result<Vec<WriteBackStatus>, StoreError> {
-        self.statements.lock().expect("no panic under it").push(changes.iter().map(|change| change.id).collect());
-        if !changes.iter().all(|change| (self.takes.lock().expect("no panic under it"))(change)) {
+        self.statements
+            .lock()
+            .expect("the mutex is not poisoned")
+            .push(changes.iter().map(|change| change.id).collect());
+        if !changes.iter().all(|change| (self.takes.lock().expect("the mutex is not poisoned"))(change)) {
             return Err(StoreError::new(StoreErrorKind::Failed, "the table refuses it"));
         }
         let mut statuses = self.store.write_back(ownership, changes).await?;
@@ -123,7 +126,7 @@ impl Store for Picky {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_that_cannot_be_written_waits_alone() {
+async fn rejected_write_back_delays_only_its_event() {
     let store = MemoryStore::new();
     let picky = Arc::new(Picky::new(&store, |change| change.id != 300));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
@@ -133,12 +136,12 @@ async fn a_row_that_cannot_be_written_waits_alone() {
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.dead_letters().len() == 499).await;
     elapse(SECOND).await;
-    assert_eq!(health.status().not_ready(), None, "one row is no outage");
+    assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
     assert_eq!(health.gauges().refused_write_backs.load(Relaxed), 1);
     let statements = picky.statements.lock().unwrap().len();
     assert!(statements < 60, "{statements} statements for one bad row of 500");
 
-    // It does not hold up what comes later, and is tried again ever more rarely.
+    // The rejected row does not delay later events and is retried with a growing backoff.
     insert(&store, ["later"]);
     store.wait_until(|view| view.dead_letters().len() == 500).await;
     let before = picky.statements.lock().unwrap().len();
@@ -153,7 +156,7 @@ async fn a_row_that_cannot_be_written_waits_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_that_cannot_be_deleted_holds_up_no_other() {
+async fn undeletable_row_does_not_delay_other_events() {
     let store = MemoryStore::new();
     let picky = Arc::new(Picky::new(&store, |_| true));
     *picky.keeps.lock().unwrap() = Some(300);
@@ -165,13 +168,13 @@ async fn a_row_that_cannot_be_deleted_holds_up_no_other() {
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 1).await;
-    assert_eq!(health.status().not_ready(), None, "one row is no outage");
+    assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
     insert(&store, 501..=700);
     store.wait_until(|view| view.pending() == 1).await;
     elapse(SECOND).await;
     let before = picky.deletions.load(Relaxed);
     elapse(60 * SECOND).await;
-    assert!(picky.deletions.load(Relaxed) - before <= 61, "it is tried once a second");
+    assert!(picky.deletions.load(Relaxed) - before <= 61, "the deletion is retried once per second");
     *picky.keeps.lock().unwrap() = None;
     store.wait_until(|view| view.pending() == 0).await;
     publisher.view(|view| assert_eq!((view.delivered().len(), view.copies()), (700, 0)));
@@ -180,7 +183,7 @@ async fn a_row_that_cannot_be_deleted_holds_up_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reason_that_cannot_be_written_gives_way_to_a_plain_one() {
+async fn rejected_error_text_is_replaced_with_a_plain_one() {
     let store = MemoryStore::new();
     let picky = Arc::new(Picky::new(&store, |change| !change.error.contains("as the test says")));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
@@ -204,7 +207,7 @@ async fn a_reason_that_cannot_be_written_gives_way_to_a_plain_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_does_not_wait_for_a_row_that_cannot_be_written() {
+async fn shutdown_does_not_wait_for_a_rejected_write_back() {
     let store = MemoryStore::new();
     let picky = Arc::new(Picky::new(&store, |_| false));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
@@ -221,9 +224,9 @@ async fn a_stop_does_not_wait_for_a_row_that_cannot_be_written() {
     assert_eq!(store.view(|view| view.pending()), 1, "the next relay sends it");
 }
 
-// An answer that is too short must not drop events from memory: they would never be sent again.
+// A truncated result must not drop events from memory, because they would never be sent again.
 #[tokio::test(start_paused = true)]
-async fn a_store_that_answers_for_fewer_events_loses_none() {
+async fn truncated_store_results_lose_no_events() {
     let store = MemoryStore::new();
     let mut picky = Picky::new(&store, |_| true);
     picky.answers = 1;
@@ -240,7 +243,7 @@ async fn a_store_that_answers_for_fewer_events_loses_none() {
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
     let told = health.status().not_ready().unwrap_or_default();
-    assert!(told.contains("1 results for"), "retry states that are too few are told: {told}");
+    assert!(told.contains("1 results for"), "the missing results are reported: {told}");
     store.wait_until(|view| view.pending() == 0).await;
     assert_eq!(publisher.view(|view| (view.delivered().len(), view.copies())), (10, 0));
     assert!(picky.statements.lock().unwrap().iter().any(|ids| ids.len() > 1));
@@ -248,15 +251,15 @@ async fn a_store_that_answers_for_fewer_events_loses_none() {
     task.await.unwrap().unwrap();
 }
 
-/// Each call passes by a hundred of them.
+/// Each `promote` call skips 100 rejected events.
 #[tokio::test(start_paused = true)]
-async fn scheduled_events_behind_thousands_that_are_refused_take_seconds() {
+async fn scheduled_event_behind_thousands_of_rejected_ones_is_promoted_in_seconds() {
     let store = MemoryStore::new();
     let mut picky = Picky::new(&store, |_| true);
     *picky.refusing.get_mut() = 20;
     let picky = Arc::new(picky);
     store.schedule(&event("a"), SECOND);
-    // A relay closes its publishers when it ends.
+    // Each relay needs its own publisher, because it closes the publisher when it stops.
     let relay = || {
         let (store, publisher) = (Arc::<Picky>::clone(&picky), Arc::new(MemoryPublisher::new()));
         let relay = Relay::builder(store).route(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
@@ -270,7 +273,7 @@ async fn scheduled_events_behind_thousands_that_are_refused_take_seconds() {
     shutdown.cancel();
     task.await.unwrap().unwrap();
 
-    // A run until idle waits for none of them.
+    // `run_until_idle` skips the rejected events without waiting between calls.
     picky.refusing.store(20, Relaxed);
     store.schedule(&event("b"), MILLI);
     elapse(MILLI).await;

@@ -1,4 +1,4 @@
-//! Events that the broker refuses: retries, dead letters, and what operators do to them.
+//! Retries, dead letters and operator actions for events that the broker rejects.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,9 +11,9 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, ROUTE, SECOND, config, elapse, event, insert, run, settled};
 
-// A retry must not be overtaken, and must not hold up another aggregate.
+// A retry holds back its own aggregate, but no other.
 #[tokio::test(start_paused = true)]
-async fn a_retry_is_not_overtaken() {
+async fn retried_event_is_not_overtaken() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
         (1, 1 | 2) => Scripted::fail(ErrorKind::Failed),
@@ -43,7 +43,7 @@ async fn a_retry_is_not_overtaken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_is_never_earlier_than_its_row_says() {
+async fn retry_is_never_sent_before_its_stored_due_time() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),
@@ -56,7 +56,7 @@ async fn a_retry_is_never_earlier_than_its_row_says() {
     (config.retry_initial, config.retry_max) = (5 * SECOND, 5 * SECOND);
     let running = run(config, &store, &publisher);
     hold.reached().await;
-    // The database takes its time.
+    // Delay the write-back.
     elapse(3 * SECOND).await;
     let written = Instant::now();
     hold.release();
@@ -66,7 +66,7 @@ async fn a_retry_is_never_earlier_than_its_row_says() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rejected_event_dies_at_once_and_its_aggregate_goes_on_after_the_commit() {
+async fn rejected_event_is_dead_lettered_before_its_successor_is_sent() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         1 => Scripted::fail(ErrorKind::Rejected),
@@ -92,7 +92,7 @@ async fn a_rejected_event_dies_at_once_and_its_aggregate_goes_on_after_the_commi
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_last_attempt_kills_and_the_aggregate_goes_on() {
+async fn last_failed_attempt_dead_letters_the_event_and_unblocks_its_aggregate() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         1 => Scripted::fail(ErrorKind::Failed),
@@ -114,11 +114,11 @@ async fn the_last_attempt_kills_and_the_aggregate_goes_on() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_that_cannot_be_read_dies_alone() {
+async fn undecodable_row_is_dead_lettered_without_affecting_others() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     insert(&store, ["a", "b"]);
-    store.insert_defective(&event("a"), "headers are no object");
+    store.insert_defective(&event("a"), "headers are not an object");
     insert(&store, ["a", "c"]);
     let running = run(config(), &store, &publisher);
     settled(&store).await;
@@ -126,14 +126,14 @@ async fn a_row_that_cannot_be_read_dies_alone() {
     store.view(|view| {
         let [dead] = view.dead_letters() else { panic!("one dead letter") };
         assert_eq!((dead.envelope.id, dead.attempts), (3, 0));
-        assert_eq!((dead.kind.as_str(), dead.reason.as_str()), ("undecodable", "headers are no object"));
+        assert_eq!((dead.kind.as_str(), dead.reason.as_str()), ("undecodable", "headers are not an object"));
     });
     running.stop().await;
 }
 
-// Whatever stands in the table, no overflow, and the delay stays between base and cap.
+// No stored attempt count may overflow the backoff, and the delay stays within its bounds.
 #[tokio::test(start_paused = true)]
-async fn any_number_of_attempts_is_survived() {
+async fn large_attempt_counts_do_not_overflow_the_backoff() {
     let store = MemoryStore::new();
     let numbers = [31, 32, 62, 63, 64, 1_000, i32::MAX.cast_unsigned(), u32::MAX];
     let events = insert(&store, numbers);
@@ -167,7 +167,7 @@ async fn any_number_of_attempts_is_survived() {
             assert!((5 * SECOND..=60 * SECOND).contains(&delay), "{delay:?} after {attempts}");
             assert_eq!(row.attempts, attempts.saturating_add(1));
         }
-        // The last number allowed was the last attempt.
+        // The event with `u32::MAX` attempts has reached `max_attempts`.
         assert_eq!(view.dead_letters().iter().map(|dead| dead.attempts).collect::<Vec<_>>(), [u32::MAX]);
     });
     publisher.wait_for(6).await;
@@ -177,7 +177,7 @@ async fn any_number_of_attempts_is_survived() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn operators_change_what_waits_and_the_route_sees_it() {
+async fn route_notices_operator_changes_to_waiting_retries() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),
@@ -200,12 +200,12 @@ async fn operators_change_what_waits_and_the_route_sees_it() {
     assert_eq!(publisher.view(|view| view.inversions()), []);
     store.wait_until(|view| view.retry(heads[2].id).is_none()).await;
     settled(&store).await;
-    assert!(changed.elapsed() >= 55 * SECOND, "what nobody touched waited its time");
+    assert!(changed.elapsed() >= 55 * SECOND, "the untouched event waits for its full delay");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_row_survives_the_relay() {
+async fn retry_state_survives_a_relay_crash() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
         (1, 1 | 2) => Scripted::fail(ErrorKind::Failed),
@@ -220,7 +220,7 @@ async fn a_retry_row_survives_the_relay() {
     first.kill().await;
     let second = run(config, &store, &publisher);
     elapse(15 * SECOND).await;
-    assert!(publisher.delivered_ids().is_empty(), "the delay is the table's");
+    assert!(publisher.delivered_ids().is_empty(), "the stored delay still applies");
     store.wait_until(|view| view.retry(1).is_some_and(|row| row.attempts == 2)).await;
     settled(&store).await;
     assert!(begun.elapsed() >= 40 * SECOND - MILLI);

@@ -1,4 +1,4 @@
-//! A route under test and what its tests share.
+//! Runs a route under test, and provides shared setup and assertions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(crate) fn is_full() -> bool {
     std::env::var_os("OUTBOX_TEST_FULL").is_some()
 }
 
-/// The defaults, but a sweep so rare that it hides nothing.
+/// The default configuration, with full sweeps so rare that they cannot mask missed events.
 pub(crate) fn config() -> RouteConfig {
     let mut config = RouteConfig::new(ROUTE);
     config.full_sweep_interval = Duration::from_secs(24 * 3600);
@@ -29,12 +29,12 @@ pub(crate) fn event(aggregate: impl ToString) -> NewEvent {
     NewEvent::new("order", aggregate.to_string(), "order.placed", Payload::raw_json("{}"))
 }
 
-/// Writes one event for each of these aggregates, each in a transaction of its own.
+/// Inserts one event per aggregate, each in its own transaction.
 pub(crate) fn insert<T: ToString>(store: &MemoryStore, aggregates: impl IntoIterator<Item = T>) -> Vec<Inserted> {
     aggregates.into_iter().map(|aggregate| store.insert(&event(aggregate))).collect()
 }
 
-/// A route that runs in a task of its own.
+/// A route running in its own task.
 pub(crate) struct Running {
     pub(crate) health: RouteHealth,
     shutdown: CancellationToken,
@@ -50,32 +50,32 @@ pub(crate) fn run(config: RouteConfig, store: &MemoryStore, publisher: &Arc<impl
 }
 
 impl Running {
-    /// Asks it to stop and waits for its end.
+    /// Requests shutdown and waits for the route to stop.
     pub(crate) async fn stop(self) {
         self.shutdown.cancel();
-        self.task.await.expect("run does not panic").expect("run ends well");
+        self.task.await.expect("run does not panic").expect("the run succeeds");
     }
 
-    /// Asks it to stop.
+    /// Requests shutdown without waiting.
     pub(crate) fn ask_to_stop(&self) {
         self.shutdown.cancel();
     }
 
-    /// Ends it at once, as kill -9 would.
+    /// Aborts the route, simulating `kill -9`.
     pub(crate) async fn kill(self) {
         self.task.abort();
-        let _ = self.task.await; // cancelled, which is what was asked for
+        let _ = self.task.await; // the cancellation error is expected
     }
 
-    /// Waits until the status is as wanted.
+    /// Waits until the status satisfies the predicate.
     pub(crate) async fn status(&self, wanted: impl FnMut(&RouteStatus) -> bool) {
         let mut watch = self.health.watch();
         let seen = tokio::time::timeout(outbox_testkit::memory::PATIENCE, watch.wait_for(wanted)).await;
-        assert!(seen.is_ok(), "the status never became as wanted: {:?}", self.health.status());
+        assert!(seen.is_ok(), "timed out waiting for the expected status: {:?}", self.health.status());
     }
 }
 
-/// Lets virtual time pass while the route works.
+/// Advances virtual time while the route runs.
 pub(crate) async fn elapse(time: Duration) {
     let forever = std::future::pending::<()>();
     assert!(tokio::time::timeout(time, forever).await.is_err());
@@ -85,7 +85,7 @@ pub(crate) async fn settled(store: &MemoryStore) {
     store.wait_until(|view| view.pending() == 0).await;
 }
 
-/// Each event arrived once, in order, and is gone from the table.
+/// Asserts that each event was delivered once, in order, and then deleted.
 pub(crate) fn assert_once_in_order(store: &MemoryStore, publisher: &MemoryPublisher, events: usize) {
     publisher.view(|view| {
         assert_eq!(view.inversions(), []);
@@ -95,7 +95,7 @@ pub(crate) fn assert_once_in_order(store: &MemoryStore, publisher: &MemoryPublis
     assert_eq!(store.view(|view| view.pending()), 0);
 }
 
-/// No attempt was spent and nothing given up.
+/// Asserts that there are no retry rows or dead letters.
 pub(crate) fn assert_nothing_charged(store: &MemoryStore) {
     store.view(|view| {
         assert_eq!(view.retries(), []);

@@ -1,4 +1,4 @@
-//! Several routes in one relay: which event goes where, and that one destination's trouble is nobody else's.
+//! Several routes in one relay: event matching and isolation between destinations.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ fn run(store: &MemoryStore, routes: Vec<(RouteConfig, Arc<dyn Publisher>)>) -> R
 impl Running {
     async fn stop(self) {
         self.shutdown.cancel();
-        self.task.await.expect("run does not panic").expect("run ends well");
+        self.task.await.expect("run does not panic").expect("the run succeeds");
     }
 }
 
@@ -75,10 +75,10 @@ async fn each_event_goes_to_its_route() {
     assert_eq!((store.view(|view| view.owner("carts")), store.view(|view| view.owner("rest"))), (None, None));
 }
 
-/// A destination that is down, one that throttles and one that is misconfigured, each for an hour: the fourth is as
-/// fast as alone, and nothing that is held in memory grows.
+/// Three destinations are unavailable, throttled and misconfigured for an hour. The fourth keeps its speed, and memory
+/// use stays bounded.
 #[tokio::test(start_paused = true)]
-async fn a_route_in_trouble_for_an_hour_costs_the_others_nothing() {
+async fn failing_routes_do_not_slow_a_healthy_route() {
     let store = MemoryStore::new();
     let refusing = |kind: ErrorKind| {
         Arc::new(MemoryPublisher::new().with_script(move |event, _| {
@@ -105,7 +105,7 @@ async fn a_route_in_trouble_for_an_hour_costs_the_others_nothing() {
     let running = run(&store, routes);
     let begun = Instant::now();
     well.wait_for(1_000).await;
-    assert!(begun.elapsed() < SECOND, "the well route took {:?}", begun.elapsed());
+    assert!(begun.elapsed() < SECOND, "the healthy route took {:?}", begun.elapsed());
     for part in 1..=6 {
         // The short form lasts three minutes; the backoff reaches its 2 s maximum in the first part.
         elapse(SECOND * if is_full() { 600 } else { 30 }).await;
@@ -120,7 +120,7 @@ async fn a_route_in_trouble_for_an_hour_costs_the_others_nothing() {
             let held = gauges.in_flight.load(Relaxed) + gauges.waiting.load(Relaxed);
             assert!(held <= 151, "{} holds {held} events", route.name());
             assert!(gauges.spilled_aggregates.load(Relaxed) <= 600, "{}", route.name());
-            assert!(route.status().not_ready().is_some(), "{} is in trouble and says nothing", route.name());
+            assert!(route.status().not_ready().is_some(), "{} is failing but reports ready", route.name());
         }
         assert_eq!(running.health.routes()[3].status().not_ready(), None);
     }
@@ -129,9 +129,8 @@ async fn a_route_in_trouble_for_an_hour_costs_the_others_nothing() {
     running.stop().await;
 }
 
-/// A route whose publisher never answers waits by itself.
 #[tokio::test(start_paused = true)]
-async fn a_route_whose_publisher_hangs_holds_nobody_up() {
+async fn hanging_publisher_does_not_block_other_routes() {
     let store = MemoryStore::new();
     let hold = Hold::new();
     let held = hold.clone();
@@ -148,7 +147,7 @@ async fn a_route_whose_publisher_hangs_holds_nobody_up() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_no_route_takes_waits_and_is_told_of() {
+async fn unrouted_event_is_kept_and_reported() {
     let store = MemoryStore::new();
     let orders = Arc::new(MemoryPublisher::new());
     let running = run(&store, vec![(config("orders", &["order"]), to(&orders))]);
@@ -162,13 +161,13 @@ async fn what_no_route_takes_waits_and_is_told_of() {
     let told = || running.health.unrouted().map(|event| (event.id, event.event_id, event.event_type));
     let counted = "counted".to_owned();
     assert_eq!(told(), Some((first.id, first.event_id, counted.clone())));
-    assert_eq!(running.health.routes()[0].status().not_ready(), None, "it is no reason to be not ready");
+    assert_eq!(running.health.routes()[0].status().not_ready(), None, "unrouted events do not affect readiness");
     let (reads, lanes) = (store.calls(Call::Read), store.calls(Call::OpenLane));
     elapse(100 * SECOND).await;
     let polls = 100_000 / 45;
-    assert!(store.calls(Call::Read) - reads < polls + 30, "the search is slow");
+    assert!(store.calls(Call::Read) - reads < polls + 30, "the scan for unrouted events is infrequent");
     assert_eq!(store.calls(Call::OpenLane), lanes);
-    // Removed, it makes room for the next one; at last there is none.
+    // Deleting the reported event reveals the next one, until none is left.
     store.delete_event(first.id);
     elapse(20 * SECOND).await;
     assert_eq!(told(), Some((second.id, second.event_id, counted)));
@@ -182,9 +181,9 @@ async fn what_no_route_takes_waits_and_is_told_of() {
     running.stop().await;
 }
 
-/// The search begins anew after a restart of the database and goes on through its outages.
+/// The scan continues after an outage and starts over after a database restart.
 #[tokio::test(start_paused = true)]
-async fn the_search_for_unrouted_events_survives_the_database() {
+async fn unrouted_scan_survives_database_outage_and_restart() {
     let store = MemoryStore::new();
     let orders = Arc::new(MemoryPublisher::new());
     let running = run(&store, vec![(config("orders", &["order"]), orders)]);
@@ -201,10 +200,10 @@ async fn the_search_for_unrouted_events_survives_the_database() {
     running.stop().await;
 }
 
-/// A rolling change of routes: the new relay stands by, ready, until the last of the old ones has gone; nothing is sent
-/// twice, and nothing is left.
+/// In a rolling update that changes the routes, the new relay is ready but on standby until the last old relay stops.
+/// No event is duplicated or left behind.
 #[tokio::test(start_paused = true)]
-async fn changed_routes_wait_for_the_old_ones() {
+async fn relay_with_changed_routes_waits_for_old_relays_to_stop() {
     let store = MemoryStore::new();
     let old: [_; 2] = std::array::from_fn(|_| Arc::new(MemoryPublisher::new()));
     let new: [_; 2] = std::array::from_fn(|_| Arc::new(MemoryPublisher::new()));
@@ -222,7 +221,7 @@ async fn changed_routes_wait_for_the_old_ones() {
     for route in after.health.routes() {
         let status = route.status();
         assert!(!status.owner && status.not_ready().is_none(), "{status:?}");
-        let difference = status.standby.expect("it says what it waits for");
+        let difference = status.standby.expect("the standby reason is reported");
         assert_eq!(
             difference,
             r#"`first` matches aggregate_type = ["cart", "bag"] instead of aggregate_type = ["cart"]"#
@@ -245,7 +244,7 @@ async fn changed_routes_wait_for_the_old_ones() {
     after.stop().await;
 }
 
-/// One task looks for what is due, every two seconds; each event then goes to its route.
+/// One task promotes due events every two seconds, and each event then goes to its own route.
 #[tokio::test(start_paused = true)]
 async fn scheduled_events_go_to_their_routes_when_they_are_due() {
     let store = MemoryStore::new();
@@ -255,13 +254,13 @@ async fn scheduled_events_go_to_their_routes_when_they_are_due() {
     }
     let running = run(&store, vec![(config("carts", &["cart"]), to(&carts)), (config("rest", &[]), to(&rest))]);
     elapse(99 * SECOND).await;
-    assert!((48..=50).contains(&store.calls(Call::Promote)), "{} looks", store.calls(Call::Promote));
+    assert!((48..=50).contains(&store.calls(Call::Promote)), "{} promotion calls", store.calls(Call::Promote));
     assert_eq!(store.view(|view| (view.scheduled(), view.settled())), (50, 0));
     elapse(4 * SECOND).await;
     assert_all_of(&carts, "cart", 25);
     assert_all_of(&rest, "order", 25);
 
-    // What the database refuses here, such as a right that is missing, holds up nobody else.
+    // A failing promotion, caused by a missing privilege for example, does not delay ordinary events.
     (0..10).for_each(|_| store.script(Call::Promote, Fault::Refuse(StoreErrorKind::Unprepared)));
     let refused = store.calls(Call::Promote);
     store.schedule(&of("cart", 1, "expired"), SECOND);
@@ -269,14 +268,15 @@ async fn scheduled_events_go_to_their_routes_when_they_are_due() {
     carts.wait_for(26).await;
     elapse(40 * SECOND).await;
     assert_eq!(store.view(|view| view.scheduled()), 1);
-    assert!(store.calls(Call::Promote) - refused <= 9, "it is not asked for all the time");
+    assert!(store.calls(Call::Promote) - refused <= 9, "failed promotions back off");
     carts.wait_for(27).await;
     running.stop().await;
 }
 
-/// However long a look took, since there was much to promote, the database was slow or the process stood still.
+/// A promotion can be slow because of a large batch, a slow database or a paused process. The next one must still run
+/// on time.
 #[tokio::test(start_paused = true)]
-async fn what_falls_due_after_a_long_promotion_is_on_time() {
+async fn slow_promotion_does_not_delay_the_next_one() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new()));
     let running = run(&store, vec![(config("default", &[]), to(&publisher))]);
     store.schedule(&of("cart", 1, "expired"), SECOND);
@@ -284,33 +284,33 @@ async fn what_falls_due_after_a_long_promotion_is_on_time() {
     publisher.wait_for(1).await;
     store.schedule(&of("cart", 2, "expired"), SECOND);
     elapse(4 * SECOND).await;
-    assert_eq!(publisher.view(|view| view.delivered().len()), 2, "after one that moved an event");
+    assert_eq!(publisher.view(|view| view.delivered().len()), 2, "after a slow promotion of one event");
     store.script(Call::Promote, Fault::Delay(20 * SECOND));
     elapse(23 * SECOND).await;
     store.schedule(&of("cart", 3, "expired"), MILLI);
     elapse(6 * SECOND).await;
-    assert_eq!(publisher.view(|view| view.delivered().len()), 3, "after one that found nothing");
+    assert_eq!(publisher.view(|view| view.delivered().len()), 3, "after a slow, empty promotion");
     running.stop().await;
 }
 
-/// Never alive and idle: a dead core task of one route ends all, the others in order.
+/// A relay must not stay up with a dead route. If one route panics, the others shut down gracefully.
 #[tokio::test(start_paused = true)]
-async fn a_dead_route_ends_the_relay_with_an_error() {
+async fn panicked_route_stops_the_relay_with_an_error() {
     let store = MemoryStore::new();
     let (first, second) = (Arc::new(MemoryPublisher::new()), Arc::new(MemoryPublisher::new()));
-    // The first acquisition is that of the first route.
+    // The first route makes the first `Acquire` call.
     store.script(Call::Acquire, Fault::Panic);
     let running = run(&store, vec![(config("first", &["a"]), first), (config("second", &[]), to(&second))]);
     let ended = running.task.await.expect("the panic is caught");
     let error = ended.expect_err("a core task died").to_string();
     assert!(error.starts_with("route `first` ended: it panicked"), "{error}");
     assert!(running.health.routes()[1].status().ended && second.view(|view| view.closed()));
-    assert!(!running.shutdown.is_cancelled(), "the caller's token is the caller's");
-    assert_eq!(store.view(|view| view.owner("second")), None, "given back");
+    assert!(!running.shutdown.is_cancelled(), "the relay does not cancel the caller's token");
+    assert_eq!(store.view(|view| view.owner("second")), None, "the route was released");
 }
 
 #[test]
-fn what_is_wrong_is_told_for_all_routes_at_once() {
+fn builder_reports_errors_of_all_routes_together() {
     let publisher = || Arc::new(MemoryPublisher::new());
     let mut zero = config("a", &["x"]);
     (zero.window, zero.batch_size) = (0, 0);

@@ -1,4 +1,4 @@
-//! Several relays share a route: joining, leaving, dying, and answers that get lost on the way.
+//! Rebalancing a route's buckets as relays join, leave, crash or lose responses.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 
 use crate::rig::{MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
 
-/// One destination for several relays: that one of them closes its way to it is nothing to the others.
+/// A destination shared by several relays. It ignores `close`, so that one relay's shutdown does not affect the others.
 #[derive(Debug)]
 struct Destination(MemoryPublisher);
 
@@ -43,7 +43,7 @@ impl Publisher for Destination {
     async fn close(&self) {}
 }
 
-/// How many buckets each of these relays owns, all 64 together.
+/// The number of buckets that each relay owns, or `None` unless they own all 64 between them.
 fn shares(view: &StoreView<'_>, relays: &[&MemoryStore]) -> Option<Vec<usize>> {
     let shares = view.shares(ROUTE);
     let each: Vec<usize> = relays.iter().map(|relay| shares.get(&relay.owner_id()).copied().unwrap_or(0)).collect();
@@ -55,10 +55,10 @@ fn is_fair(view: &StoreView<'_>, relays: &[&MemoryStore]) -> bool {
     shares(view, relays).is_some_and(|shares| shares.iter().all(|own| (share..=share + 1).contains(own)))
 }
 
-/// Relays come, go in order and die while events of many aggregates are written: each gets its share, nothing is lost,
-/// each aggregate is in order, and there are no copies but after the death.
+/// Relays join, stop and crash under load. Buckets are shared fairly, no event is lost or reordered, and only the crash
+/// causes duplicates.
 #[tokio::test(start_paused = true)]
-async fn relays_that_join_and_leave_share_the_work_without_a_copy() {
+async fn relays_join_and_leave_without_duplicates() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Destination(MemoryPublisher::new().with_latency(30 * MILLI)));
     let (a, b, c) = (store.clone(), store.another_relay(), store.another_relay());
@@ -83,7 +83,7 @@ async fn relays_that_join_and_leave_share_the_work_without_a_copy() {
         assert_eq!(
             (view.delivered().len(), view.copies()),
             (10_000, 0),
-            "who joins or leaves in order makes no copies"
+            "joining and leaving gracefully causes no duplicates"
         );
     });
     write(10_000);
@@ -94,16 +94,16 @@ async fn relays_that_join_and_leave_share_the_work_without_a_copy() {
     publisher.view(|view| {
         assert_eq!(view.inversions(), []);
         assert_eq!(view.delivered().len() - view.copies(), 12_000);
-        assert!(view.copies() <= config().window, "{} copies", view.copies());
+        assert!(view.copies() <= config().window, "{} duplicates", view.copies());
     });
     assert_nothing_charged(&store);
     third.stop().await;
-    assert!(store.view(|view| view.shares(ROUTE).is_empty()), "all is given back");
+    assert!(store.view(|view| view.shares(ROUTE).is_empty()), "all buckets are released");
 }
 
-/// A relay that owns nothing leaves the destination alone and is ready.
+/// A relay without buckets publishes nothing and is ready.
 #[tokio::test(start_paused = true)]
-async fn of_more_relays_than_buckets_some_stand_by() {
+async fn relays_beyond_the_bucket_count_stand_by() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Destination(MemoryPublisher::new()));
     let stores: Vec<MemoryStore> = (0..66).map(|_| store.another_relay()).collect();
@@ -116,7 +116,7 @@ async fn of_more_relays_than_buckets_some_stand_by() {
     assert_eq!(idle.len(), 2);
     assert!(idle.iter().all(|relay| relay.health.status().not_ready().is_none()));
     assert_eq!(publisher.view(|view| (view.delivered().len(), view.copies())), (1_000, 0));
-    // Of 66 relays each asks three times in a lease, no more.
+    // Each of the 66 relays renews about three times per lease.
     let renewals = || stores.iter().map(|store| store.calls(Call::Renew)).sum::<u64>();
     let before = renewals();
     elapse(60 * SECOND).await;
@@ -127,10 +127,9 @@ async fn of_more_relays_than_buckets_some_stand_by() {
     }
 }
 
-/// An event that waits for its next attempt goes with its bucket: its attempts are kept, and its followers stay behind
-/// it.
+/// An event awaiting a retry keeps its attempt count and is not overtaken when its bucket moves to another relay.
 #[tokio::test(start_paused = true)]
-async fn a_waiting_event_goes_with_its_bucket() {
+async fn pending_retry_moves_with_its_bucket() {
     let store = MemoryStore::new();
     let fails = |event: &Envelope, nth| match nth {
         1 if event.id % 7 == 1 => Scripted::fail(ErrorKind::Failed),
@@ -153,9 +152,9 @@ async fn a_waiting_event_goes_with_its_bucket() {
     second.stop().await;
 }
 
-/// Whatever becomes of the answers of the calls that move buckets, each bucket ends up with one owner that knows it.
+/// Even if rebalancing calls fail or lose their responses, every bucket ends up with one owner that knows it owns it.
 #[tokio::test(start_paused = true)]
-async fn lost_answers_lose_no_bucket() {
+async fn lost_rebalance_responses_orphan_no_bucket() {
     for fault in [Fault::Refuse(StoreErrorKind::Unavailable), Fault::FailAfterWork(StoreErrorKind::Unavailable)] {
         let store = MemoryStore::new();
         let publisher = Arc::new(Destination(MemoryPublisher::new().with_latency(20 * MILLI)));
@@ -184,15 +183,15 @@ async fn lost_answers_lose_no_bucket() {
     }
 }
 
-/// A read that was under way while its buckets went to another relay and came back brings nothing of theirs.
+/// If buckets move to another relay and back during a read, the rows that it returns for them are stale.
 #[tokio::test(start_paused = true)]
-async fn rows_of_an_earlier_ownership_are_turned_away() {
+async fn rows_read_under_an_earlier_ownership_are_discarded() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Destination(MemoryPublisher::new()));
     let (a, b) = (store.clone(), store.another_relay());
     let first = run(config(), &a, &publisher);
     first.status(|status| status.buckets == 64 && status.not_ready().is_none()).await;
-    // Its snapshot is taken; the answer comes when all is over.
+    // The read takes its snapshot now, but returns only after the buckets have moved back.
     let reading = Hold::new();
     a.script(Call::Read, Fault::HoldAfter(reading.clone()));
     insert(&store, (0..500).map(|number| number % 100));

@@ -1,4 +1,4 @@
-//! Topics of which the publisher hears nothing, while the destination answers otherwise.
+//! Topics that never acknowledge events while the rest of the destination works.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::rig::{
     MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, is_full, run, settled,
 };
 
-/// One of several queues says nothing, and the broker answers otherwise.
+/// One of several queues sends no acknowledgements, while the broker otherwise responds.
 #[tokio::test(start_paused = true)]
-async fn a_topic_that_is_silent_holds_up_no_other_and_charges_nobody() {
+async fn unresponsive_topic_delays_no_other_and_uses_no_attempts() {
     let (store, mended) = (MemoryStore::new(), Arc::new(AtomicBool::new(false)));
     let works = Arc::clone(&mended);
     let silent = || Scripted::Fail(PublishError::new(ErrorKind::Unconfirmed, "no confirm").with_topic("silent"));
@@ -32,7 +32,7 @@ async fn a_topic_that_is_silent_holds_up_no_other_and_charges_nobody() {
     for n in 0..rounds {
         insert(&store, [n]);
         elapse(20 * SECOND).await;
-        assert_eq!(store.view(|view| view.pending()), 3, "the other one is delivered");
+        assert_eq!(store.view(|view| view.pending()), 3, "the other topic's event is delivered");
     }
     assert_nothing_charged(&store);
     assert_eq!(running.health.counters().outages.load(Relaxed), 0);
@@ -43,17 +43,17 @@ async fn a_topic_that_is_silent_holds_up_no_other_and_charges_nobody() {
     running.stop().await;
 }
 
-/// The longest wait for a confirm.
+/// The publisher's acknowledgement timeout.
 const PATIENCE: Duration = Duration::from_secs(12);
 
-/// Each aggregate has a topic of its own. A call that has an event of a silent one ends when nobody waits for its confirm any
-/// more; the others have arrived long before.
+/// A publisher with one topic per aggregate. A call that includes an unresponsive topic delivers its other events at
+/// once, but returns only after the acknowledgement timeout.
 #[derive(Debug)]
 struct Waiting {
     inner: MemoryPublisher,
-    /// Aggregates that begin with an `a` are silent.
+    /// Whether topics that start with `a` are unresponsive.
     is_a_silent: AtomicBool,
-    /// So are those that begin with a `b`.
+    /// Whether topics that start with `b` are unresponsive.
     is_b_silent: AtomicBool,
 }
 
@@ -111,7 +111,7 @@ impl Publisher for Waiting {
 }
 
 #[tokio::test(start_paused = true)]
-async fn topics_that_work_again_do_not_wait_for_those_that_are_silent() {
+async fn recovered_topics_do_not_wait_for_unresponsive_ones() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Waiting::new(MemoryPublisher::new()));
     insert(&store, (0..400).map(|n| format!("{}{n}", if n % 2 == 0 { 'a' } else { 'b' })));
@@ -128,7 +128,7 @@ async fn topics_that_work_again_do_not_wait_for_those_that_are_silent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_that_must_go_alone_gets_its_turn_beside_silent_topics() {
+async fn isolated_event_is_not_starved_by_unresponsive_topics() {
     let store = MemoryStore::new();
     let inner = MemoryPublisher::new().with_script(|event, nth| match &*event.aggregate_id {
         "unlucky" if nth <= 2 => Scripted::fail(ErrorKind::Unconfirmed),
@@ -146,7 +146,7 @@ async fn an_event_that_must_go_alone_gets_its_turn_beside_silent_topics() {
         insert(&store, others..others + 100);
         others += 100;
         elapse(100 * MILLI).await;
-        assert!(begun.elapsed() < 60 * SECOND, "it still waits, behind {others} others");
+        assert!(begun.elapsed() < 60 * SECOND, "the isolated event is still waiting after {others} other events");
     }
     publisher.is_a_silent.store(false, Relaxed);
     settled(&store).await;

@@ -1,4 +1,4 @@
-//! The destination is away, slow or misconfigured: nothing is charged, and it heals by itself.
+//! An unavailable, throttled or misconfigured destination uses no attempts, and delivery resumes automatically.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -12,9 +12,9 @@ use tokio::time::Instant;
 
 use crate::rig::{MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
 
-// An outage spends no attempt, makes no dead letter, and probes at a capped pace.
+// An outage causes no attempts or dead letters, and the probe rate is limited.
 #[tokio::test(start_paused = true)]
-async fn five_minutes_without_a_broker_are_free() {
+async fn five_minute_broker_outage_uses_no_attempts() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     insert(&store, 0..100);
@@ -34,7 +34,7 @@ async fn five_minutes_without_a_broker_are_free() {
     let reads = store.calls(Call::Read) - reads;
     assert!(reads <= 155, "{reads} reads in 300 s, of events that could not be sent");
     let handed_over: usize = publisher.view(|view| events.iter().map(|event| view.times(event.event_id)).sum());
-    assert!(handed_over <= 10, "{handed_over} tries of events at a broker known to be away");
+    assert!(handed_over <= 10, "{handed_over} publishes to a broker known to be unavailable");
     assert_nothing_charged(&store);
     assert!(running.health.status().not_ready().unwrap().contains("the destination is down"));
     publisher.set_up();
@@ -47,7 +47,7 @@ async fn five_minutes_without_a_broker_are_free() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn throttling_halves_the_window_and_confirms_regain_it() {
+async fn throttling_halves_the_window_and_acknowledgements_restore_it() {
     let store = MemoryStore::new();
     let (small, large) = (Hold::new(), Hold::new());
     let (half, whole) = (small.clone(), large.clone());
@@ -82,13 +82,13 @@ fn invoice(aggregate: &str) -> NewEvent {
     NewEvent::new("invoice", aggregate, "invoice.sent", Payload::raw_json("{}"))
 }
 
-/// Twenty polls a second are forty turns of the loop; a loop that spins makes as many as the processor can.
+/// Detects a busy loop. Polling 20 times per second accounts for 40 loop iterations per second.
 fn assert_polls_only(turns: u64, seconds: u64) {
-    assert!(turns < 60 * seconds, "{turns} turns in {seconds} s");
+    assert!(turns < 60 * seconds, "{turns} loop iterations in {seconds} s");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_missing_topic_pauses_only_itself() {
+async fn missing_topic_does_not_pause_other_topics() {
     let store = MemoryStore::new();
     let mended = Arc::new(AtomicBool::new(false));
     let fails = Arc::clone(&mended);
@@ -114,7 +114,7 @@ async fn a_missing_topic_pauses_only_itself() {
     let calls = publisher.view(|view| view.publishes());
     assert!(calls < 400, "{calls} calls in 200 s");
     assert_nothing_charged(&store);
-    assert_eq!(publisher.checks(), 1, "the destination as a whole was never in doubt");
+    assert_eq!(publisher.checks(), 1, "the destination itself is probed only at startup");
     mended.store(true, Relaxed);
     let back = Instant::now();
     settled(&store).await;
@@ -124,9 +124,9 @@ async fn a_missing_topic_pauses_only_itself() {
     running.stop().await;
 }
 
-/// An operator deletes the events of a topic that nobody wants.
+/// An operator deletes the events of an obsolete topic.
 #[tokio::test(start_paused = true)]
-async fn a_topic_whose_events_are_deleted_is_paused_no_more() {
+async fn paused_topic_resumes_when_its_events_are_deleted() {
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, _| match &*event.aggregate_type {
         "order" => Scripted::Confirm,
@@ -143,7 +143,7 @@ async fn a_topic_whose_events_are_deleted_is_paused_no_more() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_probe_of_a_topic_keeps_to_the_window() {
+async fn topic_probe_respects_the_window() {
     let store = MemoryStore::new();
     let mended = Arc::new(AtomicBool::new(false));
     let fails = Arc::clone(&mended);
@@ -164,7 +164,7 @@ async fn a_probe_of_a_topic_keeps_to_the_window() {
     publisher.wait_for(2).await;
     mended.store(true, Relaxed);
     elapse(10 * SECOND).await;
-    assert_eq!(publisher.view(|view| view.delivered().len()), 2, "two are unsettled already");
+    assert_eq!(publisher.view(|view| view.delivered().len()), 2, "two unsettled events fill the window");
     settling.release();
     settled(&store).await;
     assert_once_in_order(&store, &publisher, 3);
@@ -172,7 +172,7 @@ async fn a_probe_of_a_topic_keeps_to_the_window() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_misconfigured_destination_pauses_as_a_whole() {
+async fn misconfigured_destination_pauses_the_whole_route() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config(), &store, &publisher);
@@ -194,9 +194,9 @@ async fn a_misconfigured_destination_pauses_as_a_whole() {
     running.stop().await;
 }
 
-// A publisher that names another topic than the event's own must not be asked in a tight loop.
+// If an error names a topic other than the event's, the engine must not retry in a tight loop.
 #[tokio::test(start_paused = true)]
-async fn an_error_about_another_topic_pauses_the_destination() {
+async fn error_naming_another_topic_pauses_the_destination() {
     let store = MemoryStore::new();
     let mended = Arc::new(AtomicBool::new(false));
     let fails = Arc::clone(&mended);

@@ -1,4 +1,4 @@
-//! Shutdown: waits, settles, gives back.
+//! Graceful shutdown: waiting for acknowledgements, settling events and releasing leases.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::rig::{ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_waits_for_the_answers_settles_and_gives_back() {
+async fn shutdown_awaits_acknowledgements_settles_and_releases_the_route() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(3 * SECOND));
     insert(&store, (0..300).map(|n| n % 200));
@@ -31,7 +31,7 @@ async fn a_stop_waits_for_the_answers_settles_and_gives_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_broker_that_hangs_delays_a_stop_by_the_grace_only() {
+async fn hanging_broker_delays_shutdown_only_by_the_grace_period() {
     let store = MemoryStore::new();
     let hold = Hold::new();
     let never = hold.clone();
@@ -55,7 +55,7 @@ async fn a_broker_that_hangs_delays_a_stop_by_the_grace_only() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_without_a_database_ends_too() {
+async fn shutdown_completes_during_a_database_outage() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let hold = Hold::new();
@@ -70,7 +70,7 @@ async fn a_stop_without_a_database_ends_too() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_before_the_route_is_owned_ends_at_once() {
+async fn shutdown_before_acquiring_the_route_is_immediate() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     store.set_down(StoreErrorKind::Unavailable);
@@ -81,9 +81,9 @@ async fn a_stop_before_the_route_is_owned_ends_at_once() {
     assert!(asked.elapsed() < SECOND);
 }
 
-// An acquisition that is dropped half-way may own the route all the same.
+// An acquisition can succeed in the database even if its future is dropped.
 #[tokio::test(start_paused = true)]
-async fn a_stop_during_the_acquisition_gives_the_route_back() {
+async fn shutdown_during_acquisition_releases_the_route() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     store.script(Call::Acquire, Fault::Delay(2 * SECOND));
@@ -95,7 +95,7 @@ async fn a_stop_during_the_acquisition_gives_the_route_back() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn failures_during_a_stop_are_written_down() {
+async fn failures_during_shutdown_are_written_back() {
     let store = MemoryStore::new();
     let hold = Hold::new();
     let answer = hold.clone();

@@ -1,4 +1,4 @@
-//! Answers that are lost: sent again under the same id, and the event that cuts the connection is found.
+//! Lost acknowledgements: events are resent with the same ID, and an event that breaks the connection is isolated.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::rig::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
-async fn a_lost_answer_sends_the_same_id_again_and_charges_nothing() {
+async fn lost_acknowledgement_resends_the_same_id_and_uses_no_attempt() {
     for scripted in [Scripted::deliver_and_fail(ErrorKind::Unconfirmed), Scripted::DeliverAndForget] {
         let store = MemoryStore::new();
         let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, nth| match nth {
@@ -34,7 +34,7 @@ async fn a_lost_answer_sends_the_same_id_again_and_charges_nothing() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_call_that_never_returns_counts_as_unconfirmed() {
+async fn timed_out_publish_counts_as_unconfirmed() {
     let store = MemoryStore::new();
     let hold = Hold::new();
     let never = hold.clone();
@@ -55,7 +55,7 @@ async fn a_call_that_never_returns_counts_as_unconfirmed() {
     running.stop().await;
 }
 
-/// Supplies the acknowledgements without which a lost one uses no attempt.
+/// Publishes healthy events until the outbox is empty. A lost acknowledgement uses an attempt only if others succeed.
 async fn settle_beside_other_events(store: &MemoryStore) {
     for _ in 0..100 {
         store.insert(&NewEvent::new("other", "1", "placed", Payload::raw_json("{}")));
@@ -79,8 +79,8 @@ async fn lost_acknowledgements_use_no_attempt_while_nothing_else_is_accepted() {
     running.stop().await;
 }
 
-/// A broker that cuts the connection when it sees a certain aggregate: what came before it in the call has arrived,
-/// and no answer comes.
+/// A broker that drops the connection on one aggregate's events. Earlier events of the call are delivered, but none is
+/// acknowledged.
 #[derive(Debug)]
 struct Cutting {
     inner: MemoryPublisher,
@@ -101,7 +101,7 @@ impl Publisher for Cutting {
         let Some(cut) = events.iter().position(|event| event.aggregate_id == self.poison) else {
             return self.inner.publish(events).await;
         };
-        let _ = self.inner.publish(&events[..cut]).await; // its answer is lost
+        let _ = self.inner.publish(&events[..cut]).await; // the acknowledgements are lost
         let lost = PublishError::new(ErrorKind::Unconfirmed, "the connection was cut");
         PublishReport::all_failed(events.len(), &lost)
     }
@@ -116,7 +116,7 @@ impl Publisher for Cutting {
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_event_that_cuts_the_connection_is_isolated_and_dies() {
+async fn event_that_breaks_the_connection_is_isolated_and_dead_lettered() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Cutting { inner: MemoryPublisher::new().with_latency(MILLI), poison: "7" });
     insert(&store, (0..30).map(|n| n % 10));
@@ -125,9 +125,9 @@ async fn the_event_that_cuts_the_connection_is_isolated_and_dies() {
     let running = run(config, &store, &publisher);
     let begun = Instant::now();
     store.wait_until(|view| view.pending() == 3).await;
-    assert!(begun.elapsed() < 5 * SECOND, "the neighbours waited {:?}", begun.elapsed());
+    assert!(begun.elapsed() < 5 * SECOND, "other events waited {:?}", begun.elapsed());
     let copies = publisher.inner.view(|view| view.copies());
-    assert!(copies <= 30, "{copies} copies of neighbours");
+    assert!(copies <= 30, "{copies} duplicates of other events");
     settle_beside_other_events(&store).await;
     store.view(|view| {
         let dead: Vec<_> = view.dead_letters().iter().map(|dead| (dead.attempts, dead.kind.as_str())).collect();
@@ -140,7 +140,7 @@ async fn the_event_that_cuts_the_connection_is_isolated_and_dies() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_lone_event_is_not_charged_while_the_broker_is_away() {
+async fn isolated_event_uses_no_attempts_during_a_broker_outage() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Unconfirmed)));
     insert(&store, ["a"]);
@@ -156,9 +156,9 @@ async fn a_lone_event_is_not_charged_while_the_broker_is_away() {
     running.stop().await;
 }
 
-/// Its topic worked again long ago, but nothing else was written to it since.
+/// The topic has recovered, but remains paused because no other event has been published to it.
 #[tokio::test(start_paused = true)]
-async fn an_event_that_cuts_the_connection_is_found_though_its_topic_is_paused() {
+async fn event_that_breaks_the_connection_is_dead_lettered_on_a_paused_topic() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, time| match (&*event.aggregate_id, time) {
         ("7", 1) => Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no queue").with_topic("order")),
@@ -180,7 +180,7 @@ async fn an_event_that_cuts_the_connection_is_found_though_its_topic_is_paused()
 }
 
 #[tokio::test(start_paused = true)]
-async fn two_thousand_suspects_drain_quickly_beside_new_events() {
+async fn two_thousand_unconfirmed_events_drain_quickly_alongside_new_ones() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     let away = Arc::new(AtomicBool::new(true));
@@ -209,7 +209,8 @@ async fn two_thousand_suspects_drain_quickly_beside_new_events() {
     assert!(back.elapsed() < 20 * SECOND, "took {:?}", back.elapsed());
     let arrived = usize::try_from(2_000 + new).unwrap();
     publisher.view(|view| assert_eq!((view.delivered().len(), view.copies()), (arrived, 0)));
-    // At most the first one sent alone, whose answer may have been lost just before the broker's return.
+    // Only the first isolated event may use an attempt, if its acknowledgement was lost just before the broker
+    // recovered.
     assert!(running.health.counters().failed.load(Relaxed) <= 1);
     running.stop().await;
 }

@@ -10,7 +10,7 @@ use super::*;
 #[derive(Debug, Default)]
 struct Broker {
     passwords: Mutex<Vec<&'static str>>,
-    /// As for webhooks, a check does not verify the password.
+    /// If set, health checks do not verify the password, as with webhooks.
     anonymous_checks: bool,
     /// Fails every publish with a valid password.
     failure: Mutex<Option<ErrorKind>>,

@@ -107,13 +107,13 @@ mod tests {
     const MAX: Duration = Duration::from_secs(2);
 
     #[test]
-    fn opens_probes_and_closes() {
+    fn breaker_opens_probes_and_closes() {
         let now = Instant::now();
         let mut breaker = Breaker::new(MAX);
         breaker.trip(now, 1.0);
         assert_eq!(breaker.probe_due(), Some(now + INITIAL_PAUSE));
         breaker.trip(now + MAX, 1.0);
-        assert_eq!(breaker.probe_due(), Some(now + INITIAL_PAUSE), "answers of one outage count once");
+        assert_eq!(breaker.probe_due(), Some(now + INITIAL_PAUSE), "failures of one outage count once");
         assert!(!breaker.begin_probe(now));
         assert!(breaker.begin_probe(now + INITIAL_PAUSE));
         assert!(!breaker.is_closed() && breaker.probe_due().is_none());
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_probe_is_made_again() {
+    fn lost_probe_is_repeated() {
         let now = Instant::now();
         let mut breaker = Breaker::new(MAX);
         breaker.probe_lost(now);
@@ -144,7 +144,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_pause_never_exceeds_probe_max(failures in 1_usize..100, random in 0.0..1.0) {
+        fn pause_never_exceeds_probe_max(failures in 1_usize..100, random in 0.0..1.0) {
             let now = Instant::now();
             let mut breaker = Breaker::new(MAX);
             breaker.trip(now, random);

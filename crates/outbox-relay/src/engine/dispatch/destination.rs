@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_ends_only_an_outage_that_a_probe_can_see() {
+    fn successful_probe_ends_only_an_unavailable_outage() {
         for kind in [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
             let (mut destination, now) = destination();
             fails(&mut destination, kind, now);
@@ -163,10 +163,10 @@ mod tests {
         fails(&mut destination, ErrorKind::Unavailable, now);
         assert!(destination.error().is_none());
         fails(&mut destination, ErrorKind::Unavailable, now);
-        assert!(destination.error().is_some(), "the probe was wrong before");
+        assert!(destination.error().is_some(), "a probe that was misleading once is not trusted again");
         destination.pipeline_started(now);
         assert!(destination.breaker.begin_probe(now));
         destination.probed(Ok(()), now, 0.5);
-        assert!(destination.error().is_none(), "its events are no longer here");
+        assert!(destination.error().is_none(), "the failing events belonged to the previous pipeline");
     }
 }

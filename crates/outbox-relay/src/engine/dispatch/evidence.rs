@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_success_sent_before_the_failure_is_no_evidence() {
+    fn success_sent_before_the_failure_is_not_evidence() {
         let (now, topic) = (Instant::now(), Arc::from("topic"));
         let mut evidence = Evidence::new(&RouteConfig::new("r"), now);
         let (failing, other) = (evidence.begin_call(), evidence.begin_call());

@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn suspects_and_others_take_turns() {
+    fn isolated_and_ordinary_events_alternate() {
         let now = Instant::now();
         let mut isolation = Isolation::new(100);
         assert!(!isolation.is_due(false, true, now));
@@ -150,13 +150,13 @@ mod tests {
         isolation.others_sent(100);
         assert!(isolation.is_due(true, true, now), "after one window of others");
         isolation.wait_for_others();
-        assert!(isolation.is_due(true, true, now + 9 * SLICE), "a second from when nothing else is out");
+        assert!(isolation.is_due(true, true, now + 9 * SLICE), "the slice starts once nothing else is in flight");
         assert!(!isolation.is_due(true, true, now + 10 * SLICE), "the others' turn again");
         assert!(isolation.is_due(true, true, now + 11 * SLICE), "after a second of others");
     }
 
     #[test]
-    fn others_get_as_much_time_as_a_suspect_took() {
+    fn ordinary_events_get_as_much_time_as_the_isolated_event_took() {
         let now = Instant::now();
         let mut isolation = Isolation::new(100);
         assert!(isolation.is_due(true, false, now));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn a_suspect_goes_at_once_when_nothing_else_waits() {
+    fn suspect_is_sent_immediately_when_nothing_else_is_waiting() {
         assert!(Isolation::new(100).is_due(true, false, Instant::now()));
     }
 }

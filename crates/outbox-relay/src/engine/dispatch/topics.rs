@@ -223,20 +223,20 @@ mod tests {
     const MAX: Duration = Duration::from_secs(2);
 
     #[test]
-    fn pauses_probes_and_resumes() {
+    fn topic_is_paused_probed_and_resumed() {
         let now = Instant::now();
         let mut topics = Topics::new(MAX);
         assert!(topics.pause("a", Pause::Refused, "no route", now, 1.0));
         assert!(
             !topics.pause("a", Pause::Refused, "no route", now, 1.0),
-            "an answer that was under way does not count again"
+            "a response that was already in flight does not pause the topic again"
         );
         assert_eq!(topics.next_due(now), Some(now + INITIAL_PAUSE));
         assert!(topics.begin_probe(Pause::Refused, now).is_none());
         assert_eq!(topics.begin_probe(Pause::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
         assert!(topics.begin_probe(Pause::Refused, now + MAX).is_none(), "one probe at a time");
         topics.probe_ended(Pause::Refused, &["a".into()], now, || 1.0);
-        assert_eq!(topics.next_due(now), Some(now + INITIAL_PAUSE), "the same pause again, not at once");
+        assert_eq!(topics.next_due(now), Some(now + INITIAL_PAUSE), "the same delay applies again");
         assert_eq!(topics.begin_probe(Pause::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
         topics.pause("a", Pause::Refused, "still no route", now, 1.0);
         topics.probe_ended(Pause::Refused, &["a".into()], now, || 1.0);
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn calls_to_silent_topics_are_few_and_rare_beside_events_that_go_alone() {
+    fn probes_of_unresponsive_topics_are_limited_and_yield_to_isolation() {
         let now = Instant::now();
         let mut topics = Topics::new(MAX);
         assert_eq!(topics.due(now), None);
@@ -259,17 +259,21 @@ mod tests {
             assert!(topics.begin_probe(Pause::Silent, due).is_some());
             topics.calling(Pause::Silent, due);
         }
-        assert_eq!(topics.due(due), None, "the fifth is due and waits");
+        assert_eq!(topics.due(due), None, "the fifth probe exceeds the call limit");
         topics.probe_ended(Pause::Silent, &["a".into()], due, || 1.0);
         assert_eq!(topics.due(due), Some(Pause::Silent));
         topics.isolation_waits(due);
-        assert_eq!(topics.due(due + SILENT_PROBE_INTERVAL / 2), None, "one has gone alone, and there may be more");
+        assert_eq!(topics.due(due + SILENT_PROBE_INTERVAL / 2), None, "probes yield to isolated events");
         topics.pause("missing", Pause::Refused, "no route", due, 1.0);
-        assert_eq!(topics.due(due + INITIAL_PAUSE), Some(Pause::Refused), "its answer comes at once");
+        assert_eq!(
+            topics.due(due + INITIAL_PAUSE),
+            Some(Pause::Refused),
+            "probes of refused topics are fast and need not yield"
+        );
         assert!(topics.resume("missing"));
         assert_eq!(topics.due(due + SILENT_PROBE_INTERVAL), Some(Pause::Silent));
         assert!(topics.resume("b"));
         topics.probe_ended(Pause::Silent, &["b".into()], due, || 1.0);
-        assert_eq!(topics.due(due + 2 * INITIAL_PAUSE), Some(Pause::Silent), "that call was answered at once");
+        assert_eq!(topics.due(due + 2 * INITIAL_PAUSE), Some(Pause::Silent), "the previous probe returned immediately");
     }
 }

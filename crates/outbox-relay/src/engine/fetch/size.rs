@@ -40,14 +40,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_grow_in_a_backlog_and_only_there() {
+    fn read_size_grows_only_during_a_backlog() {
         let mut size = FetchSize::new(10, 1000);
         let mut read = |found, complete| {
             size.record(found, complete);
             size.events()
         };
         assert_eq!([read(10, false), read(20, false), read(40, false), read(50, false)], [20, 40, 50, 50]);
-        assert_eq!([read(7, true), read(3, false), read(10, false)], [10, 10, 20], "bytes ended the second");
+        assert_eq!(
+            [read(7, true), read(3, false), read(10, false)],
+            [10, 10, 20],
+            "the second read hit the byte limit"
+        );
         assert!(size.is_low(19) && !size.is_low(20));
     }
 

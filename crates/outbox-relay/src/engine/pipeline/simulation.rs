@@ -52,7 +52,7 @@ impl Broker {
         let (faults, period) = self.events.entry(event.id).or_default();
         let is_new_period = std::mem::replace(period, self.period) != self.period;
         if self.period % 2 == 1 {
-            // An event that also failed before the outage cannot be told from a poison event, once.
+            // An event that also failed before the outage looks like a poison event, so it may use one attempt.
             *faults += u32::from(is_new_period && nth > 1);
             return match self.period % 4 {
                 1 => Scripted::Fail(error(ErrorKind::Failed).ambiguous()),
@@ -442,17 +442,17 @@ async fn fault_schedules_keep_order_lose_nothing_and_leak_no_permit() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn fault_schedules_second_third() {
+async fn fault_schedules_hold_invariants_for_second_third_of_seeds() {
     run_third(2).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn fault_schedules_last_third() {
+async fn fault_schedules_hold_invariants_for_last_third_of_seeds() {
     run_third(3).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_seed_replays_exactly() {
+async fn same_seed_replays_identically() {
     for seed in 1..=50 {
         assert_eq!(run(seed).await, run(seed).await, "seed {seed}");
     }

@@ -1,4 +1,4 @@
-//! The order against a model.
+//! Checks the queue against a reference model.
 
 mod model;
 
@@ -46,14 +46,14 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
 
     #[test]
-    fn in_order_one_at_a_time_and_nothing_lost(steps in steps(), several: bool, budget in 1_usize..40, batch in 1_usize..200) {
+    fn ordered_queue_preserves_order_and_loses_nothing(steps in steps(), several: bool, budget in 1_usize..40, batch in 1_usize..200) {
         let mut model = Model::new(Ordering::Aggregate, several, budget, batch);
         steps.iter().for_each(|step| model.step(step));
         model.drain();
     }
 
     #[test]
-    fn without_an_order_nothing_is_lost_either(steps in steps(), budget in 1_usize..40, batch in 1_usize..200) {
+    fn unordered_queue_loses_nothing(steps in steps(), budget in 1_usize..40, batch in 1_usize..200) {
         let mut model = Model::new(Ordering::None, false, budget, batch);
         steps.iter().for_each(|step| model.step(step));
         model.drain();
@@ -61,7 +61,7 @@ proptest! {
 }
 
 #[test]
-fn a_waiting_key_does_not_delay_others() {
+fn delayed_key_does_not_delay_other_keys() {
     let mut model = Model::new(Ordering::Aggregate, false, 10, 100);
     model.step(&Step::Insert { key: 1, count: 100, delay: None });
     model.step(&Step::Read { refill: false, most: 1 });
@@ -74,14 +74,14 @@ fn a_waiting_key_does_not_delay_others() {
     assert!(model.queue.stuck().events <= 10 && model.queue.spilled_keys() == 1);
     model.step(&Step::Take { events: 100, kib: 64 });
     assert_eq!(model.out.iter().flatten().map(|event| event.id()).collect::<Vec<_>>(), [101]);
-    assert!(!model.queue.wants_refill(), "what waits behind a retry is not read over and over");
+    assert!(!model.queue.wants_refill(), "events behind a retry are not reread repeatedly");
     model.drain();
 }
 
-/// Two aggregates are far behind. While a third transaction writes two events of the first, with others' ids between them, the
-/// reads of what was dropped stop there; then it commits.
+/// Two aggregates have spilled events. An open transaction writes two more for the first, with other IDs in between. A
+/// refill stops between those two IDs, and then the transaction commits.
 #[test]
-fn a_read_that_stops_among_events_that_are_not_visible_yet_does_not_part_them() {
+fn refill_that_stops_between_uncommitted_events_preserves_their_order() {
     let mut model = Model::new(Ordering::Aggregate, false, 1_000, 1);
     for key in [1, 2] {
         model.step(&Step::Insert { key, count: 70, delay: None });
@@ -114,9 +114,9 @@ fn a_read_that_stops_among_events_that_are_not_visible_yet_does_not_part_them() 
     model.drain();
 }
 
-/// More wait than there is room for, and most of them for long.
+/// More events are delayed than fit in memory, and most have distant due times.
 #[test]
-fn without_an_order_an_event_that_is_due_is_found_behind_many_that_are_not() {
+fn unordered_queue_finds_a_due_event_behind_many_delayed_ones() {
     let mut model = Model::new(Ordering::None, false, 20, 100);
     for (count, delay) in [(249, 1_000_000_000), (1, 1_000), (50, 1_000_000_000)] {
         model.step(&Step::Insert { key: 1, count, delay: Some(delay) });
@@ -130,12 +130,12 @@ fn without_an_order_an_event_that_is_due_is_found_behind_many_that_are_not() {
         model.step(&Step::Take { events: 100, kib: 64 });
     }
     assert_eq!(model.out.iter().flatten().map(|event| event.id()).collect::<Vec<_>>(), [250]);
-    assert!(!model.queue.wants_refill(), "the others are not read over and over");
+    assert!(!model.queue.wants_refill(), "delayed events are not reread repeatedly");
 }
 
-/// An aggregate that is far behind sends one event after the other, and each is large.
+/// An aggregate with a deep backlog of large events sends them one at a time.
 #[test]
-fn a_key_with_large_events_leaves_room_for_others() {
+fn key_with_large_events_leaves_room_for_other_keys() {
     let mut model = Model::new(Ordering::Aggregate, false, 1_000, 1_000);
     model.step(&Step::Insert { key: 1, count: 3_000, delay: None });
     model.step(&Step::Read { refill: false, most: 3_000 });
@@ -151,7 +151,7 @@ fn a_key_with_large_events_leaves_room_for_others() {
 }
 
 #[test]
-fn a_stale_answer_about_a_waiting_event_changes_nothing() {
+fn stale_retry_state_is_ignored() {
     let mut model = Model::new(Ordering::Aggregate, false, 10, 100);
     model.step(&Step::Insert { key: 1, count: 1, delay: Some(20) });
     model.step(&Step::Read { refill: false, most: 1 });
@@ -162,6 +162,6 @@ fn a_stale_answer_about_a_waiting_event_changes_nothing() {
     model.step(&Step::Answer { batch: 0, answers: vec![Answer::Retry(1_000)] });
     assert!(model.queue.refresh(&asked[0], RetryState::Clear, model.now).is_none());
     model.step(&Step::Take { events: 1, kib: 64 });
-    assert!(model.out.is_empty(), "the second delay holds");
+    assert!(model.out.is_empty(), "the newer delay still applies");
     model.drain();
 }

@@ -31,7 +31,7 @@ impl Role {
 pub(crate) struct Access<'a> {
     pub(crate) token: Option<&'a Token>,
     pub(crate) read_token: Option<&'a Token>,
-    /// Only this machine reaches the listener.
+    /// Whether the listener is bound to a loopback address.
     pub(crate) is_loopback: bool,
 }
 
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_needed_where_it_is_set_and_where_others_reach_us() {
+    fn token_is_required_when_configured_or_not_on_loopback() {
         let token = Token::new("0123456789abcdef".to_owned()).unwrap();
         for is_loopback in [true, false] {
             let access = Access { read_token: None, token: Some(&token), is_loopback };
@@ -120,14 +120,14 @@ mod tests {
     }
 
     #[test]
-    fn without_a_token_a_web_page_gets_nothing() {
+    fn browser_requests_are_rejected_without_a_token() {
         let access = Access { read_token: None, token: None, is_loopback: true };
         for host in ["localhost", "LOCALHOST:9464", "127.0.0.1:9464", "[::1]:9464", "10.1.2.3"] {
             assert_eq!(check(&access, &[("host", host)]), Ok(()), "{host}");
             let from_a_page = check(&access, &[("host", host), ("origin", "null")]);
             assert_eq!(from_a_page, Err("403 Origin".to_owned()), "{host}");
         }
-        // An image or a link names no page.
+        // Requests for images and links carry no `Origin` header.
         for (site, expected) in
             [("none", Ok(())), ("same-origin", Ok(())), ("same-site", Err(())), ("cross-site", Err(()))]
         {

@@ -1,4 +1,4 @@
-//! Reading the body of a request, within bounds.
+//! Reads request bodies with a size limit.
 
 use axum::body::Body;
 use axum::http::header::CONTENT_TYPE;
@@ -7,7 +7,7 @@ use futures_util::StreamExt as _;
 
 use super::error::ApiError;
 
-/// A thousand event ids are 39 KB.
+/// The body size limit. For scale, 1,000 event IDs take 39 KB.
 const MAX_BYTES: usize = 64 * 1024;
 
 /// An oversized body is drained up to this limit, because closing a socket with unread data loses the response.
@@ -24,7 +24,7 @@ pub(super) fn require_json(headers: &HeaderMap) -> Result<(), ApiError> {
     Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text))
 }
 
-/// The whole body. The connection's own deadline bounds the time.
+/// Reads the whole body. The connection's deadline limits how long this can take.
 pub(crate) async fn read(body: Body) -> Result<Vec<u8>, ApiError> {
     let (mut bytes, mut seen, mut chunks) = (Vec::new(), 0_usize, body.into_data_stream());
     while let Some(chunk) = chunks.next().await {

@@ -20,7 +20,7 @@ use crate::admin::{Action, AdminError, AdminService, Change, Limits};
 use crate::http::listener::Deadline;
 use crate::settings::Settings;
 
-/// Longer than the 20 s for which the database lets a change wait for another operator.
+/// Request timeout. It exceeds the 20 s for which a change may wait for another operator's lock.
 const TIMEOUT: Duration = Duration::from_secs(25);
 const TIMED_OUT: &str = "database request timed out; check whether the change was applied before retrying";
 

@@ -90,7 +90,7 @@ fn decode<T: DeserializeOwned>(schema: &Value, fields: Map<String, Value>) -> Re
         if value.is_null() || size.is_some_and(|size| size < min || size > max) {
             return Err(mismatch(name));
         }
-        // PostgreSQL text cannot contain it.
+        // PostgreSQL text cannot contain NUL.
         if value.as_str().is_some_and(|text| text.contains('\0')) {
             return Err(Problem::new(name, "contains a NUL character; remove the character"));
         }

@@ -21,7 +21,7 @@ const WAIT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub(super) struct Limiter {
-    /// When the full burst is available again.
+    /// The time at which the full burst allowance is restored.
     refilled_at: Mutex<Option<Instant>>,
     permits: Semaphore,
 }
@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_burst_passes_and_then_one_each_interval() {
+    fn limiter_allows_a_burst_and_then_one_request_per_interval() {
         let (limiter, begun) = (Limiter::new(), Instant::now());
         let passed = |at: Duration| (0..100).filter(|_| limiter.admit(begun + at)).count();
         assert_eq!(passed(Duration::ZERO), 20);

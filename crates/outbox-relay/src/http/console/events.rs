@@ -106,7 +106,7 @@ pub(super) fn results(found: &EventList, params: &Params, page: &str) -> Markup 
 fn row(event: &Event) -> [Markup; 6] {
     let id = event.summary.event_id.to_string();
     [
-        // Time-ordered ids differ at the end.
+        // Show the end of the ID, because time-ordered IDs share their prefix.
         html! { (link(event)) small { code title=(id) { "…" (id.rsplit('-').next().unwrap_or_default()) } } },
         html! { (text(&event.summary.aggregate_id)) small { (text(&event.summary.aggregate_type)) } },
         state_badge(event.state),

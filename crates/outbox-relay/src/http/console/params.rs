@@ -91,7 +91,7 @@ impl Params {
         params
     }
 
-    /// Only the [`FILTERS`].
+    /// A copy that keeps only the [`FILTERS`].
     pub(super) fn filters(&self) -> Self {
         Self(FILTERS.into_iter().filter_map(|(key, _)| Some((key, self.owned(key)?))).collect())
     }

@@ -13,7 +13,7 @@ use crate::RelayHealth;
 
 pub(super) const INTERVAL: Duration = Duration::from_secs(5);
 
-/// Thirty minutes.
+/// Enough samples for 30 minutes.
 const CAPACITY: usize = 361;
 
 #[derive(Debug, Clone, Copy)]
@@ -29,7 +29,7 @@ pub(super) struct Sample {
 pub(crate) struct Samples(Mutex<VecDeque<Sample>>);
 
 impl Samples {
-    /// Oldest first.
+    /// The recorded samples, oldest first.
     pub(super) fn recent(&self) -> VecDeque<Sample> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

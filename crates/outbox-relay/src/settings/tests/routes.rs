@@ -1,4 +1,4 @@
-//! Several routes: what they match, what contradicts what, and how each place names them.
+//! Configurations with several routes: filters, conflicts and addressing by index.
 
 use super::*;
 
@@ -20,7 +20,7 @@ fn names(settings: &Settings) -> Vec<(&str, String, &str)> {
 }
 
 #[test]
-fn routes_stand_in_their_order_with_what_they_match() {
+fn routes_keep_their_order_and_filters() {
     let text = "[relay]\nwindow = 7\n[[route]]\nname = 'a'\nwindow = 9\n[route.match]\nevent_type = ['order.*', 'paid']\n\
                 aggregate_type = [\"order\"]\n[route.stdout]\n";
     let settings = load_text(&format!("{DATABASE}{text}{REST}"), &[], &[]).unwrap();
@@ -42,7 +42,7 @@ fn routes_stand_in_their_order_with_what_they_match() {
 }
 
 #[test]
-fn variables_and_flags_name_routes_by_number() {
+fn variables_and_flags_address_routes_by_index() {
     let env = [
         ("OUTBOX__ROUTE__0__MATCH__AGGREGATE_TYPE", "cart, bag"),
         ("OUTBOX__ROUTE__1__NAME", "late"),
@@ -75,7 +75,7 @@ fn variables_and_flags_name_routes_by_number() {
 }
 
 #[test]
-fn a_value_for_a_table_is_told_how_to_make_one() {
+fn scalar_in_place_of_a_table_is_rejected_with_a_hint() {
     let problem = "is a table, not a value; set its keys as";
     let found = problems(&format!("{DATABASE}{CARTS}"), &[("OUTBOX__ROUTE__0__STDOUT", "text")], &[]);
     let variable = "OUTBOX__ROUTE__0__STDOUT";
@@ -100,7 +100,7 @@ fn problems_name_their_route() {
             "route[1].rabbitmq.exchange: is missing; for example orders",
         ],
     );
-    // What stands in `[relay]` is said once.
+    // A problem in `[relay]` is reported once, not per route.
     check(
         &format!("[relay]\nbatch_size = 0\n{CARTS}{}", REST.replace("name", "window = 0\nname")),
         &[
@@ -118,7 +118,7 @@ fn problems_name_their_route() {
 }
 
 #[test]
-fn matches_are_lists_of_patterns() {
+fn match_values_must_be_lists_of_patterns() {
     let of = |value: &str| CARTS.replace("{ aggregate_type = ['cart'] }", value);
     check(
         &of("'order'"),
@@ -147,7 +147,7 @@ fn matches_are_lists_of_patterns() {
 }
 
 #[test]
-fn contradictions_between_routes_are_found() {
+fn conflicting_routes_are_reported() {
     check(&format!("{CARTS}{REST}"), &[]);
     check(
         &format!("{REST}{CARTS}"),
@@ -159,7 +159,7 @@ fn contradictions_between_routes_are_found() {
         &format!("{CARTS}{}", REST.replace("'rest'", "'carts'")),
         &["route[1].name (outbox.toml:8): `carts` is the name of an earlier route; use a different name from route[0]"],
     );
-    // Also where another problem keeps the routes from being looked at together.
+    // The duplicate name is reported even if another problem prevents validating the routes as a set.
     check(
         &format!("{CARTS}{}", REST.replace("'rest'", "'carts'").replace("exchange = 'x'", "")),
         &[
@@ -177,7 +177,7 @@ fn contradictions_between_routes_are_found() {
 }
 
 #[test]
-fn connections_are_counted_by_routes() {
+fn minimum_connection_count_depends_on_routes() {
     let all = format!("{DATABASE}max_connections = 5\n{CARTS}{REST}");
     let expected = "database.max_connections (outbox.toml:3): must be at least 6 for 2 routes (three for each), got 5";
     assert_eq!(problems(&all, &[], &[]), [expected]);

@@ -16,7 +16,7 @@ use crate::traces::TracesConfig;
 /// Unlike the general endpoint, this is the complete URL.
 const TRACES_ENDPOINT: &str = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT";
 
-// The variable for traces replaces the general one.
+// The trace-specific variable takes precedence over the general one.
 const ENDPOINT: &[&str] = &[TRACES_ENDPOINT, "OTEL_EXPORTER_OTLP_ENDPOINT"];
 const HEADERS: &[&str] = &["OTEL_EXPORTER_OTLP_TRACES_HEADERS", "OTEL_EXPORTER_OTLP_HEADERS"];
 const PROTOCOL: &[&str] = &["OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", "OTEL_EXPORTER_OTLP_PROTOCOL"];
@@ -26,7 +26,7 @@ type Pairs = Vec<(String, String)>;
 /// Fills in the trace settings that the configuration leaves unset.
 pub(crate) struct OtelVariables<'a> {
     env: &'a [(OsString, OsString)],
-    /// These name variables but never quote their values.
+    /// Warnings name variables but never quote their values.
     warnings: Vec<String>,
 }
 
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn relay_name_names_the_service_unless_it_is_the_instance_id() {
+    fn relay_name_is_the_service_name_unless_it_is_the_instance_id() {
         let service = |env: &[(&str, &str)]| settings(&[env, &[COLLECTOR]].concat()).traces.unwrap().service_name;
         let variable = ("OTEL_SERVICE_NAME", "variable");
         let attributes = ("OTEL_RESOURCE_ATTRIBUTES", "service.name=a, service.name=b%2Cc, service.instance.id=pod-1");

@@ -1,5 +1,5 @@
-//! The shared suite over lines that a buffer has taken. A pipe that is closed shows only at the next line, so faults are
-//! not claimed: what they do to the outcomes stands in the other tests of this publisher.
+//! Runs the conformance suite against an in-memory buffer. Fault injection is disabled because a closed pipe is
+//! detected only by the next write; the other `stdout` tests cover write failures.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -42,7 +42,7 @@ impl Line<'_> {
             ("created-at", self.created_at),
             ("content-type", self.content_type),
         ];
-        // They stand in an object of their own, so none can be taken for a field of the line.
+        // Custom headers are in a separate JSON object, so they cannot override system fields.
         let is_own = |name: &String| !system.iter().any(|(taken, _)| taken.eq_ignore_ascii_case(name));
         let mut headers: BTreeMap<_, _> = self.headers.into_iter().filter(|(name, _)| is_own(name)).collect();
         headers.extend(system.map(|(name, value)| (name.to_owned(), value)));

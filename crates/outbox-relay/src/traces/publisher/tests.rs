@@ -1,4 +1,4 @@
-//! What a watched publisher notes, and that it changes nothing.
+//! Checks that the traced publisher records spans without changing outcomes.
 
 use outbox_core::{EventId, NewEvent, Payload, Receipt};
 use outbox_testkit::memory::{MemoryPublisher, Scripted};
@@ -26,13 +26,13 @@ fn watched(within: &Arc<MemoryPublisher>) -> (TracedPublisher, Receiver<Sent>) {
     (TracedPublisher::new(within, watched, spans), queue)
 }
 
-/// Id and error of each span so far.
+/// Drains the queue and returns each span's event ID and error kind.
 fn noted(queue: &mut Receiver<Sent>) -> Vec<(EventId, Option<ErrorKind>)> {
     std::iter::from_fn(|| queue.try_recv().ok()).map(|sent| (sent.event_id, sent.error)).collect()
 }
 
 #[tokio::test]
-async fn each_event_of_a_trace_gets_a_span_with_its_own_outcome() {
+async fn each_traced_event_gets_a_span_with_its_outcome() {
     let within = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         2 => Scripted::fail(ErrorKind::Rejected),
         4 => Scripted::Forget,
@@ -58,7 +58,7 @@ async fn each_event_of_a_trace_gets_a_span_with_its_own_outcome() {
 }
 
 #[tokio::test]
-async fn a_call_that_the_relay_gives_up_is_unconfirmed() {
+async fn panicked_call_records_unconfirmed_spans() {
     let within = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::Panic));
     let (publisher, mut queue) = watched(&within);
     let events = [event(1, Some(SAMPLED))];
@@ -69,7 +69,7 @@ async fn a_call_that_the_relay_gives_up_is_unconfirmed() {
 }
 
 #[tokio::test]
-async fn a_full_queue_drops_spans_and_holds_nobody_up() {
+async fn full_queue_drops_spans_without_blocking() {
     let within = Arc::new(MemoryPublisher::new());
     let (publisher, mut queue) = watched(&within);
     let events: Vec<_> = (0..10_000).map(|id| event(id, Some(SAMPLED))).collect();

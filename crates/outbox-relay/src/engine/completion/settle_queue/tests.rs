@@ -18,7 +18,7 @@ fn unsettled(id: i64) -> Acked {
     }
 }
 
-/// What a table whose history refuses some of the events was asked for.
+/// A fake table whose history rejects some events. Records the statements that it receives.
 #[derive(Debug, Default)]
 struct Table {
     statements: usize,
@@ -27,11 +27,11 @@ struct Table {
 }
 
 impl Table {
-    /// Makes statements until none is due.
+    /// Executes settle statements until none is due.
     fn settle(&mut self, queue: &mut SettleQueue, now: Instant, hurry: bool, refuses: impl Fn(i64) -> bool) {
         while let Some((events, copies)) = queue.begin(now, |_, _| hurry) {
             self.statements += 1;
-            assert!(queue.begin(now, |_, _| hurry).is_none(), "one at a time");
+            assert!(queue.begin(now, |_, _| hurry).is_none(), "only one statement runs at a time");
             let ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
             match copies {
                 History::Skip => self.lost.extend(ids),
@@ -47,7 +47,7 @@ impl Table {
 }
 
 #[test]
-fn copies_that_are_refused_cost_no_others() {
+fn rejected_history_rows_do_not_affect_other_events() {
     for (refused, most) in [(300..301, 40), (300..305, 60)] {
         let (mut queue, mut table, begun) = (SettleQueue::new(), Table::default(), Instant::now());
         let (count, refuses) = (refused.clone().count(), |id: i64| refused.contains(&id));
@@ -55,7 +55,7 @@ fn copies_that_are_refused_cost_no_others() {
         table.settle(&mut queue, begun, false, refuses);
         assert_eq!((table.copied.len(), queue.refused.len()), (1_000 - count, count));
         assert!(table.statements < most, "{} statements", table.statements);
-        // Tried again each second, they hold up nothing that comes meanwhile.
+        // The rejected events are retried every second without delaying newer ones.
         for second in 1..30 {
             queue.push(unsettled(1_000 + i64::from(second)));
             table.settle(&mut queue, begun + second * SECOND, false, refuses);
@@ -68,7 +68,7 @@ fn copies_that_are_refused_cost_no_others() {
 }
 
 #[test]
-fn a_history_that_refuses_everything_is_asked_once_a_second() {
+fn failing_history_is_retried_once_per_second() {
     let (mut queue, mut table, begun) = (SettleQueue::new(), Table::default(), Instant::now());
     for tenth in 0..290 {
         (0..10).for_each(|id| queue.push(unsettled(10 * i64::from(tenth) + id)));
@@ -76,23 +76,23 @@ fn a_history_that_refuses_everything_is_asked_once_a_second() {
     }
     assert_eq!((table.copied.len(), table.lost.len()), (0, 0));
     assert!(table.statements < 60, "{} statements", table.statements);
-    // It works again in time: nothing is lost.
+    // The history recovers before the timeout, so no row is lost.
     table.settle(&mut queue, begun + 29 * SECOND, false, |_| false);
     assert_eq!((table.copied.len(), table.lost.len(), queue.is_drained()), (2_900, 0, true));
-    // The patience begins anew with the next refusal.
+    // The next rejection starts a new timeout.
     queue.push(unsettled(0));
     table.settle(&mut queue, begun + 40 * SECOND, false, |_| true);
     assert_eq!((queue.refused.len(), table.lost.len()), (1, 0));
 }
 
 #[test]
-fn nobody_waits_for_a_copy_in_a_hurry() {
+fn urgent_settle_skips_a_failing_history() {
     let (mut queue, mut table, now) = (SettleQueue::new(), Table::default(), Instant::now());
     (0..20_000).for_each(|id| queue.push(unsettled(id)));
     table.settle(&mut queue, now, true, |_| true);
     assert_eq!((table.lost.len(), queue.is_drained()), (20_000, true));
     assert!(table.statements < 60, "{} statements", table.statements);
-    // Copies are kept again as soon as one is taken.
+    // History is written again as soon as one insert succeeds.
     for tenth in 0..20 {
         queue.push(unsettled(i64::from(tenth)));
         table.settle(&mut queue, now + tenth * SECOND / 10, true, |_| false);
@@ -100,9 +100,9 @@ fn nobody_waits_for_a_copy_in_a_hurry() {
     assert_eq!((table.copied.len(), queue.is_drained()), (10, true));
 }
 
-/// While others are confirmed all the time, which go well.
+/// Other events keep being acknowledged and settled meanwhile.
 #[test]
-fn an_event_that_can_not_be_deleted_is_found_under_steady_traffic() {
+fn undeletable_event_is_isolated_under_steady_traffic() {
     let (mut queue, now, mut refused) = (SettleQueue::new(), Instant::now(), 0);
     (0..1_000).for_each(|id| queue.push(unsettled(id)));
     for id in 1_000.. {
@@ -117,7 +117,7 @@ fn an_event_that_can_not_be_deleted_is_found_under_steady_traffic() {
             assert_eq!(event.event.id, 300);
             break;
         }
-        assert!(refused < 30, "it is not found");
+        assert!(refused < 30, "the event was not isolated");
     }
     while let Some((events, copies)) = queue.begin(now, |_, _| false) {
         queue.settled(&events, copies);
@@ -125,9 +125,9 @@ fn an_event_that_can_not_be_deleted_is_found_under_steady_traffic() {
     assert!(queue.is_drained());
 }
 
-/// An outage says nothing about the history.
+/// A database outage is no evidence that the history is failing.
 #[test]
-fn what_failed_otherwise_is_tried_with_its_copy_again() {
+fn settle_that_failed_in_an_outage_is_retried_with_history() {
     let (mut queue, now) = (SettleQueue::new(), Instant::now());
     queue.push(unsettled(1));
     let (events, _) = queue.begin(now, |_, _| false).unwrap();
@@ -139,7 +139,7 @@ fn what_failed_otherwise_is_tried_with_its_copy_again() {
     assert_eq!((events.len(), copies, events[0].refused), (1, History::Keep, false));
 }
 
-/// Makes one statement over a table in which some are locked. Returns what it was about.
+/// Executes one settle statement that skips locked rows. Returns the IDs that it attempted.
 fn settle_past(queue: &mut SettleQueue, now: Instant, is_locked: impl Fn(i64) -> bool) -> Option<Vec<i64>> {
     let (events, copies) = queue.begin(now, |_, _| false)?;
     let mut ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
@@ -151,12 +151,12 @@ fn settle_past(queue: &mut SettleQueue, now: Instant, is_locked: impl Fn(i64) ->
 }
 
 #[test]
-fn locked_events_are_tried_once_a_second_by_themselves() {
+fn locked_events_are_retried_separately_once_per_second() {
     let (mut queue, begun) = (SettleQueue::new(), Instant::now());
     (0..10).for_each(|id| queue.push(unsettled(id)));
     assert_eq!(settle_past(&mut queue, begun, |id| id < 3), Some((0..10).collect()));
     assert_eq!(queue.next_due(), Some(begun + SECOND));
-    assert!(queue.is_drained() && !queue.may_end(begun), "they may be free soon");
+    assert!(queue.is_drained() && !queue.may_end(begun), "the locks may be released soon");
     for second in 1..10 {
         let now = begun + second * SECOND;
         queue.push(unsettled(10));
@@ -166,7 +166,7 @@ fn locked_events_are_tried_once_a_second_by_themselves() {
         let forgotten = if now - begun < STALE_AFTER { 0 } else { 3 };
         assert_eq!((queue.stale_locks(now), queue.may_end(now)), (forgotten, forgotten == 3), "after {second} s");
     }
-    // An outage says nothing about locks, and puts them among no others.
+    // After a failed statement, locked events are still retried separately from the others.
     let now = begun + 10 * SECOND;
     queue.push(unsettled(10));
     let (events, _) = queue.begin(now, |_, _| false).unwrap();
@@ -178,7 +178,7 @@ fn locked_events_are_tried_once_a_second_by_themselves() {
 }
 
 #[test]
-fn buckets_that_leave_take_no_heed_of_what_was_locked_for_long() {
+fn released_buckets_abandon_events_with_stale_locks() {
     let (mut queue, begun) = (SettleQueue::new(), Instant::now());
     (0..4).for_each(|id| queue.push(unsettled(id)));
     settle_past(&mut queue, begun, |_| true);

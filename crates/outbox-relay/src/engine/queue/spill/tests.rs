@@ -5,11 +5,11 @@ fn reading(spill: &mut Spill) -> Refill {
 }
 
 #[test]
-fn a_key_leaves_when_its_whole_range_was_read() {
+fn spilled_key_is_removed_once_its_whole_range_is_reread() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     spill.drop_event(1, 10);
     spill.drop_event(1, 30);
-    assert!(spill.begin().is_none(), "its events in memory come first");
+    assert!(spill.begin().is_none(), "no refill starts until the key is requested");
     spill.request(1);
     let refill = reading(&mut spill);
     assert_eq!(refill, Refill { keys: vec![1], after: 9, through: 30, room: 64 });
@@ -28,7 +28,7 @@ fn a_key_leaves_when_its_whole_range_was_read() {
 }
 
 #[test]
-fn an_abandoned_read_changes_nothing() {
+fn abandoned_refill_leaves_the_range_spilled() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     spill.drop_event(1, 10);
     spill.request(1);
@@ -38,7 +38,7 @@ fn an_abandoned_read_changes_nothing() {
 }
 
 #[test]
-fn what_is_dropped_during_a_read_stays_and_its_gate_holds() {
+fn event_spilled_during_a_refill_stays_spilled_and_gated() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -58,7 +58,7 @@ fn what_is_dropped_during_a_read_stays_and_its_gate_holds() {
 }
 
 #[test]
-fn of_two_gates_the_earlier_holds_and_a_gate_can_be_opened() {
+fn earlier_gate_wins_and_gates_can_be_opened_early() {
     let now = Instant::now();
     let later = |seconds| now + std::time::Duration::from_secs(seconds);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -75,7 +75,7 @@ fn of_two_gates_the_earlier_holds_and_a_gate_can_be_opened() {
 }
 
 #[test]
-fn a_requested_key_whose_first_event_waits_is_not_read() {
+fn requested_key_is_not_refilled_while_its_first_event_is_delayed() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
@@ -83,7 +83,7 @@ fn a_requested_key_whose_first_event_waits_is_not_read() {
     spill.drop_event(1, 20);
     spill.request(1);
     let refill = reading(&mut spill);
-    // A page ended between its events; the rest is asked for, and then the first is given up again.
+    // A page ends between the key's events. The rest is requested, and then the first event is spilled again.
     assert_eq!(spill.end(&refill, 10), [1]);
     spill.request(1);
     spill.drop_event(1, 10);
@@ -91,7 +91,7 @@ fn a_requested_key_whose_first_event_waits_is_not_read() {
     assert!(spill.begin().is_none());
     spill.open_gates(later);
     assert_eq!(reading(&mut spill), Refill { keys: vec![1], after: 9, through: 20, room: 64 });
-    assert!(spill.begin().is_none(), "once");
+    assert!(spill.begin().is_none(), "the key is refilled only once");
 }
 
 #[test]
@@ -108,7 +108,7 @@ fn requested_keys_share_one_read() {
 }
 
 #[test]
-fn a_key_that_is_far_behind_alone_is_read_by_the_batch() {
+fn refill_size_of_a_single_deep_key_grows_to_a_batch() {
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);
     (1..=1_000).for_each(|id| spill.drop_event(1, id));
     assert_eq!(spill.unwanted(), Unwanted { keys: vec![1], above: 1 });
@@ -124,7 +124,7 @@ fn a_key_that_is_far_behind_alone_is_read_by_the_batch() {
     spill.passed_over(1, 5_000);
     assert!(spill.covers(1, 5_000) && spill.unwanted().above == 901);
     spill.drop_event(2, 6_000);
-    assert_eq!(spill.share(1), 500, "two share a batch");
+    assert_eq!(spill.share(1), 500, "two keys share one batch");
     spill.request(1);
     let refill = reading(&mut spill);
     assert_eq!((refill.after, refill.through), (900, 5_000));
@@ -133,7 +133,7 @@ fn a_key_that_is_far_behind_alone_is_read_by_the_batch() {
 }
 
 #[test]
-fn a_gate_holds_until_its_time() {
+fn gate_blocks_refill_until_its_deadline() {
     let now = Instant::now();
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = Spill::new(Ordering::Aggregate, 1_000);

@@ -1,5 +1,5 @@
-//! What the order must not distinguish itself from: a table of rows, a reader that knows what it has returned, and a
-//! broker. Each step checks what must hold.
+//! A reference model of the queue's environment: a table of rows, a reader that remembers the rows it has returned, and
+//! a broker. Every step checks the invariants.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
@@ -27,9 +27,9 @@ pub(super) enum Answer {
     Dead,
     GiveBack,
     Retry(u64),
-    /// Its topic is paused.
+    /// The event's topic is paused.
     Park,
-    /// The answer was lost.
+    /// The acknowledgement was lost.
     Cut,
 }
 
@@ -40,7 +40,7 @@ pub(super) enum Step {
         count: usize,
         delay: Option<u64>,
     },
-    /// Takes an id now and becomes visible with `Reveal`.
+    /// Allocates an ID now, but the row becomes visible only at `Reveal`.
     Late {
         key: u64,
     },
@@ -62,7 +62,7 @@ pub(super) enum Step {
         batch: usize,
         answers: Vec<Answer>,
     },
-    /// What became of a batch can't be written down for now.
+    /// A batch's outcomes cannot be written back yet.
     Hold(usize),
     Advance(u64),
     Unpause(usize),
@@ -80,7 +80,7 @@ pub(super) struct Model {
     last_id: i64,
     known: HashSet<i64>,
     dropped: HashSet<i64>,
-    /// What the forward read under way has left out for good.
+    /// The rows that the current forward read has permanently skipped.
     passed: Vec<(u64, i64)>,
     reading: Option<(Option<Refill>, Vec<Claimed>, i64)>,
     pub(super) out: Vec<Vec<Pending>>,
@@ -127,7 +127,7 @@ impl Model {
     }
 
     fn insert(&mut self, key: u64, delay: Option<u64>, visible: bool) {
-        // Who writes an aggregate's event holds its lock: until then only he writes others of it.
+        // An open transaction holds the aggregate's lock, so no other writer can insert events for it.
         if visible && self.rows.values().any(|row| row.key == key && !row.visible) {
             return;
         }
@@ -168,7 +168,7 @@ impl Model {
         let through = request.as_ref().map_or(i64::MAX, |request| request.through);
         let covered = if complete { through } else { found.last().map_or(through, |(id, _)| *id) };
         if request.is_none() {
-            // No forward read comes back to these.
+            // No later forward read returns these rows.
             let passed = self.rows.range(..=covered).filter(|(id, row)| row.visible && is_unwanted(**id, row));
             self.passed = passed.map(|(id, row)| (row.key, *id)).filter(|(_, id)| !self.known.contains(id)).collect();
         }
@@ -216,20 +216,23 @@ impl Model {
         for pending in &batch {
             let (id, key) = (pending.id(), pending.store_key);
             let is_out = |id: i64| self.out.iter().flatten().any(|out| out.id() == id);
-            assert!(!is_out(id) && in_batch.insert(id), "{id} is out twice");
-            let row = self.rows.get(&id).unwrap_or_else(|| panic!("{id} is done and was handed over again"));
+            assert!(!is_out(id) && in_batch.insert(id), "{id} is in flight twice");
+            let row = self.rows.get(&id).unwrap_or_else(|| panic!("{id} was dispatched again after it finished"));
             assert!(row.due.is_none_or(|due| due <= self.now), "{id} is not due");
             if self.ordering == Ordering::Aggregate {
                 let others: Vec<i64> =
                     self.out.iter().flatten().filter(|o| o.store_key == key).map(|event| event.id()).collect();
-                assert!(others.is_empty(), "{id} goes while {others:?} of its key are out");
+                assert!(others.is_empty(), "{id} was sent while {others:?} of its key are in flight");
                 let mut earlier =
                     self.rows.range(..id).filter(|(other, row)| row.key == key && !in_batch.contains(other));
-                assert_eq!(earlier.next().map(|(id, _)| *id), None, "goes before {id}");
+                assert_eq!(earlier.next().map(|(id, _)| *id), None, "{id} overtook an earlier event");
             }
         }
         let mut keys = HashSet::new();
-        assert!(self.several || batch.iter().all(|pending| keys.insert(pending.key)), "two of a key in one batch");
+        assert!(
+            self.several || batch.iter().all(|pending| keys.insert(pending.key)),
+            "two events of one key are in the same batch"
+        );
         self.out.push(batch);
     }
 
@@ -322,7 +325,7 @@ impl Model {
                 let keys = self.out.get(batch % self.out.len().max(1)).into_iter().flatten();
                 for key in keys.map(|pending| pending.key) {
                     self.queue.hold(key);
-                    assert!(self.queue.keys.head(key).is_none(), "it keeps nothing from others");
+                    assert!(self.queue.keys.head(key).is_none(), "a held key keeps no events in memory");
                 }
             }
             Step::Advance(millis) => {
@@ -331,7 +334,7 @@ impl Model {
             }
             Step::Unpause(topic) => self.unpause(*topic),
             Step::Refresh => self.refresh(),
-            // Only a waiting event, and what is in memory behind it: the engine learns of others when it settles them.
+            // Deletes only a delayed event and its successors. The engine notices other deletions when it settles them.
             Step::Delete(at) => {
                 let waiting = self.queue.waiting(0, usize::MAX);
                 if let Some(Row { key, .. }) =
@@ -369,7 +372,7 @@ impl Model {
         assert_eq!(out, self.out.iter().map(Vec::len).sum::<usize>());
     }
 
-    /// From now on everything works: nothing may be left behind.
+    /// Runs without faults until the table is empty, and asserts that nothing is left in the queue.
     pub(super) fn drain(&mut self) {
         self.step(&Step::Reveal);
         self.step(&Step::EndRead { lost: true });
@@ -395,6 +398,6 @@ impl Model {
             }
         }
         assert_eq!((self.queue.active(), self.queue.stuck()), (Load::default(), Load::default()));
-        assert!(self.queue.keys.iter().next().is_none(), "keys are forgotten");
+        assert!(self.queue.keys.iter().next().is_none(), "all keys are removed");
     }
 }
