@@ -139,7 +139,7 @@ async fn rejected_event_skips_later_events_of_its_aggregate() {
     assert_eq!(kinds(publisher.publish(&[json("1")]).await, 1), ["ok"], "a later call is not affected");
 }
 
-mod contract;
+mod conformance;
 
 #[tokio::test]
 async fn closed_publisher_writes_nothing() {

@@ -4,11 +4,11 @@
 
 mod api;
 mod api_client;
-mod api_hostile;
+mod api_invalid_requests;
 #[cfg(all(unix, feature = "sqs"))]
 mod aws_credentials;
 mod binary;
-mod changes;
+mod bulk_changes;
 mod commands;
 mod config_mistakes;
 #[cfg(feature = "webhook")]
@@ -28,7 +28,7 @@ mod roles;
 mod run;
 mod running;
 mod scheduled;
-mod times;
+mod time_formats;
 mod usage;
 mod wal;
 #[cfg(feature = "webhook")]

@@ -8,7 +8,7 @@ use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
 
 const LATENCY: Duration = Duration::from_millis(10);
 const REQUESTS: usize = 32;

@@ -9,7 +9,7 @@ use outbox_relay::Ordering;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
 // A stuck aggregate must not starve the others, and its cost must not grow with its backlog.
 #[tokio::test(start_paused = true)]

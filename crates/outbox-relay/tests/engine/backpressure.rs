@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use outbox_core::{ErrorKind, NewEvent, Payload, PublishError};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 
-use crate::rig::{SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn full_topic_backs_off_without_delaying_other_topics() {

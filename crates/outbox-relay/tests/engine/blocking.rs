@@ -8,7 +8,9 @@ use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, event, insert, is_full, run, settled};
+use crate::fixture::{
+    MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, event, insert, is_full, run, settled,
+};
 
 fn blocking() -> RouteConfig {
     let mut config = config();

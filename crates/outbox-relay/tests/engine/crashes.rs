@@ -6,7 +6,7 @@ use std::sync::Arc;
 use outbox_core::{Capabilities, ErrorKind};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 
-use crate::rig::{MILLI, config, elapse, insert, is_full, run, settled};
+use crate::fixture::{MILLI, config, elapse, insert, is_full, run, settled};
 
 /// A deterministic pseudo-random number below `sides`.
 fn dice(seeds: impl Hash, sides: u64) -> u64 {

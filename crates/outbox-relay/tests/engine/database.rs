@@ -7,7 +7,7 @@ use outbox_core::{ErrorKind, StoreErrorKind};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn database_outage_stops_publishing_at_the_window_without_duplicates() {

@@ -8,7 +8,7 @@ use outbox_relay::Ordering;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn ten_thousand_events_arrive_once_and_in_order() {

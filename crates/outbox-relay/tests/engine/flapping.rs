@@ -9,7 +9,9 @@ use outbox_relay::{RouteHealth, RouteStatus};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{
+    MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled,
+};
 
 /// Records the route's not-ready reason at every later status change.
 fn record(health: &RouteHealth) -> Arc<Mutex<Vec<Option<String>>>> {

@@ -7,7 +7,7 @@ use outbox_core::StoreErrorKind;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 /// Makes the next `settles` settle calls fail on their history insert.
 fn refuse(store: &MemoryStore, settles: usize) {

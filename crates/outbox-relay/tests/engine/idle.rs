@@ -8,8 +8,8 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::killers::{killing, short_lease};
-use crate::rig::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, run};
+use crate::crashing_events::{killing, short_lease};
+use crate::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, run};
 
 fn relay(store: &MemoryStore, publisher: &Arc<impl Publisher>) -> Relay {
     let publisher = Arc::clone(publisher);

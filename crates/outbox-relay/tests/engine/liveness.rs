@@ -11,7 +11,7 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{SECOND, config, elapse, insert, run, settled};
+use crate::fixture::{SECOND, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn idle_hanging_and_failing_routes_are_not_stuck() {
@@ -263,7 +263,7 @@ async fn panic_in_capabilities_check_or_close_does_not_hang_the_relay() {
             assert_eq!((view.retries(), view.dead_letters().len()), (vec![], 0), "{spot:?}");
             // Events are settled and the route is released before `close` is called.
             if spot == Spot::Close {
-                assert_eq!((view.pending(), view.owner(crate::rig::ROUTE)), (0, None));
+                assert_eq!((view.pending(), view.owner(crate::fixture::ROUTE)), (0, None));
             }
         });
     }

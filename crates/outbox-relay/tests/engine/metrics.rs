@@ -10,7 +10,7 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{ROUTE, SECOND, config, elapse, event, insert, settled};
+use crate::fixture::{ROUTE, SECOND, config, elapse, event, insert, settled};
 
 struct Running {
     health: RelayHealth,

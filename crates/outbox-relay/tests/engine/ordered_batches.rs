@@ -6,7 +6,7 @@ use outbox_core::ErrorKind;
 use outbox_relay::OnDead;
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 
-use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 fn batching(max_run: usize) -> MemoryPublisher {
     MemoryPublisher::new().with_ordered_batches(max_run).with_latency(10 * MILLI)

@@ -11,7 +11,7 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn lost_lease_stops_publishing_and_the_new_owner_preserves_order() {

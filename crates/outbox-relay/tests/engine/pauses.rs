@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore};
 
-use crate::rig::{ROUTE, SECOND, config, elapse, insert, run, settled};
+use crate::fixture::{ROUTE, SECOND, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn event_deleted_during_a_pause_is_not_published() {

@@ -6,7 +6,7 @@ use outbox_core::StoreErrorKind;
 use outbox_relay::{Route, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore};
 
-use crate::rig::{ROUTE, SECOND, config, elapse, insert, run, settled};
+use crate::fixture::{ROUTE, SECOND, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn readiness_requires_both_database_and_broker() {

@@ -9,7 +9,7 @@ use outbox_relay::RouteConfig;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, ROUTE, SECOND, config, elapse, event, insert, run, settled};
+use crate::fixture::{MILLI, ROUTE, SECOND, config, elapse, event, insert, run, settled};
 
 // A retry holds back its own aggregate, but no other.
 #[tokio::test(start_paused = true)]

@@ -11,7 +11,7 @@ use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{MILLI, SECOND, elapse, is_full};
+use crate::fixture::{MILLI, SECOND, elapse, is_full};
 
 fn of(aggregate_type: &str, aggregate_id: impl ToString, event_type: &str) -> NewEvent {
     NewEvent::new(aggregate_type, aggregate_id.to_string(), event_type, Payload::raw_json("{}"))

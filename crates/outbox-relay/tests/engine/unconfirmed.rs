@@ -10,7 +10,7 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishE
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn lost_acknowledgement_resends_the_same_id_and_uses_no_attempt() {

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use outbox_core::ErrorKind;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 
-use crate::killers::{short_lease, twice_dead};
-use crate::rig::{ROUTE, SECOND, assert_nothing_charged, elapse, insert, run, settled};
+use crate::crashing_events::{short_lease, twice_dead};
+use crate::fixture::{ROUTE, SECOND, assert_nothing_charged, elapse, insert, run, settled};
 
 // After repeated `kill -9`, a crash is recorded only for the event in flight, and its acknowledgement clears the
 // record.

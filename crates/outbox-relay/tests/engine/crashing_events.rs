@@ -9,7 +9,7 @@ use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 use tokio::sync::watch;
 
-use crate::rig::{ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
 
 /// A publisher that hangs on this aggregate's events and signals the test, which then kills the relay.
 pub(crate) fn killing(aggregate: &'static str) -> (Arc<MemoryPublisher>, watch::Receiver<usize>) {

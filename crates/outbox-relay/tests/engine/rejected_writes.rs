@@ -16,7 +16,7 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{MILLI, SECOND, config, elapse, event, insert};
+use crate::fixture::{MILLI, SECOND, config, elapse, event, insert};
 
 /// A predicate that decides whether the store accepts a write-back.
 type Takes = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;

@@ -6,7 +6,7 @@ use outbox_core::{ErrorKind, StoreErrorKind};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_awaits_acknowledgements_settles_and_releases_the_route() {

@@ -10,7 +10,9 @@ use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{
+    MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled,
+};
 
 // An outage causes no attempts or dead letters, and the probe rate is limited.
 #[tokio::test(start_paused = true)]

@@ -9,7 +9,7 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, settled};
+use crate::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, settled};
 
 struct Running {
     observer: Observer,

@@ -7,7 +7,7 @@ use outbox_relay::{DestinationState, Ordering};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{SECOND, assert_nothing_charged, config, insert, run, settled};
+use crate::fixture::{SECOND, assert_nothing_charged, config, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn publisher_panic_uses_attempts_of_only_the_causing_event() {

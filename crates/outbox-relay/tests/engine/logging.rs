@@ -13,7 +13,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::rig::{SECOND, config, elapse, insert, is_full, run};
+use crate::fixture::{SECOND, config, elapse, insert, is_full, run};
 
 /// A subscriber that collects this thread's log messages.
 #[derive(Debug, Default, Clone)]

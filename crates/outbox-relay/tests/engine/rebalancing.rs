@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, StoreErrorKind};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 
-use crate::rig::{MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
 
 /// A destination shared by several relays. It ignores `close`, so that one relay's shutdown does not affect the others.
 #[derive(Debug)]
@@ -170,7 +170,7 @@ async fn lost_rebalance_responses_orphan_no_bucket() {
         let first = run(config(), &a, &publisher);
         first.status(|status| status.owner).await;
         let second = run(config(), &b, &publisher);
-        let knows = |running: &crate::rig::Running| running.health.status().buckets == 32;
+        let knows = |running: &crate::fixture::Running| running.health.status().buckets == 32;
         store.wait_until(|view| is_fair(view, &[&a, &b]) && knows(&first) && knows(&second)).await;
         insert(&store, (0..3_000).map(|number| number % 300));
         settled(&store).await;

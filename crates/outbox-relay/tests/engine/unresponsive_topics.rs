@@ -11,7 +11,7 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{
+use crate::fixture::{
     MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, is_full, run, settled,
 };
 

@@ -6,7 +6,7 @@ use outbox_core::ErrorKind;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 fn lock(store: &MemoryStore, ids: impl IntoIterator<Item = i64>) -> MemoryTransaction {
     let mut session = store.begin();
