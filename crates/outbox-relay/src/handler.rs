@@ -20,16 +20,16 @@ use crate::engine::panic_text;
 /// A handler failure. A [`PublishError`] is treated according to its kind; any other error uses one attempt.
 pub type HandlerError = Box<dyn Error + Send + Sync>;
 
-type Handling = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;
+type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;
 
 /// Default number of concurrent handler calls. Most handlers need a database connection, and a typical pool has 10.
 const DEFAULT_CONCURRENCY: usize = 8;
 
-/// Default timeout per event. Together with [`TURN`], it stays below a route's default `publish_timeout`.
+/// Default timeout per event. Together with [`PERMIT_TIMEOUT`], it stays below a route's default `publish_timeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long an event waits for a concurrency permit. It then fails as `Throttled`, and the relay sends fewer at a time.
-const TURN: Duration = Duration::from_secs(10);
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Calls an in-process function for each event instead of sending it to a broker.
 ///
@@ -58,8 +58,8 @@ const TURN: Duration = Duration::from_secs(10);
 /// # let _ = billing;
 /// ```
 pub struct HandlerPublisher {
-    handler: Box<dyn Fn(Envelope) -> Handling + Send + Sync>,
-    turns: Arc<Semaphore>,
+    handler: Box<dyn Fn(Envelope) -> HandlerFuture + Send + Sync>,
+    permits: Arc<Semaphore>,
     timeout: Duration,
 }
 
@@ -70,14 +70,14 @@ impl HandlerPublisher {
         F: Fn(Envelope) -> H + Send + Sync + 'static,
         H: Future<Output = Result<(), HandlerError>> + Send + 'static,
     {
-        let handler = Box::new(move |event| -> Handling { Box::pin(handler(event)) });
-        Self { handler, turns: Arc::new(Semaphore::new(DEFAULT_CONCURRENCY)), timeout: DEFAULT_TIMEOUT }
+        let handler = Box::new(move |event| -> HandlerFuture { Box::pin(handler(event)) });
+        Self { handler, permits: Arc::new(Semaphore::new(DEFAULT_CONCURRENCY)), timeout: DEFAULT_TIMEOUT }
     }
 
     /// Sets the maximum number of concurrent calls, at least 1. Size it to the handler's connection pool. Default 8.
     #[must_use]
     pub fn with_concurrency(mut self, events: usize) -> Self {
-        self.turns = Arc::new(Semaphore::new(events.clamp(1, Semaphore::MAX_PERMITS)));
+        self.permits = Arc::new(Semaphore::new(events.clamp(1, Semaphore::MAX_PERMITS)));
         self
     }
 
@@ -90,26 +90,26 @@ impl HandlerPublisher {
         self
     }
 
-    async fn handle(&self, event: &Envelope, turn_by: Instant) -> Outcome {
-        let refused = |kind, detail: &str| Err(PublishError::new(kind, detail));
-        let _turn = match tokio::time::timeout_at(turn_by, self.turns.acquire()).await {
-            Ok(Ok(turn)) => turn,
-            Ok(Err(_)) => return refused(ErrorKind::Unavailable, "the publisher is closed"),
-            Err(_) => return refused(ErrorKind::Throttled, "the handler cannot keep up with incoming events"),
+    async fn handle(&self, event: &Envelope, permit_deadline: Instant) -> Outcome {
+        let failure = |kind, detail: &str| Err(PublishError::new(kind, detail));
+        let _permit = match tokio::time::timeout_at(permit_deadline, self.permits.acquire()).await {
+            Ok(Ok(permit)) => permit,
+            Ok(Err(_)) => return failure(ErrorKind::Unavailable, "the publisher is closed"),
+            Err(_) => return failure(ErrorKind::Throttled, "the handler cannot keep up with incoming events"),
         };
         // The async block also catches a panic that occurs before the handler returns its future.
         let handling = AssertUnwindSafe(async { (self.handler)(event.clone()).await }).catch_unwind();
         match tokio::time::timeout(self.timeout, handling).await {
             Ok(Ok(Ok(()))) => Ok(Receipt::confirmed()),
-            Ok(Ok(Err(error))) => Err(blame(error)),
-            Ok(Err(panic)) => refused(ErrorKind::Failed, &format!("the handler panicked: {}", panic_text(&*panic))),
-            Err(_) => refused(ErrorKind::Unconfirmed, &format!("the handler did not return within {:?}", self.timeout)),
+            Ok(Ok(Err(error))) => Err(classify(error)),
+            Ok(Err(panic)) => failure(ErrorKind::Failed, &format!("the handler panicked: {}", panic_text(&*panic))),
+            Err(_) => failure(ErrorKind::Unconfirmed, &format!("the handler did not return within {:?}", self.timeout)),
         }
     }
 }
 
 /// Classifies a handler error. Anything other than a [`PublishError`] counts as a failed attempt.
-fn blame(error: HandlerError) -> PublishError {
+fn classify(error: HandlerError) -> PublishError {
     match error.downcast::<PublishError>() {
         Ok(error) => *error,
         Err(error) => PublishError::new(ErrorKind::Failed, "the handler failed").with_source(Cause(error)),
@@ -149,19 +149,19 @@ impl Publisher for HandlerPublisher {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let turn_by = Instant::now() + TURN;
-        join_all(events.iter().map(|event| self.handle(event, turn_by))).await.into_iter().collect()
+        let permit_deadline = Instant::now() + PERMIT_TIMEOUT;
+        join_all(events.iter().map(|event| self.handle(event, permit_deadline))).await.into_iter().collect()
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        if self.turns.is_closed() {
+        if self.permits.is_closed() {
             return Err(PublishError::new(ErrorKind::Unavailable, "the publisher is closed"));
         }
         Ok(())
     }
 
     async fn close(&self) {
-        self.turns.close();
+        self.permits.close();
     }
 }
 

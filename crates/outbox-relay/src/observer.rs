@@ -9,10 +9,10 @@ use tokio::sync::mpsc::error::TrySendError;
 
 /// Queue capacity per observer, shared by all routes. Half of it holds two default windows of published events, and the
 /// other half is reserved for failures. Uses about 2 MB, or 40 MB with the longest names and errors.
-const QUEUE: usize = 8192;
+const QUEUE_CAPACITY: usize = 8192;
 
 /// Capacity that notifications of published events may not use, so that a burst of them cannot displace a dead letter.
-const FOR_FAILURES: usize = QUEUE / 2;
+const RESERVED_FOR_FAILURES: usize = QUEUE_CAPACITY / 2;
 
 /// Receives event outcomes from a [`Relay`](crate::Relay), for example for metrics or alerts.
 ///
@@ -107,34 +107,34 @@ impl Observer {
 
 /// The sending half of an observer's queue.
 #[derive(Debug, Clone)]
-pub(crate) struct Told {
+pub(crate) struct ObserverSender {
     queue: mpsc::Sender<Observed>,
     missed: Arc<AtomicU64>,
 }
 
-pub(crate) fn observer() -> (Told, Observer) {
-    let ((sender, receiver), missed) = (mpsc::channel(QUEUE), Arc::<AtomicU64>::default());
-    (Told { queue: sender, missed: Arc::clone(&missed) }, Observer { queue: receiver, missed })
+pub(crate) fn observer() -> (ObserverSender, Observer) {
+    let ((sender, receiver), missed) = (mpsc::channel(QUEUE_CAPACITY), Arc::<AtomicU64>::default());
+    (ObserverSender { queue: sender, missed: Arc::clone(&missed) }, Observer { queue: receiver, missed })
 }
 
 /// The observers of one route.
 #[derive(Debug)]
 pub(crate) struct Observers {
     route: Arc<str>,
-    told: Vec<Told>,
+    senders: Vec<ObserverSender>,
 }
 
 impl Observers {
     pub(crate) fn new(route: &str) -> Self {
-        Self { route: route.into(), told: Vec::new() }
+        Self { route: route.into(), senders: Vec::new() }
     }
 
-    pub(crate) fn add(&mut self, told: Told) {
-        self.told.push(told);
+    pub(crate) fn add(&mut self, sender: ObserverSender) {
+        self.senders.push(sender);
     }
 
     pub(crate) fn published(&self, event: &Envelope) {
-        self.tell(event, FOR_FAILURES, || Became::Published);
+        self.notify(event, RESERVED_FOR_FAILURES, || Became::Published);
     }
 
     /// Reports a committed retry, block or dead letter.
@@ -146,21 +146,21 @@ impl Observers {
             Change::Acquit => return,
         };
         let WriteBack { attempts, kind, ref error, .. } = *write_back;
-        self.tell(event, 0, || became(Failure { attempts, kind, error: error.clone() }));
+        self.notify(event, 0, || became(Failure { attempts, kind, error: error.clone() }));
     }
 
     /// Notifies each observer whose queue has `leave_free` slots to spare. Nothing is copied for the others.
-    fn tell(&self, event: &Envelope, leave_free: usize, became: impl Fn() -> Became) {
-        for Told { queue, missed } in &self.told {
-            let place = match queue.try_reserve() {
-                Ok(place) if queue.capacity() >= leave_free => place,
+    fn notify(&self, event: &Envelope, leave_free: usize, became: impl Fn() -> Became) {
+        for ObserverSender { queue, missed } in &self.senders {
+            let permit = match queue.try_reserve() {
+                Ok(permit) if queue.capacity() >= leave_free => permit,
                 Ok(_) | Err(TrySendError::Full(())) => {
                     missed.fetch_add(1, Relaxed);
                     continue;
                 }
                 Err(TrySendError::Closed(())) => continue,
             };
-            place.send(Observed {
+            permit.send(Observed {
                 route: Arc::clone(&self.route),
                 event_id: event.event_id,
                 aggregate_type: event.aggregate_type.clone(),

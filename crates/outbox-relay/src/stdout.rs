@@ -50,7 +50,7 @@ use tokio::sync::Mutex as AsyncMutex;
 /// Writes run on a separate thread. If the future is dropped, the write in progress may still complete, but no later
 /// one starts. The next call waits for it.
 pub struct StdoutPublisher {
-    out: Arc<AsyncMutex<Out>>,
+    out: Arc<AsyncMutex<Output>>,
     closed: AtomicBool,
     timeout: Duration,
 }
@@ -58,20 +58,20 @@ pub struct StdoutPublisher {
 /// `PIPE_BUF`: writes up to this size do not interleave with those of another process on the same pipe.
 const ATOMIC_WRITE_BYTES: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
 
-struct Out {
+struct Output {
     writer: Box<dyn Write + Send>,
     /// Whole lines are combined into writes of at most this size. Zero unless the writer is known to be unbuffered.
     chunk_bytes: usize,
     /// The last line is incomplete, so the next write must start with a line break.
-    torn: bool,
+    has_partial_line: bool,
     /// A read handle to the output, if the output is a file.
-    written: Option<Box<dyn Written>>,
+    written: Option<Box<dyn ReadHandle>>,
 }
 
 /// A read handle to a file that other processes may be writing.
-trait Written: Read + Seek + Send {}
+trait ReadHandle: Read + Seek + Send {}
 
-impl<T: Read + Seek + Send> Written for T {}
+impl<T: Read + Seek + Send> ReadHandle for T {}
 
 impl StdoutPublisher {
     /// The default time to wait for a blocked reader. It is below the relay's default `publish_timeout` (30 s), so the
@@ -103,7 +103,7 @@ impl StdoutPublisher {
     }
 
     fn chunked(writer: impl Write + Send + 'static, chunk_bytes: usize) -> Self {
-        let out = Out { writer: Box::new(writer), chunk_bytes, torn: false, written: None };
+        let out = Output { writer: Box::new(writer), chunk_bytes, has_partial_line: false, written: None };
         Self { out: Arc::new(AsyncMutex::new(out)), closed: AtomicBool::new(false), timeout: Self::DEFAULT_TIMEOUT }
     }
 
@@ -125,7 +125,7 @@ impl StdoutPublisher {
         self
     }
 
-    async fn lock(&self) -> Result<tokio::sync::OwnedMutexGuard<Out>, PublishError> {
+    async fn lock(&self) -> Result<tokio::sync::OwnedMutexGuard<Output>, PublishError> {
         let closed = || PublishError::new(ErrorKind::Unavailable, "the publisher is closed");
         if self.closed.load(Relaxed) {
             return Err(closed());
@@ -167,7 +167,8 @@ impl Publisher for StdoutPublisher {
         for (index, event) in events.iter().enumerate() {
             let aggregate = (event.aggregate_type.as_str(), event.aggregate_id.as_str());
             let start = text.len();
-            match if held_back.contains(&aggregate) { Err(out_of_turn()) } else { encode(event, &mut text) } {
+            match if held_back.contains(&aggregate) { Err(skipped_after_rejection()) } else { encode(event, &mut text) }
+            {
                 Ok(()) => {
                     indices.push(index);
                     offsets.push(text.len());
@@ -238,7 +239,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-impl Out {
+impl Output {
     /// Writes and flushes `text`, whose line `n` is `offsets[n]..offsets[n + 1]`. Returns the error that stopped it.
     fn write_lines(&mut self, text: &[u8], offsets: &[usize], progress: &Mutex<Progress>) -> Option<PublishError> {
         let with = |change: &dyn Fn(&mut Progress)| {
@@ -247,8 +248,8 @@ impl Out {
             progress.stopped
         };
         // Check on every call, because another relay that shares the file may have crashed in the middle of a line.
-        if let Some(Ok(torn)) = self.written.as_mut().map(breaks_off) {
-            self.torn = torn;
+        if let Some(Ok(has_partial_line)) = self.written.as_mut().map(ends_with_partial_line) {
+            self.has_partial_line = has_partial_line;
         }
         let mut first = 0;
         while first + 1 < offsets.len() {
@@ -276,11 +277,12 @@ impl Out {
 
     /// Writes and flushes whole lines. An error includes the number of bytes written.
     fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), (usize, io::Error)> {
-        if self.torn {
+        if self.has_partial_line {
             self.write_all(b"\n").map_err(|(_, error)| (0, error))?;
-            self.torn = false;
+            self.has_partial_line = false;
         }
-        self.write_all(chunk).inspect_err(|(written, _)| self.torn = *written > 0 && chunk[written - 1] != b'\n')?;
+        self.write_all(chunk)
+            .inspect_err(|(written, _)| self.has_partial_line = *written > 0 && chunk[written - 1] != b'\n')?;
         self.writer.flush().map_err(|error| (chunk.len(), error))
     }
 
@@ -299,7 +301,7 @@ impl Out {
 }
 
 /// Whether a file ends in the middle of a line.
-fn breaks_off(file: &mut Box<dyn Written>) -> io::Result<bool> {
+fn ends_with_partial_line(file: &mut Box<dyn ReadHandle>) -> io::Result<bool> {
     if file.seek(SeekFrom::End(0))? == 0 {
         return Ok(false);
     }
@@ -315,7 +317,7 @@ fn stuck(timeout: Duration) -> PublishError {
 
 /// The error for later events of an aggregate whose earlier event was rejected. They must wait until the engine has
 /// dead-lettered or blocked that event.
-fn out_of_turn() -> PublishError {
+fn skipped_after_rejection() -> PublishError {
     PublishError::new(ErrorKind::Unavailable, "skipped: an earlier event of its aggregate can't be written")
 }
 

@@ -22,10 +22,10 @@ use tokio_util::sync::CancellationToken;
 
 /// Allowed allocations per 1,000 events: one per event for its aggregate's queue, plus the amortized cost of reads,
 /// batches and settles.
-const MOST_FOR_1000: u64 = 1_100;
+const MAX_PER_1000_EVENTS: u64 = 1_100;
 
 /// Runs a future without counting its allocations.
-async fn aside<T>(work: impl Future<Output = T>) -> T {
+async fn uncounted<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     poll_fn(|context| {
         let mut polled = Poll::Pending;
@@ -36,69 +36,69 @@ async fn aside<T>(work: impl Future<Output = T>) -> T {
 }
 
 #[derive(Debug)]
-struct Aside<T>(T);
+struct Uncounted<T>(T);
 
-type Answer<T> = Result<T, StoreError>;
+type StoreResult<T> = Result<T, StoreError>;
 
 #[async_trait]
-impl Store for Aside<MemoryStore> {
-    async fn acquire(&self, route: &Selection, lease: Duration) -> Answer<Acquisition> {
-        aside(self.0.acquire(route, lease)).await
+impl Store for Uncounted<MemoryStore> {
+    async fn acquire(&self, route: &Selection, lease: Duration) -> StoreResult<Acquisition> {
+        uncounted(self.0.acquire(route, lease)).await
     }
 
-    async fn take_more(&self, ownership: &Ownership) -> Answer<Acquisition> {
-        aside(self.0.take_more(ownership)).await
+    async fn take_more(&self, ownership: &Ownership) -> StoreResult<Acquisition> {
+        uncounted(self.0.take_more(ownership)).await
     }
 
-    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Answer<Renewal> {
-        aside(self.0.renew(ownership, condition)).await
+    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> StoreResult<Renewal> {
+        uncounted(self.0.renew(ownership, condition)).await
     }
 
-    async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Answer<()> {
-        aside(self.0.give_back(ownership, buckets)).await
+    async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> StoreResult<()> {
+        uncounted(self.0.give_back(ownership, buckets)).await
     }
 
-    async fn release(&self, ownership: &Ownership) -> Answer<()> {
-        aside(self.0.release(ownership)).await
+    async fn release(&self, ownership: &Ownership) -> StoreResult<()> {
+        uncounted(self.0.release(ownership)).await
     }
 
-    async fn open_lane(&self, ownership: &Ownership) -> Answer<Box<dyn Lane>> {
-        Ok(Box::new(Aside(aside(self.0.open_lane(ownership)).await?)))
+    async fn open_lane(&self, ownership: &Ownership) -> StoreResult<Box<dyn Lane>> {
+        Ok(Box::new(Uncounted(uncounted(self.0.open_lane(ownership)).await?)))
     }
 
-    async fn open_unrouted_lane(&self, routes: &Routes) -> Answer<Box<dyn Lane>> {
-        aside(self.0.open_unrouted_lane(routes)).await
+    async fn open_unrouted_lane(&self, routes: &Routes) -> StoreResult<Box<dyn Lane>> {
+        uncounted(self.0.open_unrouted_lane(routes)).await
     }
 
-    async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Answer<Vec<i64>> {
-        aside(self.0.settle(route, confirmed)).await
+    async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> StoreResult<Vec<i64>> {
+        uncounted(self.0.settle(route, confirmed)).await
     }
 
-    async fn promote(&self, route: &str) -> Answer<Promotion> {
-        aside(self.0.promote(route)).await
+    async fn promote(&self, route: &str) -> StoreResult<Promotion> {
+        uncounted(self.0.promote(route)).await
     }
 
-    async fn write_back(&self, ownership: &Ownership, changes: &[WriteBack]) -> Answer<Vec<WriteBackStatus>> {
-        aside(self.0.write_back(ownership, changes)).await
+    async fn write_back(&self, ownership: &Ownership, changes: &[WriteBack]) -> StoreResult<Vec<WriteBackStatus>> {
+        uncounted(self.0.write_back(ownership, changes)).await
     }
 
-    async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Answer<()> {
-        aside(self.0.forget_deaths(ownership, buckets)).await
+    async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> StoreResult<()> {
+        uncounted(self.0.forget_deaths(ownership, buckets)).await
     }
 
-    async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Answer<Vec<RetryState>> {
-        aside(self.0.retry_states(route, waiting)).await
+    async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> StoreResult<Vec<RetryState>> {
+        uncounted(self.0.retry_states(route, waiting)).await
     }
 }
 
 #[async_trait]
-impl Lane for Aside<Box<dyn Lane>> {
-    async fn read(&mut self, request: ReadRequest) -> Answer<ReadBatch> {
-        aside(self.0.read(request)).await
+impl Lane for Uncounted<Box<dyn Lane>> {
+    async fn read(&mut self, request: ReadRequest) -> StoreResult<ReadBatch> {
+        uncounted(self.0.read(request)).await
     }
 
-    async fn sweep(&mut self, after: i64) -> Answer<SweepPage> {
-        aside(self.0.sweep(after)).await
+    async fn sweep(&mut self, after: i64) -> StoreResult<SweepPage> {
+        uncounted(self.0.sweep(after)).await
     }
 
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {
@@ -108,10 +108,10 @@ impl Lane for Aside<Box<dyn Lane>> {
 
 /// A publisher that acknowledges every event immediately.
 #[derive(Debug)]
-struct Confirms;
+struct AckingPublisher;
 
 #[async_trait]
-impl Publisher for Confirms {
+impl Publisher for AckingPublisher {
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }
@@ -121,7 +121,7 @@ impl Publisher for Confirms {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        aside(async {
+        uncounted(async {
             let mut report = PublishReport::unfilled(events.len());
             (0..events.len()).for_each(|event| report.set(event, Ok(Receipt::confirmed())));
             report
@@ -151,9 +151,10 @@ fn allocations(ordering: Ordering, events: usize) -> u64 {
                 }
             });
             let shutdown = CancellationToken::new();
-            let route = Route::new(config, Arc::new(Aside(store.clone())), Arc::new(Confirms)).expect("a valid config");
+            let route = Route::new(config, Arc::new(Uncounted(store.clone())), Arc::new(AckingPublisher))
+                .expect("a valid config");
             let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
-            aside(store.wait_until(|view| view.pending() == 0)).await;
+            uncounted(store.wait_until(|view| view.pending() == 0)).await;
             shutdown.cancel();
             running.await.expect("run does not panic").expect("run succeeds");
         });
@@ -165,8 +166,8 @@ fn allocations(ordering: Ordering, events: usize) -> u64 {
 fn allocations_per_event_stay_within_budget() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         // Subtracting two runs cancels out the cost of startup and shutdown.
-        let thousandths = (allocations(ordering, 30_000) - allocations(ordering, 10_000)) / 20;
-        println!("{ordering:?}: {thousandths} allocations for 1000 events");
-        assert!(thousandths <= MOST_FOR_1000, "{ordering:?}: {thousandths} allocations for 1000 events");
+        let per_1000_events = (allocations(ordering, 30_000) - allocations(ordering, 10_000)) / 20;
+        println!("{ordering:?}: {per_1000_events} allocations for 1000 events");
+        assert!(per_1000_events <= MAX_PER_1000_EVENTS, "{ordering:?}: {per_1000_events} allocations for 1000 events");
     }
 }

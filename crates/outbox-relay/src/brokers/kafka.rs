@@ -10,9 +10,9 @@ pub(super) const BROKER: Broker =
 
 #[cfg(feature = "kafka")]
 const STATE: State =
-    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "kafka"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const CONVERTERS: &[&str] = &["string", "json", "json-with-schema"];
 
@@ -202,7 +202,7 @@ mod publisher {
 
     use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::{Failure, with_causes};
-    use crate::settings::table::Examined;
+    use crate::settings::table::Diagnostics;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
@@ -213,28 +213,28 @@ mod publisher {
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
-            format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),
+            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
         )]
     }
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
-        Ok(Arc::new(make(table, route)?))
+        Ok(Arc::new(build_publisher(table, route)?))
     }
 
-    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Examined {
-        let made = make(table, route);
+    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Diagnostics {
+        let built = build_publisher(table, route);
         Box::pin(async move {
-            let Ok(publisher) = made else { return Ok(Vec::new()) }; // configuration loading reports this error
+            let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error
             let warnings = publisher.unbatched_topics().await;
             publisher.close().await;
             warnings
         })
     }
 
-    fn make(table: &Table, route: &RouteSettings) -> Result<KafkaPublisher, Failure> {
+    fn build_publisher(table: &Table, route: &RouteSettings) -> Result<KafkaPublisher, Failure> {
         let mut config: KafkaConfig = table.config()?;
         config.format = route.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);

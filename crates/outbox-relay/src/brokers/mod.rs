@@ -29,12 +29,12 @@ pub(crate) const ALL: &[Broker] =
 pub(crate) fn connect(routes: &[RouteSettings]) -> Result<Vec<Arc<dyn Publisher>>, Failure> {
     let (mut publishers, mut problems) = (Vec::new(), Vec::new());
     for route in routes {
-        let made = match route.broker.state() {
-            State::Here { connect, .. } => reloading::connect(route, connect),
+        let built = match route.broker.state() {
+            State::Enabled { connect, .. } => reloading::connect(route, connect),
             // Configuration loading has already rejected this case.
-            State::Absent => Err(Failure::Failed(format!("{} is not compiled in", route.broker.path()))),
+            State::Disabled => Err(Failure::Failed(format!("{} is not compiled in", route.broker.path()))),
         };
-        match made {
+        match built {
             Ok(publisher) => publishers.push(publisher),
             Err(Failure::Config(own)) => problems.extend(own),
             Err(other) => return Err(other),

@@ -10,9 +10,9 @@ pub(super) const BROKER: Broker =
 
 #[cfg(feature = "nats")]
 const STATE: State =
-    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "nats"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -136,7 +136,7 @@ mod publisher {
     use outbox_nats::{ConfigError, NatsConfig, NatsPublisher, QUESTION_TIMEOUT};
 
     use crate::failure::Failure;
-    use crate::settings::table::Examined;
+    use crate::settings::table::Diagnostics;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
@@ -147,16 +147,16 @@ mod publisher {
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
             format!(
-                "2 × confirm_timeout + connect_timeout + {QUESTION_TIMEOUT:?} stream lookup ({ours}) must be less than publish_timeout ({theirs})"
+                "2 × confirm_timeout + connect_timeout + {QUESTION_TIMEOUT:?} stream lookup ({total}) must be less than publish_timeout ({limit})"
             ),
         )]
     }
 
-    pub(super) fn examine(table: &Table, _: &RouteSettings) -> Examined {
+    pub(super) fn examine(table: &Table, _: &RouteSettings) -> Diagnostics {
         let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
         Box::pin(async move {
             let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error

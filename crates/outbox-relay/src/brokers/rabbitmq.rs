@@ -9,9 +9,9 @@ pub(super) const BROKER: Broker =
     Broker { name: "rabbitmq", about: "RabbitMQ (feature `rabbitmq`).", keys: KEYS, state: STATE };
 
 #[cfg(feature = "rabbitmq")]
-const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
 #[cfg(not(feature = "rabbitmq"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -125,10 +125,10 @@ mod publisher {
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
-            format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),
+            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
         )]
     }
 

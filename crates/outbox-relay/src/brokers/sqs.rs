@@ -9,9 +9,9 @@ pub(super) const BROKER: Broker =
     Broker { name: "sqs", about: "Amazon SQS (feature `sqs`).", keys: KEYS, state: STATE };
 
 #[cfg(feature = "sqs")]
-const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
 #[cfg(not(feature = "sqs"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -118,10 +118,10 @@ mod publisher {
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "request_timeout",
-            format!("2 × request_timeout ({ours}) must be less than publish_timeout ({theirs}), to allow for queueing"),
+            format!("2 × request_timeout ({total}) must be less than publish_timeout ({limit}), to allow for queueing"),
         )]
     }
 

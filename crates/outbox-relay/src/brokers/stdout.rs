@@ -14,7 +14,7 @@ pub(super) const BROKER: Broker = Broker {
     name: "stdout",
     about: "JSON lines on stdout. Has no keys; enable it with `[route.stdout]` or `OUTBOX__ROUTE__0__STDOUT={}`. At most one route can use it.",
     keys: &[],
-    state: State::Here { check, connect, examine: None },
+    state: State::Enabled { check, connect, examine: None },
 };
 
 fn check(_table: &Table, _route: &RouteSettings) -> Vec<(&'static str, String)> {
@@ -29,7 +29,7 @@ fn connect(table: &Table, _route: &RouteSettings) -> Result<Arc<dyn Publisher>, 
     }
     let closed = |error| Failure::Failed(format!("{path}: stdout can't be used: {error}"));
     let publisher = StdoutPublisher::new().map_err(closed)?;
-    Ok(Arc::new(match written() {
+    Ok(Arc::new(match reopen_for_reading() {
         Some(file) => publisher.with_written(file),
         None => publisher,
     }))
@@ -37,7 +37,7 @@ fn connect(table: &Table, _route: &RouteSettings) -> Result<Arc<dyn Publisher>, 
 
 /// Reopens stdout for reading if it is a regular file, which Linux allows although the descriptor is write-only. A pipe
 /// must not be reopened: the extra reader would hide that its consumer has exited.
-fn written() -> Option<File> {
+fn reopen_for_reading() -> Option<File> {
     let path = "/proc/self/fd/1";
     std::fs::metadata(path).is_ok_and(|found| found.is_file()).then(|| File::open(path).ok()).flatten()
 }
@@ -45,9 +45,9 @@ fn written() -> Option<File> {
 /// Whether the process was started with stdout closed. The Rust runtime then substitutes `/dev/null` opened read-write,
 /// so writes succeed and are lost. A deliberate `>/dev/null` is opened write-only. Always false outside Linux.
 fn stdout_was_closed() -> bool {
-    let nowhere = std::fs::read_link("/proc/self/fd/1").is_ok_and(|path| path.as_os_str() == "/dev/null");
+    let is_dev_null = std::fs::read_link("/proc/self/fd/1").is_ok_and(|path| path.as_os_str() == "/dev/null");
     let flags = std::fs::read_to_string("/proc/self/fdinfo/1").unwrap_or_default();
     // The last octal digit is the access mode: 0 is read-only, 1 is write-only and 2 is read-write.
-    let both = flags.lines().any(|line| line.starts_with("flags:") && line.ends_with('2'));
-    nowhere && both
+    let is_read_write = flags.lines().any(|line| line.starts_with("flags:") && line.ends_with('2'));
+    is_dev_null && is_read_write
 }

@@ -10,9 +10,9 @@ pub(super) const BROKER: Broker =
 
 #[cfg(feature = "webhook")]
 const STATE: State =
-    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "webhook"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -158,7 +158,7 @@ mod publisher {
     use outbox_webhook::{ConfigError, TURN_PATIENCE, WebhookConfig, WebhookPublisher};
 
     use crate::failure::Failure;
-    use crate::settings::table::Examined;
+    use crate::settings::table::Diagnostics;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
     /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
@@ -169,30 +169,30 @@ mod publisher {
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "request_timeout",
             format!(
-                "request_timeout + connect_timeout + {TURN_PATIENCE:?} queue wait ({ours}) must be less than publish_timeout ({theirs})"
+                "request_timeout + connect_timeout + {TURN_PATIENCE:?} queue wait ({total}) must be less than publish_timeout ({limit})"
             ),
         )]
     }
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
-        Ok(Arc::new(make(table, route)?))
+        Ok(Arc::new(build_publisher(table, route)?))
     }
 
-    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Examined {
-        let made = make(table, route);
+    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Diagnostics {
+        let built = build_publisher(table, route);
         Box::pin(async move {
-            match made {
+            match built {
                 Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
                 Err(_) => Ok(Vec::new()), // configuration loading reports this error
             }
         })
     }
 
-    fn make(table: &Table, route: &RouteSettings) -> Result<WebhookPublisher, Failure> {
+    fn build_publisher(table: &Table, route: &RouteSettings) -> Result<WebhookPublisher, Failure> {
         let mut config: WebhookConfig = table.config()?;
         config.format = route.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);

@@ -104,7 +104,7 @@ impl Report {
     async fn broker(&mut self, settings: &RouteSettings, publisher: &dyn Publisher) {
         let route = &settings.config.name;
         let checked = match (publisher.check().await, settings.broker.state()) {
-            (Ok(()), State::Here { examine: Some(examine), .. }) => examine(&settings.broker, settings).await,
+            (Ok(()), State::Enabled { examine: Some(examine), .. }) => examine(&settings.broker, settings).await,
             (checked, _) => checked.map(|()| Vec::new()),
         };
         self.findings.extend(

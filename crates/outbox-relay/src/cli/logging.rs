@@ -11,7 +11,7 @@ use crate::settings::{Log, LogFormat};
 
 /// Crates that follow `log.level`. Drivers log from `warn` only, because their debug lines may contain addresses and
 /// SQL.
-const OURS: &[&str] = &[
+const OWN_TARGETS: &[&str] = &[
     "outbox_core",
     "outbox_kafka",
     "outbox_nats",
@@ -25,14 +25,14 @@ const OURS: &[&str] = &[
 /// Clients that log every error they also return. The relay logs those errors itself.
 ///
 /// The PostgreSQL driver would log the value of an unknown URL parameter, such as a misspelt password.
-const SILENT: &[&str] = &["lapin", "async_nats", "krafka", "sqlx_postgres::options"];
+const MUTED_TARGETS: &[&str] = &["lapin", "async_nats", "krafka", "sqlx_postgres::options"];
 
 /// Installs the global subscriber. Later calls have no effect.
 pub(crate) fn start(log: Log) {
     let drivers = LevelFilter::from_level(log.level.min(Level::WARN));
-    let ours = OURS.iter().map(|target| (*target, LevelFilter::from_level(log.level)));
-    let filter = Targets::new().with_default(drivers).with_targets(ours);
-    let filter = filter.with_targets(SILENT.iter().map(|target| (*target, LevelFilter::OFF)));
+    let own = OWN_TARGETS.iter().map(|target| (*target, LevelFilter::from_level(log.level)));
+    let filter = Targets::new().with_default(drivers).with_targets(own);
+    let filter = filter.with_targets(MUTED_TARGETS.iter().map(|target| (*target, LevelFilter::OFF)));
     let registry = tracing_subscriber::registry().with(filter);
     let lines = tracing_subscriber::fmt::layer().with_writer(stderr);
     let started = match log.format {

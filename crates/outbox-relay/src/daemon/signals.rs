@@ -45,7 +45,7 @@ struct Signals {
 impl Signals {
     fn new() -> io::Result<Self> {
         use tokio::signal::unix::{SignalKind, signal};
-        let hangup = ends_with_its_terminal().then(|| signal(SignalKind::hangup())).transpose()?;
+        let hangup = is_sighup_fatal().then(|| signal(SignalKind::hangup())).transpose()?;
         Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())?, hangup })
     }
 
@@ -67,7 +67,7 @@ impl Signals {
 
 /// Whether SIGHUP would end the process. `nohup` ignores it, which a handler would undo. Always false outside Linux.
 #[cfg(unix)]
-fn ends_with_its_terminal() -> bool {
+fn is_sighup_fatal() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     // The lowest bit is SIGHUP.

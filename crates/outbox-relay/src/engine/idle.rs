@@ -134,7 +134,7 @@ impl IdleTracker {
 mod tests {
     use super::*;
 
-    fn look(part: &IdleTracker) -> Option<Rest> {
+    fn result_of(part: &IdleTracker) -> Option<Rest> {
         part.shared.borrow().result
     }
 
@@ -147,16 +147,16 @@ mod tests {
         bills.read_started();
         bills.published();
         assert!(bills.report_idle(true), "its read predates the publish");
-        assert_eq!(look(bills), None);
+        assert_eq!(result_of(bills), None);
         bills.read_started();
         assert!(!bills.report_idle(true));
-        assert_eq!(look(bills), None, "the publish may have enqueued an event for the other route");
+        assert_eq!(result_of(bills), None, "the publish may have enqueued an event for the other route");
         assert!(orders.report_idle(true));
         orders.read_started();
         assert!(!orders.report_idle(true));
-        assert_eq!(look(orders), Some(Rest::Idle));
+        assert_eq!(result_of(orders), Some(Rest::Idle));
         orders.busy();
-        assert_eq!(look(orders), Some(Rest::Idle), "later activity does not change the result");
+        assert_eq!(result_of(orders), Some(Rest::Idle), "later activity does not change the result");
     }
 
     #[test]
@@ -164,6 +164,6 @@ mod tests {
         let (mut parts, _watch) = trackers(2);
         let [orders, bills] = &mut parts[..] else { panic!("two parts") };
         assert!(!orders.report_idle(true) && !bills.report_idle(false));
-        assert_eq!(look(orders), Some(Rest::Shared));
+        assert_eq!(result_of(orders), Some(Rest::Shared));
     }
 }

@@ -29,7 +29,7 @@ fn kinds(outcomes: &[Outcome]) -> Vec<&'static str> {
 }
 
 /// A handler whose behaviour depends on the event type. For one type, it panics before returning a future.
-fn answers_as_told(event: Envelope) -> Handling {
+fn scripted_handler(event: Envelope) -> HandlerFuture {
     assert_ne!(event.event_type, "panics at once");
     Box::pin(async move {
         match event.event_type.as_str() {
@@ -44,13 +44,13 @@ fn answers_as_told(event: Envelope) -> Handling {
 
 #[tokio::test(start_paused = true)]
 async fn each_event_gets_the_outcome_of_its_handler_call() {
-    let publisher = HandlerPublisher::new(answers_as_told);
+    let publisher = HandlerPublisher::new(scripted_handler);
     let outcomes = published(&publisher, &["fine", "fails", "away", "panics", "panics at once", "hangs", "fine"]).await;
     assert_eq!(kinds(&outcomes), ["ok", "failed", "unavailable", "failed", "failed", "unconfirmed", "ok"]);
-    let told: Vec<String> = outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.report())).collect();
-    assert_eq!(told[0], "the handler failed: no paper");
-    assert_eq!(told[2], "the handler panicked: no ink");
-    assert_eq!(told[4], "the handler did not return within 10s");
+    let messages: Vec<String> = outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.report())).collect();
+    assert_eq!(messages[0], "the handler failed: no paper");
+    assert_eq!(messages[2], "the handler panicked: no ink");
+    assert_eq!(messages[4], "the handler did not return within 10s");
 }
 
 #[tokio::test(start_paused = true)]
@@ -67,18 +67,18 @@ async fn slow_handler_throttles_events_that_have_not_started() {
 
 /// Runs the conformance suite on a handler that records its events. There is no transport to inject faults into.
 #[derive(Default)]
-struct Noted(Arc<Mutex<Vec<Arrived>>>);
+struct RecordingHarness(Arc<Mutex<Vec<Arrived>>>);
 
 #[async_trait]
-impl PublisherHarness for Noted {
+impl PublisherHarness for RecordingHarness {
     fn claims(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {
-        let notes = Arc::clone(&self.0);
+        let recorded = Arc::clone(&self.0);
         Arc::new(HandlerPublisher::new(move |event| {
-            notes.lock().unwrap_or_else(PoisonError::into_inner).push(arrived(event));
+            recorded.lock().unwrap_or_else(PoisonError::into_inner).push(arrived(event));
             std::future::ready(Ok(()))
         }))
     }
@@ -121,8 +121,8 @@ fn arrived(event: Envelope) -> Arrived {
     Arrived { event_id, headers, body: event.payload.data().clone() }
 }
 
-fn setup() -> std::future::Ready<Option<Noted>> {
-    std::future::ready(Some(Noted::default()))
+fn setup() -> std::future::Ready<Option<RecordingHarness>> {
+    std::future::ready(Some(RecordingHarness::default()))
 }
 
 mod handler {

@@ -26,7 +26,7 @@ const LIFETIME: Duration = Duration::from_secs(30);
 
 /// A listener that keeps at most [`MAX_CONNECTIONS`] connections open, evicting one to accept another.
 #[derive(Debug)]
-pub(crate) struct Bounded {
+pub(crate) struct BoundedListener {
     listener: TcpListener,
     open: Arc<OpenConnections>,
     limits: Limits,
@@ -39,14 +39,14 @@ struct Limits {
     lifetime: Duration,
 }
 
-impl Bounded {
+impl BoundedListener {
     pub(crate) fn new(listener: TcpListener) -> Self {
         let limits = Limits { connections: MAX_CONNECTIONS, request_timeout: REQUEST_TIMEOUT, lifetime: LIFETIME };
         Self { listener, open: Arc::default(), limits }
     }
 }
 
-impl Listener for Bounded {
+impl Listener for BoundedListener {
     type Io = Connection;
     type Addr = SocketAddr;
 
@@ -90,11 +90,11 @@ impl OpenConnections {
     }
 
     /// Registers a connection, evicting others if necessary.
-    fn admit(&self, connection: CancellationToken, most: usize) -> u64 {
+    fn admit(&self, connection: CancellationToken, limit: usize) -> u64 {
         let mut lru = self.lock();
-        while lru.connections.len() >= most.max(1) {
-            if let Some((_, quiet)) = lru.connections.pop_first() {
-                quiet.cancel();
+        while lru.connections.len() >= limit.max(1) {
+            if let Some((_, evicted_connection)) = lru.connections.pop_first() {
+                evicted_connection.cancel();
             }
         }
         lru.push(connection)
@@ -132,8 +132,8 @@ impl Deadline {
     }
 }
 
-impl Connected<IncomingStream<'_, Bounded>> for Deadline {
-    fn connect_info(stream: IncomingStream<'_, Bounded>) -> Self {
+impl Connected<IncomingStream<'_, BoundedListener>> for Deadline {
+    fn connect_info(stream: IncomingStream<'_, BoundedListener>) -> Self {
         stream.io().deadline.clone()
     }
 }
@@ -216,7 +216,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     async fn serve(limits: Limits) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -224,31 +224,31 @@ mod tests {
         let app = axum::Router::new().route("/", axum::routing::get(async || "well"));
         // This handler responds well after the request timeout.
         let slow = async move |ConnectInfo(deadline): ConnectInfo<Deadline>| {
-            deadline.extend(Instant::now() + PATIENCE);
+            deadline.extend(Instant::now() + TIMEOUT);
             tokio::time::sleep(limits.request_timeout * 2).await; // tidy: simulates a slow handler
             "well"
         };
         let app = app.route("/slow", axum::routing::get(slow)).into_make_service_with_connect_info::<Deadline>();
-        let bounded = Bounded { limits, ..Bounded::new(listener) };
+        let bounded = BoundedListener { limits, ..BoundedListener::new(listener) };
         tokio::spawn(async move { axum::serve(bounded, app).await });
         address
     }
 
-    async fn ask(stream: &mut TcpStream) -> bool {
-        ask_for("/", stream).await
+    async fn request(stream: &mut TcpStream) -> bool {
+        request_path("/", stream).await
     }
 
-    async fn ask_for(path: &str, stream: &mut TcpStream) -> bool {
+    async fn request_path(path: &str, stream: &mut TcpStream) -> bool {
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        while stream.read_buf(&mut answer).await.unwrap() > 0 && !answer.ends_with(b"well") {}
-        answer.starts_with(b"HTTP/1.1 200") && answer.ends_with(b"well")
+        let mut response = Vec::new();
+        while stream.read_buf(&mut response).await.unwrap() > 0 && !response.ends_with(b"well") {}
+        response.starts_with(b"HTTP/1.1 200") && response.ends_with(b"well")
     }
 
     /// Waits until the server closes or resets the connection.
-    async fn is_closed(stream: &mut TcpStream) {
+    async fn wait_until_closed(stream: &mut TcpStream) {
         let closed = async { while stream.read_buf(&mut Vec::new()).await.is_ok_and(|bytes| bytes > 0) {} };
-        tokio::time::timeout(PATIENCE, closed).await.expect("the server closes the connection");
+        tokio::time::timeout(TIMEOUT, closed).await.expect("the server closes the connection");
     }
 
     #[tokio::test]
@@ -256,40 +256,40 @@ mod tests {
         let long = Duration::from_secs(600);
         let address = serve(Limits { connections: 3, request_timeout: long, lifetime: long }).await;
         let mut busy = TcpStream::connect(address).await.unwrap();
-        let mut silent = TcpStream::connect(address).await.unwrap();
+        let mut idle = TcpStream::connect(address).await.unwrap();
         let mut partial = TcpStream::connect(address).await.unwrap();
         partial.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX-Slow: ").await.unwrap();
-        assert!(ask(&mut busy).await, "a request makes this the most recently served connection");
+        assert!(request(&mut busy).await, "a request makes this the most recently served connection");
         let mut others = Vec::new();
-        for quiet in [&mut silent, &mut partial] {
+        for evicted_connection in [&mut idle, &mut partial] {
             let mut next = TcpStream::connect(address).await.unwrap();
-            is_closed(quiet).await;
-            assert!(ask(&mut busy).await);
-            assert!(ask(&mut next).await);
+            wait_until_closed(evicted_connection).await;
+            assert!(request(&mut busy).await);
+            assert!(request(&mut next).await);
             others.push(next);
         }
     }
 
     #[tokio::test]
     async fn extended_deadline_allows_a_slow_response() {
-        let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: PATIENCE };
+        let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: TIMEOUT };
         let mut stream = TcpStream::connect(serve(limits).await).await.unwrap();
-        assert!(ask_for("/slow", &mut stream).await);
+        assert!(request_path("/slow", &mut stream).await);
     }
 
     #[tokio::test]
     async fn idle_connection_times_out_and_served_connection_lasts_its_lifetime() {
         let (soon, later) = (Duration::from_millis(300), Duration::from_millis(1500));
         let address = serve(Limits { connections: 9, request_timeout: soon, lifetime: later }).await;
-        let mut asking = TcpStream::connect(address).await.unwrap();
+        let mut active = TcpStream::connect(address).await.unwrap();
         let begun = Instant::now();
-        assert!(ask(&mut asking).await);
-        let mut silent = TcpStream::connect(address).await.unwrap();
-        is_closed(&mut silent).await;
+        assert!(request(&mut active).await);
+        let mut idle = TcpStream::connect(address).await.unwrap();
+        wait_until_closed(&mut idle).await;
         let mut partial = TcpStream::connect(address).await.unwrap();
         partial.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX-Slow: ").await.unwrap();
-        is_closed(&mut partial).await;
-        is_closed(&mut asking).await;
+        wait_until_closed(&mut partial).await;
+        wait_until_closed(&mut active).await;
         assert!(begun.elapsed() >= later, "{:?}", begun.elapsed());
     }
 }

@@ -17,7 +17,7 @@ use outbox_core::rfc3339_micros;
 use serde::Serialize;
 use tokio::net::TcpListener;
 
-use self::listener::{Bounded, Deadline};
+use self::listener::{BoundedListener, Deadline};
 use crate::failure::Failure;
 use crate::metrics;
 use crate::pg_relay::health::is_route_live;
@@ -106,7 +106,7 @@ pub(crate) async fn serve(
     let app = app.route("/metrics", get(scrape)).with_state(Arc::clone(&probes));
     let pages = console::router(Arc::clone(&api), Arc::clone(&samples)).layer(Extension(Arc::clone(&probes)));
     let app = app.merge(api::router(api)).merge(pages);
-    let server = axum::serve(Bounded::new(listener), app.into_make_service_with_connect_info::<Deadline>());
+    let server = axum::serve(BoundedListener::new(listener), app.into_make_service_with_connect_info::<Deadline>());
     tokio::select! {
         result = server => result,
         never = samples.record(&probes.relay, &probes.figures) => match never {},
@@ -157,7 +157,7 @@ mod tests {
     use tokio_util::sync::CancellationToken;
 
     use super::*;
-    use crate::pg_relay::health::STUCK;
+    use crate::pg_relay::health::STUCK_AFTER;
     use crate::{Relay, RouteConfig};
 
     #[tokio::test(start_paused = true)]
@@ -183,7 +183,7 @@ mod tests {
         let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
         hangs.reached().await;
         assert_eq!(ask().await.0, StatusCode::OK);
-        tokio::time::advance(STUCK + Duration::from_secs(1)).await;
+        tokio::time::advance(STUCK_AFTER + Duration::from_secs(1)).await;
         let (code, Json(live)) = ask().await;
         assert!(code == StatusCode::SERVICE_UNAVAILABLE && !live.live && !live.routes[0].live);
         hangs.release();

@@ -59,7 +59,8 @@ fn unknown(query: &str) -> Vec<String> {
         FamilyKind::Counter | FamilyKind::Gauge => vec![family.name.to_owned()],
     };
     let family = |name: &str| FAMILIES.iter().find(|family| samples(family).iter().any(|sample| sample == name));
-    let asked = |name: &str| query.match_indices(name).map(|(at, _)| &query[at + name.len()..]).collect::<Vec<_>>();
+    let text_after =
+        |name: &str| query.match_indices(name).map(|(at, _)| &query[at + name.len()..]).collect::<Vec<_>>();
     let is_known = |family: Option<&Family>, label: &str| {
         // Prometheus adds these two labels itself.
         ["job", "instance"].contains(&label)
@@ -72,12 +73,12 @@ fn unknown(query: &str) -> Vec<String> {
         if family(name).is_none() {
             unknown.push(name.to_owned());
         }
-        for braces in asked(name).into_iter().filter_map(|rest| rest.strip_prefix('{')?.split_once('}')) {
+        for braces in text_after(name).into_iter().filter_map(|rest| rest.strip_prefix('{')?.split_once('}')) {
             let labels = braces.0.split(',').filter_map(|matcher| words(matcher).next());
             unknown.extend(labels.filter(|label| !is_known(family(name), label)).map(str::to_owned));
         }
     }
-    for list in asked(" by (").into_iter().filter_map(|rest| rest.split_once(')')) {
+    for list in text_after(" by (").into_iter().filter_map(|rest| rest.split_once(')')) {
         let labels = words(list.0).filter(|label| !families.iter().any(|family| is_known(*family, label)));
         unknown.extend(labels.map(str::to_owned));
     }

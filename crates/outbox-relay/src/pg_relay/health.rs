@@ -11,7 +11,7 @@ use crate::metrics::{self, Outside, RetentionFigures};
 use crate::{RelayHealth, RouteHealth};
 
 /// A route is stuck if its loop has not run for this long. Exceeds the 20 s limit on database calls during a takeover.
-pub(crate) const STUCK: Duration = Duration::from_secs(30);
+pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
 
 /// The health and metrics of a [`PgRelay`](crate::PgRelay). Cheap to clone; never accesses the database or a broker.
 #[derive(Debug, Clone)]
@@ -81,5 +81,5 @@ impl PgRelayHealth {
 }
 
 pub(crate) fn is_route_live(route: &RouteHealth) -> bool {
-    !route.status().ended && !route.is_stuck(STUCK)
+    !route.status().ended && !route.is_stuck(STUCK_AFTER)
 }

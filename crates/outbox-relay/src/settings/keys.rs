@@ -225,13 +225,13 @@ fn parse_address(text: &str) -> Result<Option<SocketAddr>, String> {
 }
 
 /// Reserved keys, each with its error message.
-const LATER_KEYS: &[(&str, &str)] = &[
+const RESERVED_KEYS: &[(&str, &str)] = &[
     ("route.unroutable", "this version always pauses an unroutable topic; remove the key"),
     ("route.unroutable_after", "this version always pauses an unroutable topic; remove the key"),
 ];
 
 /// The error for a path at or below a reserved key.
-pub(crate) fn later_key(path: &str) -> Option<&'static str> {
+pub(crate) fn reserved_key(path: &str) -> Option<&'static str> {
     let below = |known: &str| path.strip_prefix(known).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'));
-    LATER_KEYS.iter().find(|(known, _)| below(known)).map(|(_, why)| *why)
+    RESERVED_KEYS.iter().find(|(known, _)| below(known)).map(|(_, why)| *why)
 }

@@ -6,8 +6,8 @@ use std::ffi::OsString;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
-use super::keys::{Key, Kind, Place, later_key};
-use super::path::{Path, place};
+use super::keys::{Key, Kind, Place, reserved_key};
+use super::path::{Path, parse_index};
 use super::registry::Registry;
 use super::secret_file;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
@@ -88,11 +88,11 @@ impl Layers {
                 }
                 DeValue::Table(entries) => self.add_table(&Path::new(None, name), entries, &origin),
                 DeValue::Array(routes) if name == "route" => {
-                    for (place, route) in routes.iter().enumerate().take(MAX_PARSED_ROUTES) {
-                        let path = Path::new(Some(place), "route");
+                    for (index, route) in routes.iter().enumerate().take(MAX_PARSED_ROUTES) {
+                        let path = Path::new(Some(index), "route");
                         match route.get_ref() {
                             DeValue::Table(entries) => {
-                                self.routes.insert(place);
+                                self.routes.insert(index);
                                 self.add_table(&path, entries, &origin);
                             }
                             _ => self.problems.push(Problem::new(path.to_string(), "is not a table").at(&at)),
@@ -163,13 +163,13 @@ impl Layers {
     }
 
     /// Reports gaps in the route indexes.
-    pub(crate) fn check_numbers(&mut self) {
-        let missing = (0..).find(|place| !self.routes.contains(place)).unwrap_or_default();
+    pub(crate) fn check_route_indexes(&mut self) {
+        let missing = (0..).find(|index| !self.routes.contains(index)).unwrap_or_default();
         if let Some(next) = self.routes.range(missing..).next().copied() {
             let set = |path: &Path| path.route == Some(next);
             let origin = self.values.iter().find(|(path, _)| set(path)).map(|(_, found)| &found.origin);
             let origin =
-                origin.or_else(|| self.brokers.iter().find(|((place, _), _)| *place == next).map(|(_, at)| at));
+                origin.or_else(|| self.brokers.iter().find(|((index, _), _)| *index == next).map(|(_, at)| at));
             let problem = Problem::new(format!("route[{next}]"), format!("is set, but there is no route[{missing}]"));
             let problem = origin.map_or(problem.clone(), |origin| problem.at(origin));
             self.problems
@@ -191,14 +191,14 @@ impl Layers {
                 }
             }
             if let Some((_, is_file)) = self.registry.find(&path.key).filter(|(key, _)| key.is_secret()) {
-                let twin = match path.key.strip_suffix("_file").filter(|_| is_file) {
-                    Some(secret) => path.beside(secret),
-                    None => path.beside(format!("{}_file", path.key)),
+                let counterpart = match path.key.strip_suffix("_file").filter(|_| is_file) {
+                    Some(secret) => path.sibling(secret),
+                    None => path.sibling(format!("{}_file", path.key)),
                 };
-                if !paths.contains(&twin) {
-                    self.values.remove(&twin);
+                if !paths.contains(&counterpart) {
+                    self.values.remove(&counterpart);
                 } else if is_file {
-                    let problem = format!("contradicts `{twin}`, which is set in the same place");
+                    let problem = format!("contradicts `{counterpart}`, which is set in the same place");
                     let problem = Problem::new(path.to_string(), problem).at(&found.origin);
                     self.problems.push(problem.remedy("keep one of them"));
                 }
@@ -212,7 +212,7 @@ impl Layers {
     fn add_table(&mut self, table: &Path, entries: &DeTable<'_>, origin: &dyn Fn(usize) -> Origin) {
         let mut layer = Vec::new();
         for (name, value) in entries {
-            let path = table.beside(format!("{}.{}", table.key, name.get_ref()));
+            let path = table.sibling(format!("{}.{}", table.key, name.get_ref()));
             let raw = match value.get_ref() {
                 value if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::Tables)) => {
                     Raw::Bare(json(value).to_string())
@@ -233,7 +233,7 @@ impl Layers {
 
                 DeValue::String(text) => Raw::Quoted(text.clone().into_owned()),
                 DeValue::Integer(number) if number.radix() == 10 => Raw::Integer(number.as_str().to_owned()),
-                DeValue::Array(values) => texts(values),
+                DeValue::Array(values) => string_array(values),
                 DeValue::Boolean(switch) => Raw::Switch(*switch),
                 other => Raw::Other(other.type_str()),
             };
@@ -273,7 +273,7 @@ fn bare(text: String) -> Raw {
 }
 
 /// Converts an array. Only arrays of strings are supported.
-fn texts(values: &DeArray<'_>) -> Raw {
+fn string_array(values: &DeArray<'_>) -> Raw {
     let text = |value: &Spanned<DeValue<'_>>| match value.get_ref() {
         DeValue::String(text) => Some(text.clone().into_owned()),
         _ => None,
@@ -286,7 +286,7 @@ fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str
     let rest = key.strip_prefix("route.")?;
     let (name, below) = rest.split_once('.').map_or((rest, None), |(name, below)| (name, Some(below)));
     let own = format!("route.{name}");
-    let is_key = name == "match" || registry.find(&own).is_some() || later_key(&own).is_some();
+    let is_key = name == "match" || registry.find(&own).is_some() || reserved_key(&own).is_some();
     let is_table = *raw == Raw::Table || below.is_some();
     (is_table && !is_key).then_some(name)
 }
@@ -295,10 +295,10 @@ fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str
 fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
     let parts: Vec<&str> = rest.split("__").collect();
     let plain = !rest.contains(|c: char| c.is_lowercase()) && parts.iter().all(|part| !part.is_empty());
-    let number = |text: &str| place(text).filter(|number| *number < MAX_PARSED_ROUTES);
+    let number = |text: &str| parse_index(text).filter(|number| *number < MAX_PARSED_ROUTES);
     match parts.as_slice() {
-        ["ROUTE", place, below @ ..] if plain && !below.is_empty() && number(place).is_some() => {
-            Ok(Path::of_route(number(place).unwrap_or_default(), &below.join(".").to_lowercase()))
+        ["ROUTE", index, below @ ..] if plain && !below.is_empty() && number(index).is_some() => {
+            Ok(Path::of_route(number(index).unwrap_or_default(), &below.join(".").to_lowercase()))
         }
         [table, _, ..] if plain && *table != "ROUTE" => Ok(Path::new(None, parts.join(".").to_lowercase())),
         _ => Err(unknown_variable(registry, &format!("{ENV_PREFIX}{rest}"))),

@@ -153,7 +153,7 @@ pub(crate) struct Log {
 #[derive(Debug, Clone)]
 pub(crate) struct RouteSettings {
     /// The route's zero-based index.
-    pub(crate) place: usize,
+    pub(crate) index: usize,
     /// The route's name, filter and delivery settings.
     pub(crate) config: RouteConfig,
     /// The message format.
@@ -186,7 +186,7 @@ fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settin
     };
     layers.add_env(inputs.env.iter().cloned());
     layers.add_flags(&inputs.flags);
-    layers.check_numbers();
+    layers.check_route_indexes();
     let (mut values, problems) = resolve(&layers);
     model::choose_topics(&mut values, &layers);
     #[cfg(feature = "traces")]

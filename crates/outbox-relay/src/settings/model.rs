@@ -180,7 +180,7 @@ impl Reader<'_> {
             return None;
         };
         let config = traces::config(endpoint, login, self.source(&path("authorization")), self.text(&relay("name"))?);
-        config.map_err(|own| problems.extend(own.into_iter().map(|problem| self.placed(problem)))).ok()
+        config.map_err(|own| problems.extend(own.into_iter().map(|problem| self.with_origin(problem)))).ok()
     }
 
     fn database(&self, needed: bool, routes: Option<&Routes>, problems: &mut Vec<Problem>) -> Option<Database> {
@@ -243,30 +243,30 @@ impl Reader<'_> {
             }
         }
         let (mut routes, mut names) = (Vec::new(), BTreeMap::new());
-        for place in self.layers.routes.iter().copied().take(outbox_core::MAX_ROUTES + 1) {
-            let config = self.config(Some(place), problems);
-            let earlier = *names.entry(config.name.clone()).or_insert(place);
-            if earlier != place {
+        for index in self.layers.routes.iter().copied().take(outbox_core::MAX_ROUTES + 1) {
+            let config = self.config(Some(index), problems);
+            let earlier = *names.entry(config.name.clone()).or_insert(index);
+            if earlier != index {
                 let problem = format!("`{}` is the name of an earlier route", config.name);
-                let problem = self.problem(&Path::of_route(place, "name"), problem);
+                let problem = self.problem(&Path::of_route(index, "name"), problem);
                 problems.push(problem.remedy(format!("use a different name from route[{earlier}]")));
             }
-            let format = self.format(place, problems);
-            let Some(broker) = self.broker(place, problems) else { continue };
-            let route = RouteSettings { place, config, format, broker };
+            let format = self.format(index, problems);
+            let Some(broker) = self.broker(index, problems) else { continue };
+            let route = RouteSettings { index, config, format, broker };
             if route.broker.name() == "stdout" && route.format != Format::Plain {
-                let problem = self.problem(&Path::of_route(place, "format"), "stdout supports only `plain`");
+                let problem = self.problem(&Path::of_route(index, "format"), "stdout supports only `plain`");
                 problems.push(problem.remedy("leave it out"));
             }
-            if let State::Here { check, connect, .. } = route.broker.state() {
+            if let State::Enabled { check, connect, .. } = route.broker.state() {
                 for (name, problem) in check(&route.broker, &route) {
-                    let path = Path::of_route(place, &format!("{}.{name}", route.broker.name()));
+                    let path = Path::of_route(index, &format!("{}.{name}", route.broker.name()));
                     problems.push(self.problem(&path, problem));
                 }
                 // Building the publisher validates its configuration without connecting. Other failures recur at
                 // startup.
                 if let Err(Failure::Config(own)) = connect(&route.broker, &route) {
-                    problems.extend(own.into_iter().map(|problem| self.placed(problem)));
+                    problems.extend(own.into_iter().map(|problem| self.with_origin(problem)));
                 }
             }
             routes.push(route);
@@ -274,7 +274,7 @@ impl Reader<'_> {
         let mut to_stdout = routes.iter().filter(|route| route.broker.name() == "stdout");
         if let Some(first) = to_stdout.next() {
             for route in to_stdout {
-                let problem = format!("route[{}] also writes to stdout, and their lines would interleave", first.place);
+                let problem = format!("route[{}] also writes to stdout, and their lines would interleave", first.index);
                 problems.push(Problem::new(route.broker.path(), problem).remedy("keep one of them"));
             }
         }
@@ -297,16 +297,16 @@ impl Reader<'_> {
             Err(errors) => errors,
         };
         for error in errors {
-            let place = error.route().and_then(|at| routes.get(at)).map(|route| route.place);
-            let path = |key: &str| place.map_or_else(|| Path::new(None, "route"), |place| Path::of_route(place, key));
+            let index = error.route().and_then(|at| routes.get(at)).map(|route| route.index);
+            let path = |key: &str| index.map_or_else(|| Path::new(None, "route"), |index| Path::of_route(index, key));
             let (path, remedy) = match &error {
                 InvalidRoutes::Name { .. } => continue, // already reported
                 InvalidRoutes::Unreachable { .. } => (
-                    self.set_match(place).unwrap_or_else(|| path("match")),
+                    self.first_match_key(index).unwrap_or_else(|| path("match")),
                     "narrow the earlier routes, or put it first".to_owned(),
                 ),
                 InvalidRoutes::Patterns { .. } => {
-                    (self.set_match(place).unwrap_or_else(|| path("match")), "use `*`".to_owned())
+                    (self.first_match_key(index).unwrap_or_else(|| path("match")), "use `*`".to_owned())
                 }
                 _ => (path("match"), "combine several event types in one route".to_owned()),
             };
@@ -316,42 +316,42 @@ impl Reader<'_> {
     }
 
     /// The first `match` key that is set for the route.
-    fn set_match(&self, place: Option<usize>) -> Option<Path> {
-        let own = |path: &&Path| path.route == place && path.key.starts_with("route.match.");
+    fn first_match_key(&self, index: Option<usize>) -> Option<Path> {
+        let own = |path: &&Path| path.route == index && path.key.starts_with("route.match.");
         self.values.keys().find(own).cloned()
     }
 
     /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
-    fn config(&self, place: Option<usize>, problems: &mut Vec<Problem>) -> RouteConfig {
-        let name = self.text(&Path::new(place, "route.name")).unwrap_or_default();
+    fn config(&self, index: Option<usize>, problems: &mut Vec<Problem>) -> RouteConfig {
+        let name = self.text(&Path::new(index, "route.name")).unwrap_or_default();
         let mut config = RouteConfig::new(name);
-        config.filter = self.filter(place);
-        if self.routed(place, "ordering").as_deref() == Some("none") {
+        config.filter = self.filter(index);
+        if self.route_text(index, "ordering").as_deref() == Some("none") {
             config.ordering = Ordering::None;
         }
-        if self.routed(place, "on_dead").as_deref() == Some("block") {
+        if self.route_text(index, "on_dead").as_deref() == Some("block") {
             config.on_dead = OnDead::Block;
         }
-        let mut wrong = Vec::new();
+        let mut invalid = Vec::new();
         for key in KEYS {
             let (keys::Default::Of(field) | keys::Default::Depends(field, _)) = key.default else { continue };
-            let paths = places(key, place);
+            let paths = route_paths(key, index);
             let Some((path, (value, _))) = paths.iter().rev().find_map(|path| self.values.get_key_value(path)) else {
                 continue;
             };
             if let Err(problem) = set_field(&mut config, field, value) {
-                wrong.push(self.problem(path, problem));
+                invalid.push(self.problem(path, problem));
             }
         }
         for error in config.validate().err().into_iter().flatten() {
             let is_own = |key: &&Key| key.name == error.field && key.place != Place::Table("database");
-            let paths = KEYS.iter().find(is_own).map(|key| places(key, place)).unwrap_or_default();
+            let paths = KEYS.iter().find(is_own).map(|key| route_paths(key, index)).unwrap_or_default();
             let set = paths.iter().rev().find(|path| self.values.contains_key(*path)).or(paths.first());
             let path = set.cloned().unwrap_or_else(|| relay(&error.field));
-            let path = if error.field == "name" { Path::new(place, "route.name") } else { path };
-            wrong.push(self.problem(&path, error.problem));
+            let path = if error.field == "name" { Path::new(index, "route.name") } else { path };
+            invalid.push(self.problem(&path, error.problem));
         }
-        for problem in wrong {
+        for problem in invalid {
             // Report a `[relay]` problem once, not per route.
             if !problems.contains(&problem) {
                 problems.push(problem);
@@ -360,9 +360,9 @@ impl Reader<'_> {
         config
     }
 
-    fn filter(&self, place: Option<usize>) -> Filter {
+    fn filter(&self, index: Option<usize>) -> Filter {
         let patterns = |name: &str| -> Vec<Pattern> {
-            match self.values.get(&Path::new(place, format!("route.match.{name}"))) {
+            match self.values.get(&Path::new(index, format!("route.match.{name}"))) {
                 Some((Value::Patterns(patterns), _)) => patterns.clone(),
                 _ => Vec::new(),
             }
@@ -373,8 +373,8 @@ impl Reader<'_> {
         filter
     }
 
-    fn format(&self, place: usize, problems: &mut Vec<Problem>) -> Format {
-        let path = |name: &str| Path::of_route(place, name);
+    fn format(&self, index: usize, problems: &mut Vec<Problem>) -> Format {
+        let path = |name: &str| Path::of_route(index, name);
         // An unknown format has already been reported.
         let format: Format = self.text(&path("format")).and_then(|text| text.parse().ok()).unwrap_or_default();
         let source = self.text(&path("cloudevents_source")).unwrap_or_default();
@@ -388,10 +388,10 @@ impl Reader<'_> {
         })
     }
 
-    fn broker(&self, place: usize, problems: &mut Vec<Problem>) -> Option<Table> {
-        let of_route = self.layers.brokers.keys().filter(|(route, _)| *route == place);
+    fn broker(&self, index: usize, problems: &mut Vec<Problem>) -> Option<Table> {
+        let of_route = self.layers.brokers.keys().filter(|(route, _)| *route == index);
         let named: Vec<&str> = of_route.map(|(_, name)| name.as_str()).collect();
-        let route = Path::new(Some(place), "route").to_string();
+        let route = Path::new(Some(index), "route").to_string();
         let name = match named.as_slice() {
             [] => {
                 let tables: Vec<String> =
@@ -410,7 +410,7 @@ impl Reader<'_> {
         let broker = self.layers.registry.broker(name)?; // an unknown broker has already been reported
         let (mut values, mut complete) = (BTreeMap::new(), true);
         for key in broker.keys {
-            let path = Path::of_route(place, &format!("{name}.{}", key.name));
+            let path = Path::of_route(index, &format!("{name}.{}", key.name));
             if let (keys::Default::Required(example), false) = (key.default, self.is_set(&path)) {
                 problems.push(self.missing(&path, example));
             }
@@ -419,7 +419,7 @@ impl Reader<'_> {
                 None => complete &= !matches!(key.default, keys::Default::Required(_)),
             }
         }
-        complete.then(|| Table::new(broker, Path::of_route(place, name), values))
+        complete.then(|| Table::new(broker, Path::of_route(index, name), values))
     }
 
     fn missing(&self, path: &Path, example: &str) -> Problem {
@@ -435,15 +435,15 @@ impl Reader<'_> {
 
     /// Whether the path or its `_file` form was set, even to something unusable.
     fn is_set(&self, path: &Path) -> bool {
-        let file = path.beside(format!("{}_file", path.key));
+        let file = path.sibling(format!("{}_file", path.key));
         self.layers.values.contains_key(path) || self.layers.values.contains_key(&file)
     }
 
     /// Adds the origin of the problem's key: a file line, a variable or `--set`.
-    fn placed(&self, problem: Problem) -> Problem {
+    fn with_origin(&self, problem: Problem) -> Problem {
         let path = Path::parse(&problem.key);
-        let table = path.key.rsplit_once('.').map(|(table, _)| path.beside(table));
-        let file = path.beside(format!("{}_file", path.key));
+        let table = path.key.rsplit_once('.').map(|(table, _)| path.sibling(table));
+        let file = path.sibling(format!("{}_file", path.key));
         let set = [&path, &file].into_iter().find_map(|path| self.layers.values.get(path)).map(|found| &found.origin);
         // A missing key is reported at its table.
         let broker = table.and_then(|table| Some((table.route?, table.key.strip_prefix("route.")?.to_owned())));
@@ -477,9 +477,9 @@ impl Reader<'_> {
     }
 
     /// The text value of a key in the `[[route]]`, falling back to `[relay]`.
-    fn routed(&self, place: Option<usize>, name: &str) -> Option<String> {
+    fn route_text(&self, index: Option<usize>, name: &str) -> Option<String> {
         let set = |path: Path| self.values.contains_key(&path).then(|| self.text(&path)).flatten();
-        set(Path::new(place, format!("route.{name}"))).or_else(|| set(relay(name)))
+        set(Path::new(index, format!("route.{name}"))).or_else(|| set(relay(name)))
     }
 }
 
@@ -488,7 +488,7 @@ fn relay(name: &str) -> Path {
 }
 
 /// The key's paths for this route, in increasing precedence.
-fn places(key: &Key, route: Option<usize>) -> Vec<Path> {
+fn route_paths(key: &Key, route: Option<usize>) -> Vec<Path> {
     let path = |key: String| Path::new(route.filter(|_| key.starts_with("route.")), key);
     key.paths().into_iter().map(path).collect()
 }

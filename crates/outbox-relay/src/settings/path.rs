@@ -22,7 +22,7 @@ impl Path {
     }
 
     /// The path of another key with the same route index.
-    pub(crate) fn beside(&self, key: impl Into<String>) -> Self {
+    pub(crate) fn sibling(&self, key: impl Into<String>) -> Self {
         Self { route: self.route, key: key.into() }
     }
 
@@ -34,7 +34,7 @@ impl Path {
                 Some(rest) => rest.split_once("].")?,
                 None => rest.strip_prefix('.')?.split_once('.')?,
             };
-            Some(Self::of_route(place(index)?, below))
+            Some(Self::of_route(parse_index(index)?, below))
         };
         of(text).unwrap_or_else(|| Self::new(None, text))
     }
@@ -50,7 +50,7 @@ impl Path {
 }
 
 /// Parses a route index in canonical form only, so that `00` and `+0` are not aliases of `0`.
-pub(crate) fn place(text: &str) -> Option<usize> {
+pub(crate) fn parse_index(text: &str) -> Option<usize> {
     text.parse().ok().filter(|number: &usize| number.to_string() == text)
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::keys::{Key, Kind, Place, Value, later_key};
+use super::keys::{Key, Kind, Place, Value, reserved_key};
 use super::layers::{Layers, Raw, known_keys, unknown_variable};
 use super::path::Path;
 use super::registry::Registry;
@@ -35,7 +35,7 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
         if refused.iter().any(below) {
             continue; // already reported for the whole table
         }
-        if let Some(why) = later_key(&path.key) {
+        if let Some(why) = reserved_key(&path.key) {
             problems.push(Problem::new(path.to_string(), why).at(&found.origin));
             continue;
         }
@@ -48,7 +48,7 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
         let read = |path: &str| secret_file::read(path).map_err(|problem| (format!("{} {problem}", shown(path)), None));
         let text = file.as_deref().map_or(text, read);
         let text = text.and_then(|text| match key.kind {
-            Kind::Path => can_be_read(&text).map(|()| text),
+            Kind::Path => check_readable(&text).map(|()| text),
             _ => Ok(text),
         });
         let value = text.and_then(|text| {
@@ -67,7 +67,7 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
                     (value, _) => value,
                 };
                 let own = path.key.strip_suffix("_file").filter(|_| is_file).unwrap_or(&path.key);
-                values.insert(path.beside(own), (value, found.origin.clone()));
+                values.insert(path.sibling(own), (value, found.origin.clone()));
             }
             Err((problem, remedy)) => {
                 let problem = Problem::new(path.to_string(), problem).at(&found.origin);
@@ -81,10 +81,10 @@ pub(crate) fn resolve(layers: &Layers) -> (Values, Vec<Problem>) {
     (values, problems)
 }
 
-type Wrong = (String, Option<String>);
+type ValueError = (String, Option<String>);
 
 /// The text of a value, if its type fits the key.
-fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, Wrong> {
+fn text(key: &Key, is_file: bool, raw: &Raw) -> Result<String, ValueError> {
     let bare_number = matches!(key.kind, Kind::Number) && !is_file;
     let unit = matches!(key.kind, Kind::Duration | Kind::OptionalDuration | Kind::Size);
     if matches!(key.kind, Kind::Patterns | Kind::List) {
@@ -127,7 +127,7 @@ fn shown(path: &str) -> String {
 }
 
 /// Checks that a file is readable. Its content is read on each use.
-fn can_be_read(path: &str) -> Result<(), Wrong> {
+fn check_readable(path: &str) -> Result<(), ValueError> {
     let wrong = |problem: String| (format!("{} can't be read: {problem}", shown(path)), None);
     let file = std::fs::File::open(path).map_err(|error| wrong(error.to_string()))?;
     match file.metadata() {
@@ -159,7 +159,7 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
         }
     }
     if let Some(key) = registry.keys().find(|key| key.name == name) {
-        let own = path.beside(key.paths().swap_remove(0));
+        let own = path.sibling(key.paths().swap_remove(0));
         let where_else = match key.place {
             Place::Table("relay") if table == "route" => format!("it can't be set per route; set `{own}`"),
             _ => format!("did you mean `{own}`?"),
@@ -170,7 +170,7 @@ fn unknown(registry: &Registry, path: &Path, origin: &Origin) -> Problem {
     let in_table = |key: &&String| key.rsplit_once('.').is_some_and(|(known, _)| known == table);
     let near = nearest(name, keys.iter().filter(in_table).filter_map(|key| key.rsplit('.').next()));
     match near {
-        Some(near) => problem.remedy(format!("did you mean `{}`?", path.beside(format!("{table}.{near}")))),
+        Some(near) => problem.remedy(format!("did you mean `{}`?", path.sibling(format!("{table}.{near}")))),
         None => problem.nearest(&path.key, keys.iter().map(String::as_str)),
     }
 }

@@ -40,7 +40,7 @@ pub(crate) fn all(values: &Values, layers: &Layers) -> Vec<Shown> {
                 Place::Table(_) => {}
             }
         }
-        for ((_, name), origin) in layers.brokers.iter().filter(|((place, _), _)| place == route) {
+        for ((_, name), origin) in layers.brokers.iter().filter(|((index, _), _)| index == route) {
             if layers.registry.broker(name).is_some_and(|broker| broker.keys.is_empty()) {
                 let key = Path::of_route(*route, name).to_string();
                 shown.push(Shown { key, value: "{}".to_owned(), origin: origin.clone() });

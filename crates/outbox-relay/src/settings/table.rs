@@ -27,28 +27,28 @@ pub(crate) struct Broker {
     pub(crate) state: State,
 }
 
-pub(crate) type Made = Result<Arc<dyn Publisher>, Failure>;
+pub(crate) type BuildResult = Result<Arc<dyn Publisher>, Failure>;
 
 /// Warnings about a destination, or the reason why it is unusable.
-pub(crate) type Examined = Pin<Box<dyn Future<Output = Result<Vec<String>, PublishError>> + Send>>;
+pub(crate) type Diagnostics = Pin<Box<dyn Future<Output = Result<Vec<String>, PublishError>> + Send>>;
 
 /// Whether the broker is compiled in.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum State {
-    Here {
+    Enabled {
         /// Cross-key validation: returns each offending key with its problem.
         check: fn(&Table, &RouteSettings) -> Vec<(&'static str, String)>,
         /// Validates the configuration and builds the publisher, which connects lazily.
-        connect: fn(&Table, &RouteSettings) -> Made,
+        connect: fn(&Table, &RouteSettings) -> BuildResult,
         /// Additional checks for `check --connect`.
-        examine: Option<fn(&Table, &RouteSettings) -> Examined>,
+        examine: Option<fn(&Table, &RouteSettings) -> Diagnostics>,
     },
     /// The binary was built without the broker's feature.
     #[cfg_attr(
         all(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook"),
         expect(dead_code, reason = "all brokers are compiled in")
     )]
-    Absent,
+    Disabled,
 }
 
 /// A `[route.<broker>]` table with defaults applied. All required keys are present.

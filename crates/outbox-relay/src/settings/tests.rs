@@ -324,8 +324,8 @@ fn secrets_load_from_files_and_are_redacted() {
     let both = VALID.replace("url =", &format!("url_file = '{path}'\nurl ="));
     let contradiction = "database.url_file (outbox.toml:2): contradicts `database.url`, which is set in the same place; keep one of them";
     assert_eq!(problems(&both, &[], &[]), [contradiction]);
-    let in_the_open = "database.url (--set): may contain a secret, and other users can see command lines; set `database.url_file` or a variable";
-    assert_eq!(problems(VALID, &[], &["database.url=postgres://u:geheim@h"]), [in_the_open]);
+    let exposed = "database.url (--set): may contain a secret, and other users can see command lines; set `database.url_file` or a variable";
+    assert_eq!(problems(VALID, &[], &["database.url=postgres://u:geheim@h"]), [exposed]);
 
     let check = |content: Option<&str>, expected: &str| {
         match content {
@@ -341,12 +341,12 @@ fn secrets_load_from_files_and_are_redacted() {
     check(Some("postgres://u@h/app\ngeheim\n"), "must be one line");
     check(None, "can't be read");
     // The user supplies the secret itself instead of a file path.
-    for slip in ["postgres://u:geheim@h/d", "geheim", "/postgres://u:geheim@h/d"] {
-        let found = problems(VALID, &[("OUTBOX__DATABASE__URL_FILE", slip)], &[]);
+    for misplaced in ["postgres://u:geheim@h/d", "geheim", "/postgres://u:geheim@h/d"] {
+        let found = problems(VALID, &[("OUTBOX__DATABASE__URL_FILE", misplaced)], &[]);
         assert!(found.len() == 1 && found[0].contains("can't be read") && !found[0].contains("geheim"), "{found:?}");
     }
-    let torn = VALID.replace("app'", "app");
-    assert!(problems(&torn, &[], &[]).iter().all(|problem| !problem.contains("geheim")));
+    let malformed = VALID.replace("app'", "app");
+    assert!(problems(&malformed, &[], &[]).iter().all(|problem| !problem.contains("geheim")));
 }
 
 #[test]
@@ -362,21 +362,21 @@ fn every_default_parses() {
 }
 
 /// Checks that a broker table with only its required keys produces the publisher's default config.
-macro_rules! the_defaults_are_those_of_the_publisher {
+macro_rules! defaults_match_the_publisher {
     ($($test:ident: $feature:literal, $table:literal, $own:expr;)*) => {$(
         #[cfg(feature = $feature)]
         #[test]
         fn $test() {
             let text = VALID.replace("[route.stdout]", concat!("[route.", $feature, "]\n", $table));
             let settings = load_text_for(&text, &[], &[], &[$feature]).unwrap();
-            let mut made = $own;
-            made = settings.routes[0].broker.config().map_err(|_| made).expect("the table deserializes");
-            assert!(made == $own, "{made:?} differs from {:?}", $own);
+            let mut config = $own;
+            config = settings.routes[0].broker.config().map_err(|_| config).expect("the table deserializes");
+            assert!(config == $own, "{config:?} differs from {:?}", $own);
         }
     )*};
 }
 
-the_defaults_are_those_of_the_publisher! {
+defaults_match_the_publisher! {
     rabbitmq_defaults_match_the_publisher: "rabbitmq", "url = 'amqp://x'\nexchange = 'x'",
         outbox_rabbitmq::RabbitMqConfig::new("amqp://x", "x");
     nats_defaults_match_the_publisher: "nats", "url = 'nats://x'",

@@ -157,7 +157,7 @@ struct Blocking {
     inner: Scripted,
     calls: usize,
     entered: UnboundedSender<()>,
-    go_on: mpsc::Receiver<()>,
+    resume: mpsc::Receiver<()>,
 }
 
 impl Write for Blocking {
@@ -165,7 +165,7 @@ impl Write for Blocking {
         self.calls += 1;
         if self.calls == 2 {
             self.entered.send(()).unwrap();
-            self.go_on.recv().unwrap();
+            self.resume.recv().unwrap();
         }
         self.inner.write(bytes)
     }
@@ -180,8 +180,8 @@ async fn blocked_reader_times_out_without_blocking_the_runtime() {
     const LIMIT: Duration = Duration::from_millis(50);
     let out = Scripted::default();
     let (entered, mut has_entered) = unbounded_channel();
-    let (let_go, go_on) = mpsc::channel();
-    let blocking = Blocking { inner: out.clone(), calls: 0, entered, go_on };
+    let (release, resume) = mpsc::channel();
+    let blocking = Blocking { inner: out.clone(), calls: 0, entered, resume };
     let publisher = StdoutPublisher::from_writer(blocking).with_timeout(LIMIT);
     // The runtime has one thread, so the timeout could not fire if the write blocked it.
     let batch = [json("1"), json("2"), json("3")];
@@ -194,7 +194,7 @@ async fn blocked_reader_times_out_without_blocking_the_runtime() {
     assert_eq!(checked.unwrap_err().kind(), ErrorKind::Unavailable);
     let (report, ()) = tokio::join!(publisher.publish(&batch[1..2]), tokio::time::advance(LIMIT));
     assert_eq!(kinds(report, 1), ["unavailable"]);
-    let_go.send(()).unwrap();
+    release.send(()).unwrap();
     let publisher = publisher.with_timeout(Duration::from_secs(10));
     publisher.check().await.unwrap();
     // The line in progress was completed, and the next one was never started.

@@ -174,20 +174,20 @@ impl Gauges {
 
 /// The heartbeat of a route's loop: its last iteration and the iteration count.
 #[derive(Debug)]
-pub(crate) struct Pulse {
-    born: Instant,
-    /// Milliseconds after `born`, plus 1; 0 before the first iteration.
+pub(crate) struct Heartbeat {
+    created: Instant,
+    /// Milliseconds after `created`, plus 1; 0 before the first iteration.
     last: AtomicU64,
     turns: AtomicU64,
 }
 
-impl Default for Pulse {
+impl Default for Heartbeat {
     fn default() -> Self {
-        Self { born: Instant::now(), last: AtomicU64::new(0), turns: AtomicU64::new(0) }
+        Self { created: Instant::now(), last: AtomicU64::new(0), turns: AtomicU64::new(0) }
     }
 }
 
-impl Pulse {
+impl Heartbeat {
     pub(crate) fn beat(&self, now: Instant) {
         self.turns.fetch_add(1, Relaxed);
         self.last.store(self.millis(now).saturating_add(1), Relaxed);
@@ -200,7 +200,7 @@ impl Pulse {
     }
 
     fn millis(&self, now: Instant) -> u64 {
-        u64::try_from(now.saturating_duration_since(self.born).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(now.saturating_duration_since(self.created).as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -211,7 +211,7 @@ pub struct RouteHealth {
     status: watch::Receiver<RouteStatus>,
     counters: Arc<Counters>,
     gauges: Arc<Gauges>,
-    pulse: Arc<Pulse>,
+    heartbeat: Arc<Heartbeat>,
 }
 
 impl RouteHealth {
@@ -220,9 +220,9 @@ impl RouteHealth {
         status: watch::Receiver<RouteStatus>,
         counters: Arc<Counters>,
         gauges: Arc<Gauges>,
-        pulse: Arc<Pulse>,
+        heartbeat: Arc<Heartbeat>,
     ) -> Self {
-        Self { name, status, counters, gauges, pulse }
+        Self { name, status, counters, gauges, heartbeat }
     }
 
     /// The route's name.
@@ -250,13 +250,13 @@ impl RouteHealth {
     /// startup, takeover and shutdown wait for the database, for at most 20 s per call with the PostgreSQL store.
     #[must_use]
     pub fn is_stuck(&self, limit: Duration) -> bool {
-        !self.status.borrow().ended && self.pulse.since().is_some_and(|since| since > limit)
+        !self.status.borrow().ended && self.heartbeat.since().is_some_and(|since| since > limit)
     }
 
     /// The number of loop iterations, for detecting a busy loop.
     #[must_use]
     pub fn turns(&self) -> u64 {
-        self.pulse.turns.load(Relaxed)
+        self.heartbeat.turns.load(Relaxed)
     }
 
     /// The gauges.

@@ -13,16 +13,16 @@ pub(crate) const LINES: u32 = 20;
 /// A rate limiter for one kind of log message.
 #[derive(Debug)]
 pub(crate) struct LogLimit {
-    most: u32,
+    max_messages: u32,
     period: Duration,
     begun: Option<Instant>,
     written: u32,
-    left_out: u64,
+    suppressed: u64,
 }
 
 impl LogLimit {
-    pub(crate) fn new(most: u32) -> Self {
-        Self { most, period: PERIOD, begun: None, written: 0, left_out: 0 }
+    pub(crate) fn new(max_messages: u32) -> Self {
+        Self { max_messages, period: PERIOD, begun: None, written: 0, suppressed: 0 }
     }
 
     pub(crate) fn once_per(period: Duration) -> Self {
@@ -35,17 +35,17 @@ impl LogLimit {
             self.begun = Some(now);
             self.written = 0;
         }
-        if self.written < self.most {
+        if self.written < self.max_messages {
             self.written += 1;
             return true;
         }
-        self.left_out = self.left_out.saturating_add(1);
+        self.suppressed = self.suppressed.saturating_add(1);
         false
     }
 
     /// Takes the number of suppressed messages once their period has ended.
-    pub(crate) fn take_left_out(&mut self, now: Instant) -> Option<u64> {
-        (self.left_out > 0 && self.is_over(now)).then(|| std::mem::take(&mut self.left_out))
+    pub(crate) fn take_suppressed(&mut self, now: Instant) -> Option<u64> {
+        (self.suppressed > 0 && self.is_over(now)).then(|| std::mem::take(&mut self.suppressed))
     }
 
     fn is_over(&self, now: Instant) -> bool {
@@ -63,9 +63,9 @@ mod tests {
         let mut limit = LogLimit::new(LINES);
         let written = (0..1_000).filter(|_| limit.permit(begun)).count();
         assert_eq!(written, 20);
-        assert_eq!(limit.take_left_out(begun), None, "one count for the whole period");
-        assert_eq!(limit.take_left_out(begun + PERIOD), Some(980));
-        assert_eq!(limit.take_left_out(begun + PERIOD), None);
+        assert_eq!(limit.take_suppressed(begun), None, "one count for the whole period");
+        assert_eq!(limit.take_suppressed(begun + PERIOD), Some(980));
+        assert_eq!(limit.take_suppressed(begun + PERIOD), None);
         assert!(limit.permit(begun + PERIOD));
     }
 }

@@ -23,7 +23,7 @@ struct Outage {
     reported: Instant,
     errors: u64,
     /// The outage was logged, so its recovery is logged too.
-    told: bool,
+    logged: bool,
 }
 
 impl OutageLog {
@@ -36,8 +36,8 @@ impl OutageLog {
         let (what, route) = (self.what, self.route.as_str());
         match &mut self.outage {
             None => {
-                let told = self.limit.permit(now);
-                if told {
+                let logged = self.limit.permit(now);
+                if logged {
                     tracing::warn!(
                         route,
                         kind,
@@ -45,14 +45,14 @@ impl OutageLog {
                         "{what} is unavailable or rejecting requests; events remain in the outbox"
                     );
                 }
-                self.outage = Some(Outage { since: now, reported: now, errors: 1, told });
-                told
+                self.outage = Some(Outage { since: now, reported: now, errors: 1, logged });
+                logged
             }
             Some(outage) => {
                 outage.errors += 1;
                 let due = now - outage.reported >= PERIOD;
                 if due {
-                    (outage.reported, outage.told) = (now, true);
+                    (outage.reported, outage.logged) = (now, true);
                     let (errors, seconds) = (outage.errors, (now - outage.since).as_secs());
                     tracing::warn!(
                         route,
@@ -70,10 +70,10 @@ impl OutageLog {
 
     /// Records a success. Returns whether a recovery message was logged.
     pub(crate) fn works(&mut self, now: Instant) -> bool {
-        let Some(outage) = self.outage.take().filter(|outage| outage.told) else { return false };
+        let Some(outage) = self.outage.take().filter(|outage| outage.logged) else { return false };
         let (errors, seconds) = (outage.errors, (now - outage.since).as_secs_f64());
         let route = &self.route;
-        match self.limit.take_left_out(now) {
+        match self.limit.take_suppressed(now) {
             None => tracing::info!(route, errors, seconds, "{} has recovered", self.what),
             Some(more) => {
                 tracing::info!(route, errors, seconds, untold_outages = more, "{} has recovered", self.what);

@@ -111,11 +111,11 @@ mod tests {
     #[test]
     fn batch_timer_measures_until_the_last_settle() {
         let (counters, now) = (Arc::<Counters>::default(), Instant::now());
-        let claim = Some(BatchTimer::begin(&counters, now));
-        BatchTimer::settled(claim.as_ref(), now + Duration::from_secs(2));
-        BatchTimer::settled(claim.as_ref(), now + Duration::from_secs(7));
-        let last = claim.clone();
-        drop(claim);
+        let timer = Some(BatchTimer::begin(&counters, now));
+        BatchTimer::settled(timer.as_ref(), now + Duration::from_secs(2));
+        BatchTimer::settled(timer.as_ref(), now + Duration::from_secs(7));
+        let last = timer.clone();
+        drop(timer);
         assert_eq!(counters.recorded.batches.snapshot().count(), 0, "one event of the batch is still pending");
         drop(last);
         let batches = counters.recorded.batches.snapshot();

@@ -8,7 +8,7 @@ use outbox_core::{Buckets, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use super::health::{Counters, DestinationState, Gauges, Pulse, RouteHealth, RouteStatus};
+use super::health::{Counters, DestinationState, Gauges, Heartbeat, RouteHealth, RouteStatus};
 use super::log_limit::{LINES, LogLimit};
 use super::outage_log::OutageLog;
 use crate::observer::Observers;
@@ -38,7 +38,7 @@ pub(crate) enum StoreCall {
 const READ_OVERDUE: Duration = Duration::from_secs(5);
 
 /// The interval between log messages about locked events.
-const LOCKED_LINES: Duration = Duration::from_secs(60);
+const LOCKED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Kinds of rate-limited log messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -74,7 +74,7 @@ pub(crate) struct Reporter {
     status: watch::Sender<RouteStatus>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) gauges: Arc<Gauges>,
-    pulse: Arc<Pulse>,
+    heartbeat: Arc<Heartbeat>,
     pub(crate) observers: Observers,
     store_log: OutageLog,
     /// The failing kinds of calls, each with its last error.
@@ -94,7 +94,7 @@ impl Reporter {
             status: watch::Sender::new(connecting),
             counters: Arc::new(Counters::default()),
             gauges: Arc::new(Gauges::default()),
-            pulse: Arc::new(Pulse::default()),
+            heartbeat: Arc::new(Heartbeat::default()),
             observers: Observers::new(route),
             store_log: OutageLog::new("the database", route),
             failing: BTreeMap::from([(StoreCall::Own, unreached)]),
@@ -109,7 +109,7 @@ impl Reporter {
 
     pub(crate) fn health(&self) -> RouteHealth {
         let (counters, gauges) = (Arc::clone(&self.counters), Arc::clone(&self.gauges));
-        RouteHealth::new(self.route.clone(), self.subscribe(), counters, gauges, Arc::clone(&self.pulse))
+        RouteHealth::new(self.route.clone(), self.subscribe(), counters, gauges, Arc::clone(&self.heartbeat))
     }
 
     fn update(&self, change: impl FnOnce(&mut RouteStatus)) {
@@ -149,7 +149,7 @@ impl Reporter {
         let text = error.to_string();
         self.store_log.failed(Instant::now(), error.kind().as_str(), &text);
         self.failing.insert(call, text);
-        self.tell_store();
+        self.update_store_status();
     }
 
     /// Reports an overdue read as an outage that began with the read. `started` is `None` if no read is in flight.
@@ -161,14 +161,14 @@ impl Reporter {
                 let text = format!("reading events: no response for more than {READ_OVERDUE:?}");
                 self.store_log.failed(started, StoreErrorKind::Unavailable.as_str(), &text);
                 self.failing.insert(StoreCall::Overdue, text);
-                self.tell_store();
+                self.update_store_status();
             }
         }
     }
 
     pub(crate) fn store_succeeded(&mut self, call: StoreCall) {
         if self.failing.remove(&call).is_some() {
-            self.tell_store();
+            self.update_store_status();
         }
     }
 
@@ -181,7 +181,7 @@ impl Reporter {
             if self.locked_log.take().is_some() {
                 tracing::info!(route, "events are no longer locked");
             }
-        } else if self.locked_log.get_or_insert_with(|| LogLimit::once_per(LOCKED_LINES)).permit(now) {
+        } else if self.locked_log.get_or_insert_with(|| LogLimit::once_per(LOCKED_LOG_INTERVAL)).permit(now) {
             tracing::warn!(
                 route,
                 events,
@@ -193,7 +193,7 @@ impl Reporter {
                 "{events} sent events can't be deleted and fill the in-flight window: another session has locked them, or the database rejects the deletion"
             );
             self.failing.insert(StoreCall::Locked, text);
-            self.tell_store();
+            self.update_store_status();
         } else {
             self.store_succeeded(StoreCall::Locked);
         }
@@ -213,7 +213,7 @@ impl Reporter {
     /// Records that the database responds while no pipeline is running.
     pub(crate) fn store_reachable(&mut self) {
         self.failing.clear();
-        self.tell_store();
+        self.update_store_status();
     }
 
     /// The current database error, if any.
@@ -221,7 +221,7 @@ impl Reporter {
         self.failing.values().next().cloned()
     }
 
-    fn tell_store(&mut self) {
+    fn update_store_status(&mut self) {
         let error = self.store_error();
         if error.is_none() {
             self.store_log.works(Instant::now());
@@ -237,9 +237,9 @@ impl Reporter {
 
     /// Records a heartbeat and logs the counts of suppressed messages.
     pub(crate) fn turn(&mut self, now: Instant) {
-        self.pulse.beat(now);
+        self.heartbeat.beat(now);
         for (limit, (_, what)) in self.limits.iter_mut().zip(Lines::ALL) {
-            if let Some(lines) = limit.take_left_out(now) {
+            if let Some(lines) = limit.take_suppressed(now) {
                 tracing::warn!(route = self.route, lines, "suppressed log messages about {what}");
             }
         }

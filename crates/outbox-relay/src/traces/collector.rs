@@ -23,7 +23,7 @@ use crate::ConfigError;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// OTLP responses are tiny. The limit protects against an endpoint that returns a large page instead.
-const MAX_ANSWER_BYTES: usize = 64 * 1024;
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 const AGENT: &str = concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION"));
 
@@ -37,11 +37,11 @@ pub(super) struct Collector {
 
 /// A failed export. The message contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum ExportError {
     /// The request may succeed if it is retried.
-    ForNow(String),
+    Retryable(String),
     /// The request must not be retried.
-    ForGood(String),
+    Permanent(String),
 }
 
 impl Collector {
@@ -67,11 +67,11 @@ impl Collector {
     }
 
     /// Sends an export request and returns the number of spans that the collector rejected.
-    pub(super) async fn post(&self, body: Bytes) -> Result<u64, Refused> {
-        let asked = timeout(REQUEST_TIMEOUT, self.exchange(body)).await;
-        let late = |_| Refused::ForNow(format!("no response within {REQUEST_TIMEOUT:?}"));
-        let (status, answer) = asked.map_err(late)?.map_err(Refused::ForNow)?;
-        judge(status, &answer)
+    pub(super) async fn post(&self, body: Bytes) -> Result<u64, ExportError> {
+        let result = timeout(REQUEST_TIMEOUT, self.exchange(body)).await;
+        let timed_out = |_| ExportError::Retryable(format!("no response within {REQUEST_TIMEOUT:?}"));
+        let (status, body) = result.map_err(timed_out)?.map_err(ExportError::Retryable)?;
+        classify(status, &body)
     }
 
     async fn exchange(&self, body: Bytes) -> Result<(StatusCode, Bytes), String> {
@@ -88,21 +88,21 @@ impl Collector {
         let response = self.client.request(request).await.map_err(|error| with_causes(&error))?;
         let (head, body) = response.into_parts();
         // If the body cannot be read, the status alone decides the outcome.
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await;
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         Ok((head.status, body.map(|body| body.to_bytes()).unwrap_or_default()))
     }
 }
 
 /// Classifies a response. OTLP defines only 429, 502, 503 and 504 as retryable.
-fn judge(status: StatusCode, answer: &[u8]) -> Result<u64, Refused> {
+fn classify(status: StatusCode, body: &[u8]) -> Result<u64, ExportError> {
     if status.is_success() {
-        let left_out = ExportTraceServiceResponse::decode(answer).ok().and_then(|answer| answer.partial_success);
-        return Ok(left_out.map_or(0, |left_out| left_out.rejected_spans.try_into().unwrap_or(0)));
+        let rejected = ExportTraceServiceResponse::decode(body).ok().and_then(|body| body.partial_success);
+        return Ok(rejected.map_or(0, |rejected| rejected.rejected_spans.try_into().unwrap_or(0)));
     }
     let text = format!("the collector returned {status}");
     Err(match status.as_u16() {
-        429 | 502 | 503 | 504 => Refused::ForNow(text),
-        _ => Refused::ForGood(text),
+        429 | 502 | 503 | 504 => ExportError::Retryable(text),
+        _ => ExportError::Permanent(text),
     })
 }
 
@@ -125,15 +125,14 @@ mod tests {
     fn responses_are_classified_as_otlp_specifies() {
         let partial = ExportTracePartialSuccess { rejected_spans: 3, error_message: "too old".to_owned() };
         let partial = ExportTraceServiceResponse { partial_success: Some(partial) }.encode_to_vec();
-        assert_eq!(judge(StatusCode::OK, b""), Ok(0));
-        assert_eq!(judge(StatusCode::OK, &partial), Ok(3));
-        assert_eq!(judge(StatusCode::OK, b"<html>"), Ok(0));
-        for (status, may_pass_later) in
-            [(429, true), (503, true), (400, false), (401, false), (404, false), (302, false)]
+        assert_eq!(classify(StatusCode::OK, b""), Ok(0));
+        assert_eq!(classify(StatusCode::OK, &partial), Ok(3));
+        assert_eq!(classify(StatusCode::OK, b"<html>"), Ok(0));
+        for (status, is_retryable) in [(429, true), (503, true), (400, false), (401, false), (404, false), (302, false)]
         {
-            let refused = judge(StatusCode::from_u16(status).unwrap(), b"secret").unwrap_err();
-            assert_eq!(matches!(refused, Refused::ForNow(_)), may_pass_later, "{status}");
-            assert!(!format!("{refused:?}").contains("secret"));
+            let error = classify(StatusCode::from_u16(status).unwrap(), b"secret").unwrap_err();
+            assert_eq!(matches!(error, ExportError::Retryable(_)), is_retryable, "{status}");
+            assert!(!format!("{error:?}").contains("secret"));
         }
     }
 

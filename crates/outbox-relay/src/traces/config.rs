@@ -103,8 +103,8 @@ impl TracesConfig {
 
     pub(super) fn target(&self) -> Result<Target, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut wrong = |field, problem: &str| errors.push(ConfigError::new(field, problem));
-        let uri = address(&self.endpoint, self.exact_endpoint).map_err(|problem| wrong("endpoint", problem)).ok();
+        let mut invalid = |field, problem: &str| errors.push(ConfigError::new(field, problem));
+        let uri = address(&self.endpoint, self.exact_endpoint).map_err(|problem| invalid("endpoint", problem)).ok();
         let authorization = self.authorization.as_deref().and_then(|text| {
             let value = HeaderValue::from_str(text).ok().filter(|value| !value.is_empty() && value.to_str().is_ok());
             match value {
@@ -113,19 +113,19 @@ impl TracesConfig {
                     Some(value)
                 }
                 None => {
-                    wrong("authorization", "must be visible ASCII characters, on one line");
+                    invalid("authorization", "must be visible ASCII characters, on one line");
                     None
                 }
             }
         });
         let headers = header_map(&self.headers).unwrap_or_else(|| {
-            wrong("headers", "must contain only valid HTTP header names and values");
+            invalid("headers", "must contain only valid HTTP header names and values");
             HeaderMap::new()
         });
-        if uri.as_ref().is_some_and(|uri| !is_private(uri)) {
+        if uri.as_ref().is_some_and(|uri| !is_secure(uri)) {
             const EXPOSED: &str = "would be sent unencrypted to a remote host; use an endpoint with `https://`";
             if self.authorization.is_some() {
-                wrong("authorization", EXPOSED);
+                invalid("authorization", EXPOSED);
             }
             if headers.contains_key(AUTHORIZATION) {
                 errors.push(ConfigError::new("headers", format!("`authorization` {EXPOSED}")));
@@ -180,7 +180,7 @@ fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
 }
 
 /// Whether traffic to the URI is encrypted or stays on loopback.
-fn is_private(uri: &Uri) -> bool {
+fn is_secure(uri: &Uri) -> bool {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     uri.scheme_str() == Some("https")
         || host == "localhost"
@@ -198,7 +198,7 @@ impl fmt::Debug for TracesConfig {
 mod tests {
     use super::*;
 
-    fn wrong(config: &TracesConfig) -> Vec<String> {
+    fn invalid(config: &TracesConfig) -> Vec<String> {
         config.validate().err().into_iter().flatten().map(|error| error.field.into_owned()).collect()
     }
 
@@ -225,7 +225,7 @@ mod tests {
         ];
         let logins = ["http://u:p@collector", "https://u:p#q@collector", "https://u:1/q@collector"];
         for endpoint in odd.into_iter().chain(logins) {
-            assert_eq!(wrong(&TracesConfig::new(endpoint)), ["endpoint"], "{endpoint}");
+            assert_eq!(invalid(&TracesConfig::new(endpoint)), ["endpoint"], "{endpoint}");
         }
     }
 
@@ -245,12 +245,12 @@ mod tests {
     fn authorization_requires_https_or_loopback_and_is_redacted() {
         let with = |endpoint: &str| TracesConfig::new(endpoint).with_authorization("Bearer geheim");
         for endpoint in ["http://127.0.0.1:4318", "http://localhost", "http://[::1]:4318", "https://example.com"] {
-            assert_eq!(wrong(&with(endpoint)), Vec::<&str>::new(), "{endpoint}");
+            assert_eq!(invalid(&with(endpoint)), Vec::<&str>::new(), "{endpoint}");
             assert!(!format!("{:?} {:?}", with(endpoint), with(endpoint).target()).contains("geheim"));
         }
-        assert_eq!(wrong(&with("http://collector:4318")), ["authorization"]);
+        assert_eq!(invalid(&with("http://collector:4318")), ["authorization"]);
         let two_lines = TracesConfig::new("http://localhost").with_authorization("geheim\nx: y");
         assert!(!format!("{:?}", two_lines.validate()).contains("geheim"));
-        assert_eq!(wrong(&two_lines), ["authorization"]);
+        assert_eq!(invalid(&two_lines), ["authorization"]);
     }
 }

@@ -12,15 +12,15 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::collector::{Collector, Refused};
+use super::collector::{Collector, ExportError};
 use super::outage::Outage;
 use super::span::{Sent, request};
 
 /// Queue capacity in spans: a few MB, or several seconds of output from a fast relay.
-const QUEUE: usize = 8192;
+const QUEUE_CAPACITY: usize = 8192;
 
 /// Maximum spans per request: about 200 KB, which every collector accepts.
-const BATCH: usize = 512;
+const MAX_BATCH: usize = 512;
 
 /// How long a partial batch waits for more spans.
 const LINGER: Duration = Duration::from_secs(1);
@@ -47,7 +47,7 @@ pub(super) struct Exporter {
 
 impl Spans {
     pub(super) fn new() -> (Self, mpsc::Receiver<Sent>) {
-        let (sender, queue) = mpsc::channel(QUEUE);
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         (Self { queue: sender, lost: Arc::default() }, queue)
     }
 
@@ -74,7 +74,7 @@ impl Exporter {
         }
         self.queue.close();
         loop {
-            let room = BATCH.saturating_sub(batch.len());
+            let room = MAX_BATCH.saturating_sub(batch.len());
             self.queue.recv_many(&mut batch, room).await;
             if batch.is_empty() || !self.deliver(&mut batch, &stop).await {
                 return;
@@ -90,17 +90,17 @@ impl Exporter {
         let mut attempts = 0_u32;
         loop {
             match self.collector.post(body.clone()).await {
-                Ok(left_out) => {
-                    self.lost.fetch_add(left_out, Relaxed);
-                    self.works();
+                Ok(rejected) => {
+                    self.lost.fetch_add(rejected, Relaxed);
+                    self.record_success();
                     return true;
                 }
-                Err(Refused::ForGood(error)) => {
+                Err(ExportError::Permanent(error)) => {
                     self.lost.fetch_add(spans, Relaxed);
-                    self.fails(&error);
+                    self.record_failure(&error);
                     return true;
                 }
-                Err(Refused::ForNow(error)) => self.fails(&error),
+                Err(ExportError::Retryable(error)) => self.record_failure(&error),
             }
             attempts = attempts.saturating_add(1);
             if stop.run_until_cancelled(sleep(RETRY_BACKOFF.delay(attempts))).await.is_none() {
@@ -109,18 +109,18 @@ impl Exporter {
         }
     }
 
-    fn fails(&mut self, error: &str) {
-        if self.outage.fails(Instant::now()) {
+    fn record_failure(&mut self, error: &str) {
+        if self.outage.record_failure(Instant::now()) {
             let collector = self.collector.name();
             tracing::warn!(collector, error, "trace export failed; event delivery is unaffected");
         }
     }
 
-    fn works(&mut self) {
-        if self.outage.works() {
+    fn record_success(&mut self) {
+        if self.outage.record_success() {
             let lost = self.lost.swap(0, Relaxed);
             tracing::info!(lost, "trace export has recovered");
-        } else if self.lost.load(Relaxed) > 0 && self.outage.may_tell(Instant::now()) {
+        } else if self.lost.load(Relaxed) > 0 && self.outage.may_warn(Instant::now()) {
             let lost = self.lost.swap(0, Relaxed);
             tracing::warn!(lost, "trace collector is too slow or rejecting spans; event delivery is unaffected");
         }
@@ -132,10 +132,10 @@ impl Exporter {
 /// # Cancel safety
 /// Spans taken from the queue are already in `batch`, so none is lost.
 async fn fill(queue: &mut mpsc::Receiver<Sent>, batch: &mut Vec<Sent>) -> bool {
-    if queue.recv_many(batch, BATCH).await == 0 {
+    if queue.recv_many(batch, MAX_BATCH).await == 0 {
         return false;
     }
-    let more = async { while batch.len() < BATCH && queue.recv_many(batch, BATCH - batch.len()).await > 0 {} };
+    let more = async { while batch.len() < MAX_BATCH && queue.recv_many(batch, MAX_BATCH - batch.len()).await > 0 {} };
     // On timeout, the partial batch is sent.
     let _ = timeout(LINGER, more).await;
     true

@@ -37,11 +37,11 @@ pub use config::TracesConfig;
 use self::collector::Collector;
 use self::exporter::{Exporter, Spans};
 use self::publisher::TracedPublisher;
-use self::span::Watched;
+use self::span::SharedAttributes;
 use crate::{ConfigError, Errors};
 
 /// How long [`Traces::finish`] waits for the collector. It is short so that spans do not delay shutdown.
-const GOODBYE: Duration = Duration::from_secs(2);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends the spans of watched publishers to a collector.
 #[derive(Debug)]
@@ -73,7 +73,7 @@ impl Traces {
     /// another short name.
     #[must_use]
     pub fn watch(&self, publisher: Arc<dyn Publisher>, route: &str, system: &'static str) -> Arc<dyn Publisher> {
-        let watched = Arc::new(Watched { route: route.to_owned(), system });
+        let watched = Arc::new(SharedAttributes { route: route.to_owned(), system });
         Arc::new(TracedPublisher::new(publisher, watched, self.spans.clone()))
     }
 
@@ -83,9 +83,9 @@ impl Traces {
     /// If the future is dropped, pending spans may still be sent while the runtime is running.
     pub async fn finish(mut self) {
         self.stop.cancel();
-        if timeout(GOODBYE, &mut self.exporter).await.is_err() {
+        if timeout(FLUSH_TIMEOUT, &mut self.exporter).await.is_err() {
             self.exporter.abort();
-            tracing::info!("final trace export timed out after {GOODBYE:?}");
+            tracing::info!("final trace export timed out after {FLUSH_TIMEOUT:?}");
         }
     }
 }

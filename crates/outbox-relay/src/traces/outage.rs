@@ -7,34 +7,34 @@ use tokio::time::Instant;
 use crate::telemetry::LogLimit;
 
 /// Minimum interval between warnings. It is long because lost spans do not affect delivery.
-const QUIET: Duration = Duration::from_secs(600);
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Tracks the current outage and whether it was logged.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
     limit: Option<LogLimit>,
     is_failing: bool,
-    is_told: bool,
+    is_logged: bool,
 }
 
 impl Outage {
     /// Records a failure. Returns whether to log the start of an outage.
-    pub(super) fn fails(&mut self, now: Instant) -> bool {
+    pub(super) fn record_failure(&mut self, now: Instant) -> bool {
         if std::mem::replace(&mut self.is_failing, true) {
             return false;
         }
-        self.is_told = self.may_tell(now);
-        self.is_told
+        self.is_logged = self.may_warn(now);
+        self.is_logged
     }
 
     /// Returns whether the rate limit allows another warning.
-    pub(super) fn may_tell(&mut self, now: Instant) -> bool {
-        self.limit.get_or_insert_with(|| LogLimit::once_per(QUIET)).permit(now)
+    pub(super) fn may_warn(&mut self, now: Instant) -> bool {
+        self.limit.get_or_insert_with(|| LogLimit::once_per(WARNING_INTERVAL)).permit(now)
     }
 
     /// Records a success. Returns whether to log a recovery.
-    pub(super) fn works(&mut self) -> bool {
-        std::mem::take(&mut self.is_failing) && self.is_told
+    pub(super) fn record_success(&mut self) -> bool {
+        std::mem::take(&mut self.is_failing) && self.is_logged
     }
 }
 
@@ -46,13 +46,13 @@ mod tests {
     fn outage_is_logged_once_and_flapping_is_rate_limited() {
         let begun = Instant::now();
         let mut outage = Outage::default();
-        assert!(!outage.works());
-        let fails = (0..100).filter(|n| outage.fails(begun + Duration::from_secs(*n))).count();
-        assert_eq!((fails, outage.works(), outage.works()), (1, true, false));
+        assert!(!outage.record_success());
+        let warnings = (0..100).filter(|n| outage.record_failure(begun + Duration::from_secs(*n))).count();
+        assert_eq!((warnings, outage.record_success(), outage.record_success()), (1, true, false));
         let mut lines = 0;
         for second in 100..700 {
-            lines += usize::from(outage.fails(begun + Duration::from_secs(second)));
-            lines += usize::from(outage.works());
+            lines += usize::from(outage.record_failure(begun + Duration::from_secs(second)));
+            lines += usize::from(outage.record_success());
         }
         assert_eq!(lines, 2, "one more outage, after ten minutes");
     }

@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use super::context::Context;
 use super::exporter::Spans;
-use super::span::{Sent, Watched};
+use super::span::{Sent, SharedAttributes};
 
 /// Topics and event types in spans are truncated to this many bytes. No broker allows longer names.
 const MAX_TEXT_BYTES: usize = 1024;
@@ -18,14 +18,14 @@ const MAX_TEXT_BYTES: usize = 1024;
 /// Delegates to the wrapped publisher and records the outcomes as spans.
 #[derive(Debug)]
 pub(super) struct TracedPublisher {
-    within: Arc<dyn Publisher>,
-    watched: Arc<Watched>,
+    inner: Arc<dyn Publisher>,
+    watched: Arc<SharedAttributes>,
     spans: Spans,
 }
 
 impl TracedPublisher {
-    pub(super) fn new(within: Arc<dyn Publisher>, watched: Arc<Watched>, spans: Spans) -> Self {
-        Self { within, watched, spans }
+    pub(super) fn new(inner: Arc<dyn Publisher>, watched: Arc<SharedAttributes>, spans: Spans) -> Self {
+        Self { inner, watched, spans }
     }
 
     async fn traced(&self, events: &[Envelope], publish: impl Future<Output = PublishReport>) -> PublishReport {
@@ -43,31 +43,31 @@ impl TracedPublisher {
 #[async_trait]
 impl Publisher for TracedPublisher {
     fn capabilities(&self) -> Capabilities {
-        self.within.capabilities()
+        self.inner.capabilities()
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        self.within.topic(event)
+        self.inner.topic(event)
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.traced(events, self.within.publish(events)).await
+        self.traced(events, self.inner.publish(events)).await
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.within.can_batch_in_order(event)
+        self.inner.can_batch_in_order(event)
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.traced(events, self.within.publish_in_order(events)).await
+        self.traced(events, self.inner.publish_in_order(events)).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        self.within.check().await
+        self.inner.check().await
     }
 
     async fn close(&self) {
-        self.within.close().await;
+        self.inner.close().await;
     }
 }
 
@@ -86,9 +86,9 @@ impl<'a> Call<'a> {
             let sent = Sent {
                 context: Context::of(event)?,
                 by: Arc::clone(&publisher.watched),
-                topic: start(&publisher.within.topic(event)),
+                topic: truncate(&publisher.inner.topic(event)),
                 event_id: event.event_id,
-                event_type: start(&event.event_type),
+                event_type: truncate(&event.event_type),
                 begun,
                 took: Duration::ZERO,
                 error: Some(ErrorKind::Unconfirmed),
@@ -114,7 +114,7 @@ impl Drop for Call<'_> {
     }
 }
 
-fn start(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }
 

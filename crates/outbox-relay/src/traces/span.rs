@@ -17,7 +17,7 @@ use super::context::Context;
 
 /// Attributes shared by all spans of one publisher.
 #[derive(Debug)]
-pub(super) struct Watched {
+pub(super) struct SharedAttributes {
     pub(super) route: String,
     /// The OpenTelemetry `messaging.system` value.
     pub(super) system: &'static str,
@@ -27,7 +27,7 @@ pub(super) struct Watched {
 #[derive(Debug)]
 pub(super) struct Sent {
     pub(super) context: Context,
-    pub(super) by: Arc<Watched>,
+    pub(super) by: Arc<SharedAttributes>,
     pub(super) topic: String,
     pub(super) event_id: EventId,
     pub(super) event_type: String,
@@ -105,7 +105,7 @@ mod tests {
     fn sent(system: &'static str, topic: &str, error: Option<ErrorKind>) -> Sent {
         Sent {
             context: Context { trace: [1; 16], parent: [2; 8] },
-            by: Arc::new(Watched { route: "orders".to_owned(), system }),
+            by: Arc::new(SharedAttributes { route: "orders".to_owned(), system }),
             topic: topic.to_owned(),
             event_id: EventId::from_uuid(uuid::Uuid::nil()),
             event_type: "placed".to_owned(),

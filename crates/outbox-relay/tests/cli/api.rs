@@ -22,13 +22,13 @@ INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, 
     FROM outbox.events";
 
 /// Removes the `*_seconds` fields, which change between two requests.
-fn timeless(mut value: Value) -> Value {
+fn without_durations(mut value: Value) -> Value {
     match &mut value {
         Value::Object(fields) => {
             fields.retain(|name, _| !name.ends_with("_seconds"));
-            fields.values_mut().for_each(|value| *value = timeless(value.take()));
+            fields.values_mut().for_each(|value| *value = without_durations(value.take()));
         }
-        Value::Array(values) => values.iter_mut().for_each(|value| *value = timeless(value.take())),
+        Value::Array(values) => values.iter_mut().for_each(|value| *value = without_durations(value.take())),
         _ => {}
     }
     value
@@ -59,9 +59,9 @@ fn api_matches_cli_output_and_applies_changes() {
         (&format!("/dead-letters?event_ids={second}"), &["dead-letters", "list", "--event-id", second]),
         (&format!("/dead-letters/{second}"), &["dead-letters", "show", second]),
     ] {
-        let answer = timeless(api.get(path));
-        assert!(!answer["items"].as_array().unwrap().is_empty(), "{path}");
-        assert_eq!(answer, timeless(run(args).json()), "{path}");
+        let response = without_durations(api.get(path));
+        assert!(!response["items"].as_array().unwrap().is_empty(), "{path}");
+        assert_eq!(response, without_durations(run(args).json()), "{path}");
     }
     let status = api.get("/status");
     assert_eq!((&status["blocked"]["rows"], &status["dead_letters"]["rows"]), (&json!(3), &json!(6)));
@@ -80,11 +80,11 @@ fn api_matches_cli_output_and_applies_changes() {
     let mut body = json!({ "kind": "failed", "event_type": "placed", "since": "1d", "new_id": true });
     let (mut sent, mut unfit) = (0, Vec::new());
     loop {
-        let answer = api.post("/dead-letters/redrive", &body.to_string());
-        sent += answer["affected"].as_u64().unwrap();
-        unfit.extend(answer["unfit"].as_array().cloned().unwrap_or_default());
-        let Some(next) = answer.get("next") else { break };
-        (body["after"], body["until"]) = (next.clone(), answer["until"].clone());
+        let response = api.post("/dead-letters/redrive", &body.to_string());
+        sent += response["affected"].as_u64().unwrap();
+        unfit.extend(response["unfit"].as_array().cloned().unwrap_or_default());
+        let Some(next) = response.get("next") else { break };
+        (body["after"], body["until"]) = (next.clone(), response["until"].clone());
     }
     assert_eq!((sent, unfit.len()), (4, 1), "{unfit:?}");
     assert!(unfit[0].as_str().unwrap().starts_with("00000000-0000-4000-8000-000000000003: "), "{unfit:?}");
@@ -141,14 +141,17 @@ fn configured_token_is_required_and_never_displayed() {
         "Host: relay.example\r\nOrigin: https://admin.example\r\nAuthorization: Bearer geheim-0123456789\r\n",
     );
     api.get("/status");
-    let answer = api.ask("GET", "/status", "", b"");
-    assert!(!answer.head.contains("access-control") && answer.head.contains("cache-control: no-store"), "{answer:?}");
+    let response = api.request("GET", "/status", "", b"");
+    assert!(
+        !response.head.contains("access-control") && response.head.contains("cache-control: no-store"),
+        "{response:?}"
+    );
     for wrong in ["", "Authorization: Bearer geheim-0123456788\r\n"] {
-        let stranger = api.with_headers(&format!("Host: localhost\r\n{wrong}"));
+        let unauthorized = api.with_headers(&format!("Host: localhost\r\n{wrong}"));
         for (method, path) in
             [("GET", "/status"), ("POST", "/blocked/retry"), ("GET", "/nowhere"), ("GET", "/openapi.json")]
         {
-            let refused = stranger.ask(method, path, "", b"");
+            let refused = unauthorized.request(method, path, "", b"");
             assert_eq!((refused.status, &refused.body["code"]), (401, &json!("denied")), "{refused:?}");
             assert!(refused.head.contains("www-authenticate: bearer"), "{refused:?}");
             api.validate(method, path, &refused);

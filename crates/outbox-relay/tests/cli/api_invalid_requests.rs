@@ -3,7 +3,7 @@
 use outbox_testkit::services::postgres::test_database_or_skip;
 use serde_json::{Value, json};
 
-use crate::api_client::{Answer, Client};
+use crate::api_client::{Client, Response};
 use crate::binary::relay;
 use crate::running::Running;
 
@@ -37,12 +37,12 @@ fn encoded(text: &str) -> String {
 }
 
 /// Asserts that the response is not a server error, and that any error names both a location and a problem.
-fn judge(api: &Client, method: &str, path: &str, answer: &Answer) {
-    let Answer { status, body, .. } = answer;
-    assert!([200, 400, 404, 405, 413, 415, 429, 431].contains(status), "{method} {path}: {answer:?}");
-    api.validate(method, path, answer);
+fn assert_descriptive(api: &Client, method: &str, path: &str, response: &Response) {
+    let Response { status, body, .. } = response;
+    assert!([200, 400, 404, 405, 413, 415, 429, 431].contains(status), "{method} {path}: {response:?}");
+    api.validate(method, path, response);
     let error = body["error"].as_str();
-    assert!(*status == 200 || error.is_some_and(|text| text.contains(": ")), "{method} {path}: {answer:?}");
+    assert!(*status == 200 || error.is_some_and(|text| text.contains(": ")), "{method} {path}: {response:?}");
 }
 
 #[test]
@@ -54,30 +54,30 @@ fn malformed_requests_get_descriptive_client_errors() {
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let api = Client::new(&address, "Host: localhost\r\n");
-    let ask = |method: &str, path: &str, headers: &str, body: &[u8]| {
-        let answer = api.ask(method, path, headers, body);
-        judge(&api, method, path, &answer);
-        answer.status
+    let request = |method: &str, path: &str, headers: &str, body: &[u8]| {
+        let response = api.request(method, path, headers, body);
+        assert_descriptive(&api, method, path, &response);
+        response.status
     };
     // Use a fixed sample of the values, or all of them in a full run.
     let mut random = fastrand::Rng::with_seed(7);
     let some = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { values().len() } else { 4 };
-    let (mut asked, parameters) = (0, &api.description["paths"]["/retries"]["get"]["parameters"]);
+    let (mut requests, parameters) = (0, &api.description["paths"]["/retries"]["get"]["parameters"]);
     for (path, operations) in api.description["paths"].as_object().unwrap() {
         for method in ["PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "NONSENSE"] {
-            assert_eq!(ask(method, path, JSON, b"{}"), 405, "{method} {path}");
+            assert_eq!(request(method, path, JSON, b"{}"), 405, "{method} {path}");
         }
         let Some(post) = operations.get("post") else {
             let names = parameters.as_array().unwrap().iter().map(|parameter| parameter["name"].as_str().unwrap());
             for name in names.chain(["unknown"]) {
                 for value in random.choose_multiple(values(), some) {
                     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-                    ask("GET", &format!("{path}?{name}={}", encoded(&text)), "", b"");
-                    asked += 1;
+                    request("GET", &format!("{path}?{name}={}", encoded(&text)), "", b"");
+                    requests += 1;
                 }
             }
-            for torn in ["%", "%zz=1", "a=%ff", "limit=1&limit=2", "&&==&"] {
-                assert_eq!(ask("GET", &format!("{path}?{torn}"), "", b""), 400, "{path}?{torn}");
+            for malformed in ["%", "%zz=1", "a=%ff", "limit=1&limit=2", "&&==&"] {
+                assert_eq!(request("GET", &format!("{path}?{malformed}"), "", b""), 400, "{path}?{malformed}");
             }
             continue;
         };
@@ -90,29 +90,29 @@ fn malformed_requests_get_descriptive_client_errors() {
                 let mut body = json!({ "reason": "test", "aggregate_type": "order" });
                 body[random.choice(&names).unwrap().as_str()] = random.choice(values()).unwrap();
                 body[name.as_str()] = value;
-                ask("POST", path, JSON, body.to_string().as_bytes());
-                asked += 1;
+                request("POST", path, JSON, body.to_string().as_bytes());
+                requests += 1;
             }
         }
         let deep = "[".repeat(50_000);
         for body in ["", "{", "null", "[]", "{}", "{\"all\": true, }", "{\"unknown\": 1}", &deep] {
-            assert_eq!(ask("POST", path, JSON, body.as_bytes()), 400, "{path}: {body:.20}");
+            assert_eq!(request("POST", path, JSON, body.as_bytes()), 400, "{path}: {body:.20}");
         }
-        assert_eq!(ask("POST", path, JSON, b"{\"reason\": \"\xff\"}"), 400);
-        assert_eq!(ask("POST", &format!("{path}?all=true"), JSON, b"{\"all\": true}"), 400);
+        assert_eq!(request("POST", path, JSON, b"{\"reason\": \"\xff\"}"), 400);
+        assert_eq!(request("POST", &format!("{path}?all=true"), JSON, b"{\"all\": true}"), 400);
         for kind in ["", "Content-Type: text/plain\r\n", "Content-Type: application/x-www-form-urlencoded\r\n"] {
-            assert_eq!(ask("POST", path, kind, b"{\"all\": true}"), 415, "{path}: {kind}");
+            assert_eq!(request("POST", path, kind, b"{\"all\": true}"), 415, "{path}: {kind}");
         }
-        assert_eq!(ask("POST", path, JSON, &vec![b' '; 500_000]), 413);
+        assert_eq!(request("POST", path, JSON, &vec![b' '; 500_000]), 413);
     }
-    assert!(asked > 400, "{asked}");
+    assert!(requests > 400, "{requests}");
     for path in ["", "/", "/status/", "/nowhere", "/dead-letters/a/b", "/../livez"] {
-        assert_eq!(ask("GET", path, "", b""), 404, "{path}");
+        assert_eq!(request("GET", path, "", b""), 404, "{path}");
     }
     for id in ["x", "%zz", "%ff", "%00", &"x".repeat(5_000)] {
-        assert_eq!(ask("GET", &format!("/dead-letters/{id}"), "", b""), 400, "{id:.20}");
+        assert_eq!(request("GET", &format!("/dead-letters/{id}"), "", b""), 400, "{id:.20}");
     }
-    assert_eq!(ask("GET", "/status", &format!("X-Long: {}\r\n", "x".repeat(20_000)), b""), 431);
+    assert_eq!(request("GET", "/status", &format!("X-Long: {}\r\n", "x".repeat(20_000)), b""), 431);
     // A cursor beyond the end of every table.
     let nothing =
         api.post("/history/purge", &json!({ "before": "1d", "after": i64::MAX, "reason": "test" }).to_string());

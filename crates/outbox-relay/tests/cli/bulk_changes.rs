@@ -38,9 +38,9 @@ fn bulk_commands_skip_events_added_while_they_run() {
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     db.psql(GROWING).unwrap();
-    let check = |args: &[&str], said: &str, table: &str| {
+    let check = |args: &[&str], expected: &str, table: &str| {
         let done = relay(directory.path(), &[args, &["--all", "--reason", "test data"]].concat(), &env, "");
-        assert_eq!(done.stdout, said, "{done:?}");
+        assert_eq!(done.stdout, expected, "{done:?}");
         assert!(done.stderr.contains("selecting events before 20"), "{done:?}");
         let late = db.psql(&format!("SELECT count(*) > 1, every(event_type = 'late') FROM outbox.{table}")).unwrap();
         assert_eq!(late, "t|t", "{args:?}");

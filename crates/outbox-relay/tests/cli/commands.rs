@@ -7,7 +7,7 @@ use crate::binary::{command, relay};
 use crate::running::Running;
 
 /// The migrations table of an application that also uses sqlx.
-const OF_AN_APPLICATION: &str = "
+const APPLICATION_MIGRATIONS: &str = "
     CREATE TABLE _sqlx_migrations (version bigint PRIMARY KEY, description text NOT NULL, installed_on timestamptz NOT NULL,
                                    success boolean NOT NULL, checksum bytea NOT NULL, execution_time bigint NOT NULL);
     INSERT INTO _sqlx_migrations VALUES (20240101000000, 'users', now(), true, '', 0)";
@@ -21,13 +21,13 @@ fn commands_reject_a_schema_with_another_applications_migrations() {
     let url = db.url.as_str();
     let env =
         [("OUTBOX__DATABASE__URL", url), ("OUTBOX__DATABASE__SCHEMA", "public"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    db.psql(OF_AN_APPLICATION).unwrap();
+    db.psql(APPLICATION_MIGRATIONS).unwrap();
     for args in [&["migrate", "up"][..], &["migrate", "status"], &["check", "--connect"], &["status"]] {
         let done = relay(directory.path(), args, &env, "");
         assert_eq!(done.code, Some(1), "{args:?}");
-        let told = [done.stdout, done.stderr].concat();
+        let message = [done.stdout, done.stderr].concat();
         let why = "the table _sqlx_migrations in schema \"public\" belongs to another application";
-        assert!(told.contains(why) && !told.contains("migrate up"), "{args:?}: {told}");
+        assert!(message.contains(why) && !message.contains("migrate up"), "{args:?}: {message}");
     }
 }
 
@@ -106,24 +106,24 @@ fn migrate_enqueue_status_and_check_work_on_a_new_database() {
     let about = |name: &str| findings.as_array().unwrap().iter().any(|f| f["about"] == name && f["severity"] == "ok");
     assert!(about("config") && about("database") && about("broker"), "{findings}");
     let nowhere = [env[0], env[1], ("OUTBOX__DATABASE__LISTEN_URL", "postgres://127.0.0.1:1/app")];
-    let deaf = relay(directory.path(), &["check", "--connect"], &nowhere, "");
-    let told = "database: warning: database.listen_url: cannot connect to the database: ";
-    assert!(deaf.code == Some(0) && deaf.stdout.contains(told), "{deaf:?}");
+    let not_listening = relay(directory.path(), &["check", "--connect"], &nowhere, "");
+    let message = "database: warning: database.listen_url: cannot connect to the database: ";
+    assert!(not_listening.code == Some(0) && not_listening.stdout.contains(message), "{not_listening:?}");
     let url = db.url.replace(&db.name, "nowhere");
     let nowhere = relay(directory.path(), &["status"], &[("OUTBOX__DATABASE__URL", url.as_str())], "");
-    let told = "error: cannot connect to the database: connecting to the database failed (the database does not exist): \
+    let message = "error: cannot connect to the database: connecting to the database failed (the database does not exist): \
                 error returned from database: database \"nowhere\" does not exist\n";
-    assert_eq!(nowhere.stderr, told);
+    assert_eq!(nowhere.stderr, message);
     let other = db.url.replace(&db.name, "postgres");
-    let astray = relay(
+    let mismatched = relay(
         directory.path(),
         &["check", "--connect"],
         &[env[0], env[1], ("OUTBOX__ADMIN__DATABASE_URL", &other)],
         "",
     );
     assert!(
-        astray.code == Some(1) && astray.stdout.contains("admin.database_url: points to a different"),
-        "{astray:?}"
+        mismatched.code == Some(1) && mismatched.stdout.contains("admin.database_url: points to a different"),
+        "{mismatched:?}"
     );
 }
 
@@ -167,8 +167,8 @@ fn blocked_events_are_listed_retried_and_skipped() {
     assert_eq!(run(&["blocked", "retry", "--all"]).stdout, "2 will be sent again\n");
     assert_eq!(run(&["blocked", "list", "--all"]).stdout, "");
     let waiting = run(&["retries", "list", "--aggregate-type", "order"]).stdout;
-    let told = "order 1  placed  failed after 0 attempts and 0 crashes, due now: no\\nroute\n";
-    assert!(waiting.lines().count() == 2 && waiting.contains(told), "{waiting}");
+    let message = "order 1  placed  failed after 0 attempts and 0 crashes, due now: no\\nroute\n";
+    assert!(waiting.lines().count() == 2 && waiting.contains(message), "{waiting}");
     let audit = db.psql("SELECT os_user = 'ewa', action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
     assert_eq!(audit, "t|blocked skip|1|sent by hand\nt|blocked retry|2|");
     assert_eq!(db.psql("SELECT id, reason_kind, attempts FROM outbox.dead_letters").unwrap(), "2|failed|10");
@@ -212,10 +212,10 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
     assert!(text.contains("payload         {\"n\": 1.10}\n") && text.contains("no\\nroute"), "{text}");
     assert!(text.contains("headers         {\"tenant\":\"a\"}\n"), "{text}");
     let empty = run(&["dead-letters", "list", "--since", "2h", "--before", "3h"]);
-    let said = "error: --since: must be earlier than `before`\n";
-    assert_eq!((empty.code, empty.stderr.as_str()), (Some(2), said));
-    let nobody = run(&["dead-letters", "show", "00000000-0000-4000-8000-00000000000a"]);
-    assert!(nobody.code == Some(1) && nobody.stderr.contains("no dead letter has the event id"), "{nobody:?}");
+    let expected = "error: --since: must be earlier than `before`\n";
+    assert_eq!((empty.code, empty.stderr.as_str()), (Some(2), expected));
+    let missing = run(&["dead-letters", "show", "00000000-0000-4000-8000-00000000000a"]);
+    assert!(missing.code == Some(1) && missing.stderr.contains("no dead letter has the event id"), "{missing:?}");
 
     for args in [&["redrive"][..], &["redrive", "--all", "--kind", "failed"], &["discard", "--all"]] {
         assert_eq!(run(&[&["dead-letters"], args].concat()).code, Some(2), "{args:?}");
@@ -226,8 +226,8 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
         let args = ["dead-letters", "redrive", "--aggregate-id", "nobody's", dry_run];
         let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
         let unread = command(directory.path(), &args, &env).stdout(full).output().unwrap();
-        let told = String::from_utf8(unread.stderr).unwrap();
-        assert_eq!((unread.status.code(), told.contains("the change is committed")), (Some(1), done), "{told}");
+        let message = String::from_utf8(unread.stderr).unwrap();
+        assert_eq!((unread.status.code(), message.contains("the change is committed")), (Some(1), done), "{message}");
     }
     let redriven = ["dead-letters", "redrive", "--kind", "failed", "--rate", "2", "--reason", "mended"];
     assert_eq!(run(&redriven).stdout, "4 will be sent again\n");
@@ -245,15 +245,15 @@ fn dead_letters_are_listed_shown_redriven_and_discarded() {
     // Invalid dead letters do not prevent the others from being redriven.
     db.psql(&fill.replace("generate_series(1, 6)", "generate_series(7, 9)")).unwrap();
     db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 8").unwrap();
-    let of_their_own = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+    let rejecting_trigger = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
                           IF new.event_id::text LIKE '%7' THEN RAISE EXCEPTION 'not this one'; END IF; RETURN new; END $$;
                         CREATE TRIGGER refuse BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION refuse()";
-    db.psql(of_their_own).unwrap();
-    let mended = run(&["dead-letters", "redrive", "--kind", "rejected", "--since", "30d"]);
-    assert_eq!(mended.code, Some(1), "{mended:?}");
-    let said = "error: 2 will be sent again; 2 skipped as invalid: 00000000-0000-4000-8000-000000000007: not this one; \
+    db.psql(rejecting_trigger).unwrap();
+    let partial = run(&["dead-letters", "redrive", "--kind", "rejected", "--since", "30d"]);
+    assert_eq!(partial.code, Some(1), "{partial:?}");
+    let expected = "error: 2 will be sent again; 2 skipped as invalid: 00000000-0000-4000-8000-000000000007: not this one; \
                 00000000-0000-4000-8000-000000000008: ";
-    assert!(mended.stderr.contains(said) && mended.stderr.contains("fix the rows"), "{mended:?}");
+    assert!(partial.stderr.contains(expected) && partial.stderr.contains("fix the rows"), "{partial:?}");
     db.psql("DROP TRIGGER refuse ON outbox.events").unwrap();
     assert_eq!(run(&["dead-letters", "redrive", "--event-id", &sixth.replace('6', "7")]).code, Some(0));
     db.psql("UPDATE outbox.dead_letters SET died_at = 'infinity' WHERE id = 8").unwrap();
@@ -306,10 +306,10 @@ fn redrive_terminates_when_events_fail_again() {
     let api = Client::new(&address, "Host: localhost\r\n");
     let (mut body, mut sent) = (serde_json::json!({ "all": true }), Vec::new());
     loop {
-        let answer = api.post("/dead-letters/redrive", &body.to_string());
-        sent.push(answer["affected"].as_u64().unwrap());
-        let Some(next) = answer.get("next") else { break };
-        body = serde_json::json!({ "all": true, "after": next, "until": answer["until"] });
+        let response = api.post("/dead-letters/redrive", &body.to_string());
+        sent.push(response["affected"].as_u64().unwrap());
+        let Some(next) = response.get("next") else { break };
+        body = serde_json::json!({ "all": true, "after": next, "until": response["until"] });
     }
     assert_eq!(sent, [1000, 1000, 500]);
     let twice = api.expect(400, "POST", "/dead-letters/redrive", r#"{"all": true, "dry_run": true, "dry_run": false}"#);

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::api_client::Client;
 use crate::binary::{Finished, relay};
-use crate::running::{PATIENCE, Running};
+use crate::running::{Running, TIMEOUT};
 
 const OPERATOR: &str = "Authorization: Bearer operator-0123456789\r\n";
 const READER: &str = "Authorization: Bearer reader-0123456789\r\n";
@@ -64,7 +64,7 @@ impl Outbox {
         for _ in 0..3 {
             let renewed =
                 format!("SELECT count(*) > 0 FROM outbox.relays WHERE renewed_at > '{}'", self.sql("SELECT now()"));
-            assert!(wait_until(PATIENCE, || self.sql(&renewed) == "t"));
+            assert!(wait_until(TIMEOUT, || self.sql(&renewed) == "t"));
         }
     }
 }
@@ -126,8 +126,8 @@ fn pause_holds_across_a_restart_and_uses_no_attempts() {
     let Some(outbox) = Outbox::new("cli_pause") else { return };
     let (mut first, api) = outbox.start();
     let delivered = outbox.enqueue("order", 1);
-    assert!(first.stdout.recv_timeout(PATIENCE).unwrap().contains(&delivered));
-    assert!(wait_until(PATIENCE, || outbox.sql("SELECT count(*) FROM outbox.events") == "0"));
+    assert!(first.stdout.recv_timeout(TIMEOUT).unwrap().contains(&delivered));
+    assert!(wait_until(TIMEOUT, || outbox.sql("SELECT count(*) FROM outbox.events") == "0"));
     let has_renewed = format!("SELECT bool_and(renewed_at > '{}') FROM outbox.relays", outbox.sql("SELECT now()"));
     for changed in [true, false] {
         let paused = api.post("/routes/pause", r#"{"route": "orders", "reason": "maintenance", "actor": "ada"}"#);
@@ -147,7 +147,7 @@ fn pause_holds_across_a_restart_and_uses_no_attempts() {
     assert_eq!(api.get("/status")["paused_routes"], json!(["orders"]));
     assert_eq!(api.get("/routes")["items"][0]["pause"]["actor"], "ada");
     outbox.json("routes resume orders");
-    assert!(second.stdout.recv_timeout(PATIENCE).unwrap().contains(&held));
+    assert!(second.stdout.recv_timeout(TIMEOUT).unwrap().contains(&held));
 
     let newest = &api.get("/audit?limit=1")["items"][0];
     assert_eq!([&newest["action"], &newest["actor"]], ["routes resume", "ewa"]);
@@ -168,7 +168,7 @@ fn retry_now_ends_the_backoff_but_not_with_the_read_only_token() {
     assert_eq!(reader.get("/events?state=retrying")["items"][0]["event_id"], id);
     assert_eq!(outbox.json("retries now --error other")["affected"], 0);
     assert_eq!(api.post("/retries/now", r#"{"error": "refused"}"#)["affected"], 1);
-    assert!(running.stdout.recv_timeout(PATIENCE).unwrap().contains(&id));
+    assert!(running.stdout.recv_timeout(TIMEOUT).unwrap().contains(&id));
 }
 
 #[test]

@@ -19,7 +19,7 @@ const ALL_VALUES: &str = "secret=a,migrate.secret=b,image.repository=registry.ex
     pod.nodeSelector.disk=ssd,pod.imagePullSecrets[0].name=c,pod.tolerations[0].operator=Exists,\
     serviceAccount.annotations.role=relay,podMonitor.enabled=true,podMonitor.labels.release=prometheus";
 
-fn said(command: &mut Command) -> String {
+fn stdout_of(command: &mut Command) -> String {
     String::from_utf8(run(command).unwrap().stdout).unwrap()
 }
 
@@ -35,7 +35,7 @@ fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
     };
 
     run(&mut helm(&["lint", "--strict", "."])).unwrap();
-    let plain = said(&mut helm(&["template", "outbox-relay", ".", "--set", "podMonitor.enabled=true"]));
+    let plain = stdout_of(&mut helm(&["template", "outbox-relay", ".", "--set", "podMonitor.enabled=true"]));
     let manifests = plain.split("---\n# Source: outbox-relay/templates/").skip(1);
     for (name, manifest) in manifests.map(|part| part.split_once('\n').unwrap()) {
         let place = if name == "job.yaml" { "kubernetes/migrate" } else { "kubernetes" };
@@ -44,7 +44,7 @@ fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
     }
 
     let config = "config=../kubernetes/outbox.toml";
-    let full = said(&mut helm(&["template", "orders", ".", "--set-file", config, "--set", ALL_VALUES]));
+    let full = stdout_of(&mut helm(&["template", "orders", ".", "--set-file", config, "--set", ALL_VALUES]));
     let kept = full.lines().find_map(|line| line.strip_prefix("  outbox.toml: ")).unwrap();
     assert_eq!(serde_json::from_str::<String>(kept).unwrap(), text("kubernetes/outbox.toml"));
     let (_, mounted) = full.split_once("configMap: { name: ").unwrap();
@@ -52,13 +52,13 @@ fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
     assert!(mounted.starts_with("orders-") && full.contains(&format!("  name: {mounted}\n")), "{full}");
 
     let directory = tempfile::tempdir().unwrap();
-    let kustomized = |place: &str| said(Command::new(&kubectl).arg("kustomize").arg(deploy(place)));
+    let kustomized = |place: &str| stdout_of(Command::new(&kubectl).arg("kustomize").arg(deploy(place)));
     let rendered = [("chart", full), ("relays", kustomized("kubernetes")), ("job", kustomized("kubernetes/migrate"))];
     for (name, manifests) in &rendered {
         assert!(manifests.contains("\n  outbox.toml: "), "{name} lacks the configuration: {manifests}");
         fs::write(directory.path().join(name), manifests).unwrap();
     }
-    let warnings = said(
+    let warnings = stdout_of(
         Command::new("python3")
             .args(["-m", "kubernetes_validate", "--strict", "--quiet"])
             .args(VERSIONS)

@@ -8,7 +8,7 @@ use outbox_testkit::services::require_or_skip;
 use tempfile::TempDir;
 
 use crate::binary::{Finished, relay};
-use crate::running::{PATIENCE, Running};
+use crate::running::{Running, TIMEOUT};
 
 const RELEASED: &str = "20261223000001";
 
@@ -52,9 +52,9 @@ impl Setup {
         self.sql(
             "SELECT outbox.enqueue_jsonb('order', '1', 'x', jsonb_build_object('a', 1), jsonb_build_object('v', 2))",
         );
-        let event: serde_json::Value = serde_json::from_str(&running.stdout.recv_timeout(PATIENCE).unwrap()).unwrap();
+        let event: serde_json::Value = serde_json::from_str(&running.stdout.recv_timeout(TIMEOUT).unwrap()).unwrap();
         assert!(event["payload"]["a"] == 1 && event["headers"]["v"] == "2", "{event}");
-        assert!(wait_until(PATIENCE, || self.sql("SELECT count(*) >= 4 FROM outbox.history_partitions()") == "t"));
+        assert!(wait_until(TIMEOUT, || self.sql("SELECT count(*) >= 4 FROM outbox.history_partitions()") == "t"));
         running.signal("-TERM");
         assert_eq!(running.exit_code(), Some(0));
     }

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::api_client::Client;
 use crate::binary::relay;
-use crate::running::{PATIENCE, Running};
+use crate::running::{Running, TIMEOUT};
 
 #[test]
 fn released_flags_keys_routes_and_metrics_still_exist() {
@@ -58,7 +58,7 @@ fn released_database_migrates_and_delivers_events_in_every_state() {
         run(&format!("{command} --aggregate-type order"));
     }
     let running = Running::start(directory.path(), &env);
-    let delivered: Vec<String> = (0..6).map(|_| running.stdout.recv_timeout(PATIENCE).unwrap()).collect();
+    let delivered: Vec<String> = (0..6).map(|_| running.stdout.recv_timeout(TIMEOUT).unwrap()).collect();
     assert!(delivered.iter().all(|line| line.contains(r#"{"total": 1.10}"#) && line.contains('ü')), "{delivered:?}");
     let position =
         |state| delivered.iter().position(|line| line.contains(&format!(r#""event_type":"{state}""#))).unwrap();
@@ -79,10 +79,10 @@ fn released_relay_shares_a_route_with_this_one_on_the_new_schema() {
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     let old = Running::start_released(directory.path(), &env);
     let new = Running::start(directory.path(), &env);
-    assert!(wait_until(2 * PATIENCE, || db.psql("SELECT count(DISTINCT owner) FROM outbox.buckets").unwrap() == "2"));
+    assert!(wait_until(2 * TIMEOUT, || db.psql("SELECT count(DISTINCT owner) FROM outbox.buckets").unwrap() == "2"));
     db.psql("SELECT outbox.enqueue('order', (i % 200)::text, 'x', to_json(i)) FROM generate_series(1, 2000) AS i")
         .unwrap();
-    assert!(wait_until(PATIENCE, || db.psql("SELECT count(*) FROM outbox.history").unwrap() == "2000"));
+    assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.history").unwrap() == "2000"));
     let mut delivered = BTreeSet::new();
     for mut running in [old, new] {
         running.signal("-TERM");

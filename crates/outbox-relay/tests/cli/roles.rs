@@ -5,7 +5,7 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use crate::binary::{Finished, relay};
 
 /// A role, the commands that it may run, one command that it may not, and the expected parts of that error.
-type Duties<'a> = (&'a str, &'a [&'a [&'a str]], &'a [&'a str], &'a [&'a str]);
+type RoleCase<'a> = (&'a str, &'a [&'a [&'a str]], &'a [&'a str], &'a [&'a str]);
 
 const ID: &str = "00000000-0000-4000-8000-000000000001";
 
@@ -45,7 +45,7 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
     db.psql(&letter).unwrap();
     let enqueue = &["enqueue", "--aggregate-type", "a", "--aggregate-id", "1", "--event-type", "b", "--payload", "1"];
     let discard = &["dead-letters", "discard", "--all", "--reason", "test data"];
-    let duties: [Duties<'_>; 5] = [
+    let duties: [RoleCase<'_>; 5] = [
         ("producer", &[enqueue], &["status"], &["_sqlx_migrations", "GRANT outbox_reader"]),
         (
             "relay",
@@ -89,7 +89,7 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
             &[],
         ),
     ];
-    for (role, duties, refused, told) in duties {
+    for (role, duties, refused, expected) in duties {
         let user = login(role);
         db.psql(&format!("CREATE ROLE {user} LOGIN IN ROLE outbox_{role}")).unwrap();
         if role == "migrator" {
@@ -109,7 +109,10 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
         if !refused.is_empty() {
             let finished = run_as(&user, refused);
             assert_eq!(finished.code, Some(1), "{user}: {finished:?}");
-            assert!(told.iter().all(|part| finished.stderr.contains(part)), "{user}: no {told:?} in {finished:?}");
+            assert!(
+                expected.iter().all(|part| finished.stderr.contains(part)),
+                "{user}: no {expected:?} in {finished:?}"
+            );
         }
         db.psql(&format!("DROP ROLE {user}")).unwrap();
     }

@@ -11,16 +11,16 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use outbox_testkit::services::process::wait_until;
 
 use crate::binary::{command, relay};
-use crate::running::{PATIENCE, Running, lines};
+use crate::running::{Running, TIMEOUT, lines};
 
 /// Requests a probe endpoint and returns the status and body.
 fn get(address: &str, path: &str) -> (u16, serde_json::Value) {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, serde_json::from_str(body).unwrap_or_default())
 }
@@ -39,7 +39,7 @@ fn run_delivers_events_serves_probes_and_stops_gracefully() {
     db.psql(sql).unwrap();
     let mut delivered = BTreeMap::<String, Vec<i64>>::new();
     for _ in 1..=100 {
-        let line = running.stdout.recv_timeout(PATIENCE).unwrap();
+        let line = running.stdout.recv_timeout(TIMEOUT).unwrap();
         let line: serde_json::Value = serde_json::from_str(&line).unwrap();
         let aggregate = line["aggregate_id"].as_str().unwrap().to_owned();
         delivered.entry(aggregate).or_default().push(line["payload"]["n"].as_i64().unwrap());
@@ -49,19 +49,19 @@ fn run_delivers_events_serves_probes_and_stops_gracefully() {
         assert_eq!(*numbers, (1..=100).filter(|n| n % 3 == rest).collect::<Vec<_>>());
     }
     assert_eq!(delivered.len(), 3);
-    assert!(wait_until(PATIENCE, || get(&address, "/readyz").0 == 200));
+    assert!(wait_until(TIMEOUT, || get(&address, "/readyz").0 == 200));
     let (_, ready) = get(&address, "/readyz");
     let route = serde_json::json!({ "route": "default", "ready": true, "owner": true, "buckets": 64 });
     assert_eq!(ready, serde_json::json!({ "ready": true, "routes": [route] }));
     assert_eq!(get(&address, "/livez").0, 200);
     assert_eq!(get(&address, "/metricz").0, 404);
-    assert!(wait_until(PATIENCE, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
+    assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
     let status = relay(directory.path(), &["status", "--output", "json"], &env, "").json();
     assert_eq!((&status["owners"][0]["route"], &status["owners"][0]["buckets"]), (&"default".into(), &64.into()));
 
     running.signal("-TERM");
     assert_eq!(running.exit_code(), Some(0));
-    assert!(running.stdout.recv_timeout(PATIENCE).is_err(), "an event was duplicated without a crash");
+    assert!(running.stdout.recv_timeout(TIMEOUT).is_err(), "an event was duplicated without a crash");
     // The buckets are released, so the next relay does not have to wait for the lease to expire.
     let owned = db.psql("SELECT count(owner) FROM outbox.buckets").unwrap();
     assert_eq!(owned, "0");
@@ -75,7 +75,7 @@ fn run_starts_without_a_database_and_reports_not_ready() {
     let mut running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let reason = || get(&address, "/readyz").1["routes"][0]["reason"].as_str().unwrap_or_default().to_owned();
-    assert!(wait_until(PATIENCE, || reason().starts_with("database: ")), "{}", reason());
+    assert!(wait_until(TIMEOUT, || reason().starts_with("database: ")), "{}", reason());
     assert_eq!((get(&address, "/readyz").0, get(&address, "/livez").0), (503, 200));
     assert!(!reason().contains("geheim"));
     running.signal("-INT");
@@ -96,15 +96,15 @@ fn debug_logs_each_batch_and_trace_logs_each_event() {
         let sql = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                    VALUES ('order', 'a1', 'placed', '{\"card\": \"geheim\"}')";
         db.psql(sql).unwrap();
-        running.stdout.recv_timeout(PATIENCE).unwrap();
-        assert!(wait_until(PATIENCE, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
+        running.stdout.recv_timeout(TIMEOUT).unwrap();
+        assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
         running.signal("-TERM");
         let log: Vec<String> = running.stderr.iter().collect();
-        let tells = |text: &str| log.iter().any(|line| line.contains(text));
-        assert_eq!(tells(r#""message":"published""#), batches, "{level}: {log:#?}");
-        assert_eq!(tells(r#""message":"read""#), batches, "{level}: {log:#?}");
-        assert_eq!(tells(r#""outcome":"confirmed""#), each, "{level}: {log:#?}");
-        assert!(!tells("geheim"), "{level}: {log:#?}");
+        let is_logged = |text: &str| log.iter().any(|line| line.contains(text));
+        assert_eq!(is_logged(r#""message":"published""#), batches, "{level}: {log:#?}");
+        assert_eq!(is_logged(r#""message":"read""#), batches, "{level}: {log:#?}");
+        assert_eq!(is_logged(r#""outcome":"confirmed""#), each, "{level}: {log:#?}");
+        assert!(!is_logged("geheim"), "{level}: {log:#?}");
     }
 }
 
@@ -117,7 +117,7 @@ fn idle_connections_do_not_block_probes() {
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let mut silent: Vec<TcpStream> = Vec::new();
     // Probes must be answered before the newest silent connections time out. A stalled attempt is repeated.
-    let overtaken = wait_until(PATIENCE, || {
+    let overtaken = wait_until(TIMEOUT, || {
         silent = (0..200).map(|_| TcpStream::connect(&address).unwrap()).collect();
         for stream in silent.iter_mut().step_by(2) {
             // The server may already have evicted this connection.
@@ -134,7 +134,7 @@ fn idle_connections_do_not_block_probes() {
     assert!(overtaken, "probes wait for silent connections to time out");
     for mut stream in silent {
         stream.set_nonblocking(false).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         // Expect EOF, or a reset if the client had sent data.
         let ended = stream.read(&mut [0; 1]);
         assert!(
@@ -181,7 +181,7 @@ fn sighup_stops_gracefully_unless_ignored() {
     let owned = || db.psql("SELECT count(owner) FROM outbox.buckets").unwrap();
 
     let mut running = start_with_hangup("--default-signal=HUP", directory.path(), &env);
-    assert!(wait_until(PATIENCE, || owned() == "64"));
+    assert!(wait_until(TIMEOUT, || owned() == "64"));
     // Simulate a closed terminal: the output has no reader, and both the terminal and the shell send SIGHUP.
     (running.stdout, running.stderr) = (channel().1, channel().1);
     running.signal("-HUP");
@@ -190,10 +190,10 @@ fn sighup_stops_gracefully_unless_ignored() {
     assert_eq!(owned(), "0");
 
     let mut running = start_with_hangup("--ignore-signal=HUP", directory.path(), &env);
-    assert!(wait_until(PATIENCE, || owned() == "64"));
+    assert!(wait_until(TIMEOUT, || owned() == "64"));
     running.signal("-HUP");
     db.psql("SELECT outbox.enqueue('order', '1', 'placed', '{}')").unwrap();
-    running.stdout.recv_timeout(PATIENCE).unwrap();
+    running.stdout.recv_timeout(TIMEOUT).unwrap();
     running.signal("-TERM");
     assert_eq!(running.exit_code(), Some(0));
     let asked = running.stderr.iter().find(|line| line.contains("waiting for broker acknowledgements")).unwrap();
@@ -223,7 +223,7 @@ fn second_signal_exits_immediately() {
     running.signal("-TERM");
     let asked = running.stderr.iter().find(|line| line.contains("waiting for broker acknowledgements"));
     assert!(asked.is_some());
-    assert!(wait_until(PATIENCE, || {
+    assert!(wait_until(TIMEOUT, || {
         running.signal("-TERM");
         running.child.try_wait().unwrap().is_some()
     }));
@@ -247,7 +247,7 @@ fn output_after_a_partial_line_starts_on_a_new_line() {
         let stderr = lines(child.stderr.take().unwrap());
         let mut running = Running { child, stdout: channel().1, stderr };
         db.psql("SELECT outbox.enqueue('order', '1', 'placed', '{}')").unwrap();
-        assert!(wait_until(PATIENCE, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
+        assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
         running.signal("-TERM");
         assert_eq!(running.exit_code(), Some(0));
         let text = fs::read_to_string(&path).unwrap();

@@ -10,7 +10,7 @@ use outbox_testkit::services::process::wait_until;
 
 use crate::binary::command;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running relay process whose output is streamed line by line. The process is killed on drop.
 pub(crate) struct Running {
@@ -38,7 +38,7 @@ impl Running {
 
     /// Waits for the next JSON log line that has this field.
     pub(crate) fn log_with(&self, field: &str) -> serde_json::Value {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let line = self.stderr.recv_timeout(deadline - Instant::now()).unwrap();
             let line: serde_json::Value = serde_json::from_str(&line).unwrap();
@@ -54,7 +54,7 @@ impl Running {
     }
 
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
-        assert!(wait_until(PATIENCE, || self.child.try_wait().unwrap().is_some()), "the relay did not exit");
+        assert!(wait_until(TIMEOUT, || self.child.try_wait().unwrap().is_some()), "the relay did not exit");
         self.child.wait().unwrap().code()
     }
 }

@@ -9,7 +9,7 @@ use outbox_testkit::services::require_or_skip;
 use tempfile::TempDir;
 
 use crate::binary::{Finished, relay};
-use crate::running::{PATIENCE, Running, released};
+use crate::running::{Running, TIMEOUT, released};
 
 const CAPTURE: &str =
     "[capture]\nslot = 'app'\nidle_checkpoint = '200ms'\n[[capture.table]]\nname = 'public.outboxevent'\n";
@@ -53,14 +53,14 @@ fn start(directory: &TempDir) -> (Running, String) {
 
 /// Waits for an event of this type, skipping duplicates of earlier events.
 fn published(running: &Running, event_type: &str) -> serde_json::Value {
-    let events = std::iter::repeat_with(|| running.stdout.recv_timeout(PATIENCE).unwrap());
+    let events = std::iter::repeat_with(|| running.stdout.recv_timeout(TIMEOUT).unwrap());
     let mut events = events.map(|line| serde_json::from_str::<serde_json::Value>(&line).unwrap());
     events.find(|event| event["event_type"] == event_type).unwrap()
 }
 
 fn responds(address: &str, path: &str, parts: &[&str]) {
     let mut response = String::new();
-    let found = wait_until(2 * PATIENCE, || {
+    let found = wait_until(2 * TIMEOUT, || {
         let mut stream = TcpStream::connect(address).unwrap();
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
         response.clear();
@@ -71,7 +71,7 @@ fn responds(address: &str, path: &str, parts: &[&str]) {
 
 fn until(server: &Postgres, rows: &str) {
     assert!(
-        wait_until(PATIENCE, || server.psql(&format!("SELECT EXISTS (SELECT FROM {rows})")).unwrap() == "t"),
+        wait_until(TIMEOUT, || server.psql(&format!("SELECT EXISTS (SELECT FROM {rows})")).unwrap() == "t"),
         "{rows}"
     );
 }
@@ -225,7 +225,7 @@ fn released_relay_hands_its_slot_over_without_a_gap() {
     let (new, address) = start(&directory);
     insert(&server, "(7, 'after')");
     for expected in ["between", "after"] {
-        let line = new.stdout.recv_timeout(PATIENCE).unwrap();
+        let line = new.stdout.recv_timeout(TIMEOUT).unwrap();
         assert!(line.contains(&format!(r#""event_type":"{expected}""#)), "{line}");
     }
     responds(&address, "/readyz", &["HTTP/1.1 200"]);

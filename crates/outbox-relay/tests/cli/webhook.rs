@@ -8,7 +8,7 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use outbox_testkit::services::process::wait_until;
 
 use crate::binary::relay;
-use crate::running::{PATIENCE, Running};
+use crate::running::{Running, TIMEOUT};
 
 #[test]
 fn static_headers_are_sent_and_w3c_headers_are_unchanged() {
@@ -75,13 +75,13 @@ fn changed_secret_file_is_used_without_a_failed_request() {
     let mut signatures_of_next_event = || {
         sent += 1;
         db.psql(&format!("SELECT outbox.enqueue('a', '1', 'e{sent}', '{{}}')")).unwrap();
-        let head = heads.recv_timeout(PATIENCE).unwrap();
+        let head = heads.recv_timeout(TIMEOUT).unwrap();
         assert!(head.contains(&format!("event-type: e{sent}\r\n")), "duplicated or reordered: {head}");
         head.matches("v1,").count()
     };
     assert_eq!(signatures_of_next_event(), 1);
     write("secret", &format!("{NEW} {OLD}"));
-    assert!(wait_until(PATIENCE, || signatures_of_next_event() == 2), "the new secret was not used");
+    assert!(wait_until(TIMEOUT, || signatures_of_next_event() == 2), "the new secret was not used");
     assert_eq!(signatures_of_next_event(), 2);
 }
 

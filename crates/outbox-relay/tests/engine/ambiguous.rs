@@ -8,7 +8,7 @@ use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::fixture::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run, settled};
 
 const LATENCY: Duration = Duration::from_millis(10);
 const REQUESTS: usize = 32;
@@ -68,7 +68,7 @@ async fn lone_failing_event_uses_attempts_only_after_blame_after() {
     for _ in 0..85 {
         elapse(7 * SECOND).await;
         assert!(matches!(running.health.status().destination, DestinationState::TopicsPaused(1, _)));
-        assert_nothing_charged(&store);
+        assert_no_retries_or_dead_letters(&store);
     }
     settled(&store).await;
     store.view(|view| assert_eq!((view.dead_letters()[0].attempts, &*view.dead_letters()[0].kind), (3, "failed")));
@@ -88,7 +88,7 @@ async fn failing_topic_pauses_alone_and_uses_no_attempts() {
         assert_eq!(publisher.delivered_ids().len(), n);
     }
     assert!(matches!(running.health.status().destination, DestinationState::TopicsPaused(1, _)));
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     publisher.set_script(|_, _| Scripted::Confirm);
     settled(&store).await;
     running.status(|status| status.destination == DestinationState::Up).await;
@@ -109,7 +109,7 @@ async fn outage_limits_requests_and_uses_no_attempts() {
         assert!(running.health.status().destination != DestinationState::Up);
         publisher.set_script(|_, _| Scripted::Confirm);
         settled(&store).await;
-        assert_nothing_charged(&store);
+        assert_no_retries_or_dead_letters(&store);
         running.stop().await;
     }
 }

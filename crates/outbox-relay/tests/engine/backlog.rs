@@ -16,10 +16,10 @@ use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, event,
 async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
     const DEEP: usize = 5_000;
     let store = MemoryStore::new();
-    let mended = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&mended);
+    let recovered = Arc::new(AtomicBool::new(false));
+    let is_recovered = Arc::clone(&recovered);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| {
-        let broken = event.aggregate_id == "a" && !fails.load(Relaxed);
+        let broken = event.aggregate_id == "a" && !is_recovered.load(Relaxed);
         if broken { Scripted::fail(ErrorKind::Failed) } else { Scripted::Confirm }
     }));
     insert(&store, ["a"].repeat(DEEP));
@@ -41,7 +41,7 @@ async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
     assert!(spilled.load(Relaxed) < 5_500, "a stuck aggregate must not be reread repeatedly: {spilled:?}");
 
     let (reads, healed) = (store.calls(Call::Read), Instant::now());
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, DEEP + 2_001);
     let reads = store.calls(Call::Read) - reads;
@@ -54,10 +54,10 @@ async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
 async fn waiting_events_stay_within_the_queue_limit() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
-        let mended = Arc::new(AtomicBool::new(false));
-        let fails = Arc::clone(&mended);
+        let recovered = Arc::new(AtomicBool::new(false));
+        let is_recovered = Arc::clone(&recovered);
         let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| {
-            if fails.load(Relaxed) { Scripted::Confirm } else { Scripted::fail(ErrorKind::Failed) }
+            if is_recovered.load(Relaxed) { Scripted::Confirm } else { Scripted::fail(ErrorKind::Failed) }
         }));
         insert(&store, (0..400).map(|n| n % 50));
         let mut config = config();
@@ -73,7 +73,7 @@ async fn waiting_events_stay_within_the_queue_limit() {
         assert!(running.health.counters().spilled.load(Relaxed) >= 300);
         let reads = store.calls(Call::Read);
         assert!(reads < 5_000, "{reads} reads in 30 s");
-        mended.store(true, Relaxed);
+        recovered.store(true, Relaxed);
         settled(&store).await;
         publisher.view(|view| {
             assert_eq!((view.delivered().len(), view.copies()), (400, 0));
@@ -88,10 +88,10 @@ async fn waiting_events_stay_within_the_queue_limit() {
 #[tokio::test(start_paused = true)]
 async fn paused_topic_backlog_is_not_reread_repeatedly() {
     let store = MemoryStore::new();
-    let mended = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&mended);
+    let recovered = Arc::new(AtomicBool::new(false));
+    let is_recovered = Arc::clone(&recovered);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| {
-        if event.aggregate_type == "order" || fails.load(Relaxed) {
+        if event.aggregate_type == "order" || is_recovered.load(Relaxed) {
             return Scripted::Confirm;
         }
         Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("invoice"))
@@ -112,7 +112,7 @@ async fn paused_topic_backlog_is_not_reread_repeatedly() {
     let again = running.health.counters().spilled.load(Relaxed) - spilled;
     assert_eq!(again, 0, "events of the paused topic were read again");
     assert!(running.health.gauges().waiting.load(Relaxed) <= 101);
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     let healed = Instant::now();
     settled(&store).await;
     assert!(healed.elapsed() < 5 * SECOND, "took {:?}", healed.elapsed());

@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use outbox_core::{ErrorKind, NewEvent, Payload, PublishError};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 
-use crate::fixture::{SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{
+    SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, run, settled,
+};
 
 #[tokio::test(start_paused = true)]
 async fn full_topic_backs_off_without_delaying_other_topics() {
@@ -29,7 +31,7 @@ async fn full_topic_backs_off_without_delaying_other_topics() {
     insert(&store, 0..500);
     elapse(SECOND).await;
     assert_eq!(publisher.delivered().len(), 500);
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     publisher.set_script(|_, _| Scripted::Confirm);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, 600);

@@ -9,7 +9,7 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
 use crate::fixture::{
-    MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, event, insert, is_full, run, settled,
+    MILLI, ROUTE, SECOND, assert_no_retries_or_dead_letters, config, elapse, event, insert, is_full, run, settled,
 };
 
 fn blocking() -> RouteConfig {
@@ -55,7 +55,7 @@ async fn permanently_failed_event_blocks_only_its_aggregate() {
         settled(&store).await;
         assert!(changed.elapsed() <= 200 * MILLI, "seen after {:?}, the poll interval is 50 ms", changed.elapsed());
         assert_eq!(publisher.delivered_ids(), [3, 4, 5, 1, 2, 6]);
-        assert_nothing_charged(&store);
+        assert_no_retries_or_dead_letters(&store);
         running.stop().await;
     }
 }
@@ -127,7 +127,7 @@ async fn unordered_route_blocks_only_the_failed_event() {
     assert!(store.unblock(1));
     settled(&store).await;
     running.stop().await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
 }
 
 // Blocked events respect the queue limit, and spilled ones resume as promptly as those in memory.
@@ -165,7 +165,7 @@ async fn many_blocked_aggregates_stay_within_the_queue_limit_and_resume_in_order
             assert!(ordering == Ordering::None || view.inversions().is_empty());
         });
         running.stop().await;
-        assert_nothing_charged(&store);
+        assert_no_retries_or_dead_letters(&store);
     }
 }
 

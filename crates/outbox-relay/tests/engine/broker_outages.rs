@@ -11,7 +11,7 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use tokio::time::Instant;
 
 use crate::fixture::{
-    MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled,
+    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, run, settled,
 };
 
 // An outage causes no attempts or dead letters, and the probe rate is limited.
@@ -37,7 +37,7 @@ async fn five_minute_broker_outage_uses_no_attempts() {
     assert!(reads <= 155, "{reads} reads in 300 s, of events that could not be sent");
     let handed_over: usize = publisher.view(|view| events.iter().map(|event| view.times(event.event_id)).sum());
     assert!(handed_over <= 10, "{handed_over} publishes to a broker known to be unavailable");
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     assert!(running.health.status().not_ready().unwrap().contains("the destination is down"));
     publisher.set_up();
     let back = Instant::now();
@@ -92,10 +92,10 @@ fn assert_polls_only(turns: u64, seconds: u64) {
 #[tokio::test(start_paused = true)]
 async fn missing_topic_does_not_pause_other_topics() {
     let store = MemoryStore::new();
-    let mended = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&mended);
+    let recovered = Arc::new(AtomicBool::new(false));
+    let is_recovered = Arc::clone(&recovered);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| {
-        if event.aggregate_type == "order" || fails.load(Relaxed) {
+        if event.aggregate_type == "order" || is_recovered.load(Relaxed) {
             return Scripted::Confirm;
         }
         Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("invoice"))
@@ -115,9 +115,9 @@ async fn missing_topic_does_not_pause_other_topics() {
     publisher.wait_for(100).await;
     let calls = publisher.view(|view| view.publishes());
     assert!(calls < 400, "{calls} calls in 200 s");
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     assert_eq!(publisher.checks(), 1, "the destination itself is probed only at startup");
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     let back = Instant::now();
     settled(&store).await;
     assert!(back.elapsed() < 5 * SECOND, "recovered after {:?}", back.elapsed());
@@ -147,10 +147,10 @@ async fn paused_topic_resumes_when_its_events_are_deleted() {
 #[tokio::test(start_paused = true)]
 async fn topic_probe_respects_the_window() {
     let store = MemoryStore::new();
-    let mended = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&mended);
+    let recovered = Arc::new(AtomicBool::new(false));
+    let is_recovered = Arc::clone(&recovered);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| {
-        if event.aggregate_type == "order" || fails.load(Relaxed) {
+        if event.aggregate_type == "order" || is_recovered.load(Relaxed) {
             return Scripted::Confirm;
         }
         Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("invoice"))
@@ -164,7 +164,7 @@ async fn topic_probe_respects_the_window() {
     store.script(Call::Settle, Fault::HoldBefore(settling.clone()));
     insert(&store, 0..2);
     publisher.wait_for(2).await;
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     elapse(10 * SECOND).await;
     assert_eq!(publisher.view(|view| view.delivered().len()), 2, "two unsettled events fill the window");
     settling.release();
@@ -185,7 +185,7 @@ async fn misconfigured_destination_pauses_the_whole_route() {
     let turns = running.health.turns();
     elapse(300 * SECOND).await;
     assert_polls_only(running.health.turns() - turns, 300);
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     let calls = publisher.view(|view| view.publishes());
     assert_eq!(calls, 1, "after the first refusal only probes are made");
     publisher.set_up();
@@ -200,10 +200,10 @@ async fn misconfigured_destination_pauses_the_whole_route() {
 #[tokio::test(start_paused = true)]
 async fn error_naming_another_topic_pauses_the_destination() {
     let store = MemoryStore::new();
-    let mended = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&mended);
+    let recovered = Arc::new(AtomicBool::new(false));
+    let is_recovered = Arc::clone(&recovered);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| {
-        if fails.load(Relaxed) {
+        if is_recovered.load(Relaxed) {
             return Scripted::Confirm;
         }
         Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("elsewhere"))
@@ -213,7 +213,7 @@ async fn error_naming_another_topic_pauses_the_destination() {
     elapse(60 * SECOND).await;
     let calls = publisher.view(|view| view.publishes());
     assert!(calls < 100, "{calls} calls in a minute");
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, 10);
     running.stop().await;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use outbox_core::ErrorKind;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 
-use crate::crashing_events::{short_lease, twice_dead};
-use crate::fixture::{ROUTE, SECOND, assert_nothing_charged, elapse, insert, run, settled};
+use crate::crashing_events::{crash_twice, short_lease};
+use crate::fixture::{ROUTE, SECOND, assert_no_retries_or_dead_letters, elapse, insert, run, settled};
 
 // After repeated `kill -9`, a crash is recorded only for the event in flight, and its acknowledgement clears the
 // record.
@@ -15,7 +15,7 @@ async fn crash_is_recorded_for_the_in_flight_event_and_cleared_on_acknowledgemen
     let store = MemoryStore::new();
     insert(&store, 0..20);
     let config = short_lease();
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let hold = Hold::new();
     let held = hold.clone();
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, nth| match (event.id, nth) {
@@ -25,8 +25,8 @@ async fn crash_is_recorded_for_the_in_flight_event_and_cleared_on_acknowledgemen
     let running = run(config.clone(), &store, &publisher);
     hold.reached().await;
     store.view(|view| {
-        let charged: Vec<_> = view.retries().iter().map(|row| (row.id, row.attempts, row.crashes)).collect();
-        assert_eq!(charged, [(5, 0, 1)], "only the in-flight event is marked, before it is sent");
+        let marked: Vec<_> = view.retries().iter().map(|row| (row.id, row.attempts, row.crashes)).collect();
+        assert_eq!(marked, [(5, 0, 1)], "only the in-flight event is marked, before it is sent");
     });
     elapse(2 * SECOND).await;
     assert_eq!(publisher.delivered_ids(), [1, 2, 3, 4], "one at a time");
@@ -35,7 +35,7 @@ async fn crash_is_recorded_for_the_in_flight_event_and_cleared_on_acknowledgemen
     let running = run(config, &store, &publisher);
     settled(&store).await;
     assert_eq!(publisher.delivered_ids().last(), Some(&5), "the suspect is sent last");
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     store.wait_until(|view| view.deaths(ROUTE) == 0).await;
     running.stop().await;
 }
@@ -46,18 +46,18 @@ async fn crash_recovery_settles_each_event_before_marking_the_next() {
     let store = MemoryStore::new();
     insert(&store, 0..3);
     let config = short_lease();
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let (hold, publisher) = (Hold::new(), Arc::new(MemoryPublisher::new()));
     store.script(Call::Settle, Fault::HoldBefore(hold.clone()));
     let running = run(config, &store, &publisher);
     hold.reached().await;
     elapse(2 * SECOND).await;
-    let charged = store.view(|view| view.retries().iter().map(|row| (row.id, row.crashes)).collect::<Vec<_>>());
-    assert_eq!((charged, publisher.delivered_ids()), (vec![(1, 1)], vec![1]));
+    let marked = store.view(|view| view.retries().iter().map(|row| (row.id, row.crashes)).collect::<Vec<_>>());
+    assert_eq!((marked, publisher.delivered_ids()), (vec![(1, 1)], vec![1]));
     hold.release();
     settled(&store).await;
     running.stop().await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
 }
 
 #[tokio::test(start_paused = true)]
@@ -66,7 +66,7 @@ async fn crash_recovery_ends_after_one_window_of_events() {
     insert(&store, 0..30);
     let mut config = short_lease();
     config.window = 5;
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config, &store, &publisher);
     settled(&store).await;
@@ -75,7 +75,7 @@ async fn crash_recovery_ends_after_one_window_of_events() {
     assert_eq!(store.calls(Call::WriteBack), 5, "one crash mark per isolated event");
     store.wait_until(|view| view.deaths(ROUTE) == 0).await;
     running.stop().await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
 }
 
 // A single crash does not start crash recovery. The only extra write resets the crash count.
@@ -103,7 +103,7 @@ async fn broker_outage_during_crash_recovery_leaves_no_crash_marks() {
         let store = MemoryStore::new();
         insert(&store, ["a", "a", "b"]);
         let config = short_lease();
-        twice_dead(&config, &store).await;
+        crash_twice(&config, &store).await;
         let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, nth| match nth {
             1..=4 => Scripted::fail(kind),
             _ => Scripted::Confirm,
@@ -112,12 +112,12 @@ async fn broker_outage_during_crash_recovery_leaves_no_crash_marks() {
         publisher.wait_until(|view| view.publishes() >= 3).await;
         store.wait_until(|view| view.retries().is_empty()).await;
         running.stop().await;
-        assert_nothing_charged(&store);
+        assert_no_retries_or_dead_letters(&store);
         let publisher = Arc::new(MemoryPublisher::new());
         let running = run(config, &store, &publisher);
         settled(&store).await;
         running.stop().await;
-        assert_nothing_charged(&store);
+        assert_no_retries_or_dead_letters(&store);
         publisher.view(|view| assert_eq!(view.inversions(), [], "{kind:?}"));
     }
 }
@@ -141,6 +141,6 @@ async fn unrelated_crash_loop_dead_letters_no_event() {
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(short_lease(), &store, &publisher);
     settled(&store).await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     running.stop().await;
 }

@@ -9,7 +9,7 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted
 use crate::fixture::{MILLI, config, elapse, insert, is_full, run, settled};
 
 /// A deterministic pseudo-random number below `sides`.
-fn dice(seeds: impl Hash, sides: u64) -> u64 {
+fn seeded_random(seeds: impl Hash, sides: u64) -> u64 {
     let mut hasher = DefaultHasher::new();
     seeds.hash(&mut hasher);
     hasher.finish() % sides
@@ -20,7 +20,7 @@ fn publisher(seed: u64) -> MemoryPublisher {
         0 => Capabilities::CAUTIOUS,
         _ => Capabilities::CAUTIOUS.keeping_order_in_batch(),
     };
-    let script = move |event: &outbox_core::Envelope, nth: usize| match dice((seed, event.id, nth), 40) {
+    let script = move |event: &outbox_core::Envelope, nth: usize| match seeded_random((seed, event.id, nth), 40) {
         0 => Scripted::fail(ErrorKind::Failed),
         1 => Scripted::fail(ErrorKind::Unavailable),
         2 => Scripted::fail(ErrorKind::Unconfirmed),
@@ -40,15 +40,15 @@ async fn random_kills_lose_no_event_and_preserve_order() {
         (config.window, config.batch_size, config.queue_events) = (20, 16, 12);
         (config.retry_initial, config.retry_max) = (10 * MILLI, 40 * MILLI);
         config.max_attempts = 100;
-        insert(&store, (0..150).map(|n| dice((seed, n), 12)));
+        insert(&store, (0..150).map(|n| seeded_random((seed, n), 12)));
         for kill in 0..KILLS {
             for call in [Call::Settle, Call::WriteBack, Call::Read] {
-                let delay = u32::try_from(dice((seed, kill, call), 6)).unwrap();
+                let delay = u32::try_from(seeded_random((seed, kill, call), 6)).unwrap();
                 store.script(call, Fault::Delay(delay * MILLI));
             }
             let running = run(config.clone(), &store, &publisher);
-            insert(&store, (0..20).map(|n| dice((seed, kill, n), 12)));
-            elapse(MILLI * u32::try_from(dice((seed, kill), 60)).unwrap()).await;
+            insert(&store, (0..20).map(|n| seeded_random((seed, kill, n), 12)));
+            elapse(MILLI * u32::try_from(seeded_random((seed, kill), 60)).unwrap()).await;
             running.kill().await;
         }
         let running = run(config, &store, &publisher);
@@ -72,13 +72,13 @@ async fn random_graceful_stops_cause_no_duplicates() {
         (config.window, config.batch_size) = (20, 16);
         (config.retry_initial, config.retry_max) = (10 * MILLI, 40 * MILLI);
         config.max_attempts = 100;
-        insert(&store, (0..150).map(|n| dice((seed, n), 12)));
+        insert(&store, (0..150).map(|n| seeded_random((seed, n), 12)));
         let mut arrived: Vec<i64> = Vec::new();
         for stop in 0..5 {
             let publisher = Arc::new(publisher(seed));
             let running = run(config.clone(), &store, &publisher);
             if stop < 4 {
-                elapse(MILLI * u32::try_from(dice((seed, stop), 60)).unwrap()).await;
+                elapse(MILLI * u32::try_from(seeded_random((seed, stop), 60)).unwrap()).await;
             } else {
                 settled(&store).await;
             }

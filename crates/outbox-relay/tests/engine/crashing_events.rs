@@ -9,14 +9,14 @@ use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 use tokio::sync::watch;
 
-use crate::fixture::{ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{ROUTE, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run, settled};
 
 /// A publisher that hangs on this aggregate's events and signals the test, which then kills the relay.
-pub(crate) fn killing(aggregate: &'static str) -> (Arc<MemoryPublisher>, watch::Receiver<usize>) {
-    let (died, deaths) = watch::channel(0);
+pub(crate) fn crashing_publisher(aggregate: &'static str) -> (Arc<MemoryPublisher>, watch::Receiver<usize>) {
+    let (on_crash, deaths) = watch::channel(0);
     let publisher = MemoryPublisher::new().with_script(move |event, _| {
         if event.aggregate_id == aggregate {
-            died.send_modify(|deaths| *deaths += 1);
+            on_crash.send_modify(|count| *count += 1);
             return Scripted::hold(&Hold::new(), Scripted::Confirm);
         }
         Scripted::Confirm
@@ -32,13 +32,13 @@ async fn supervise(
     deaths: &mut watch::Receiver<usize>,
     is_over: impl Fn(&StoreView<'_>) -> bool,
 ) -> usize {
-    for died in 0..20 {
+    for crashes in 0..20 {
         let running = run(config.clone(), store, publisher);
         tokio::select! {
             changed = deaths.changed() => changed.expect("the publisher is alive"),
             () = store.wait_until(&is_over) => {
                 running.stop().await;
-                return died;
+                return crashes;
             }
         }
         running.kill().await;
@@ -59,13 +59,13 @@ pub(crate) fn short_lease() -> RouteConfig {
 async fn crashing_event_is_dead_lettered_and_others_are_delivered() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
-        let (publisher, mut deaths) = killing("killer");
+        let (publisher, mut deaths) = crashing_publisher("killer");
         insert(&store, ["a", "b", "killer", "c", "a"]);
         let mut config = short_lease();
         config.ordering = ordering;
         let over = |view: &StoreView<'_>| view.pending() == 0;
-        let died = supervise(&config, &store, &publisher, &mut deaths, over).await;
-        assert!((4..=5).contains(&died), "{died} crashes");
+        let crashes = supervise(&config, &store, &publisher, &mut deaths, over).await;
+        assert!((4..=5).contains(&crashes), "{crashes} crashes");
         store.view(|view| {
             let [dead] = view.dead_letters() else { panic!("{:?}", view.dead_letters()) };
             assert_eq!((dead.envelope.id, dead.attempts, dead.kind.as_str()), (3, 0, "crash"));
@@ -85,22 +85,22 @@ async fn crashing_event_is_dead_lettered_and_others_are_delivered() {
 // owner initially loads.
 #[tokio::test(start_paused = true)]
 async fn crashing_event_deep_in_a_hot_aggregate_is_dead_lettered() {
-    const KILLER: i64 = 300;
+    const CRASHING_ID: i64 = 300;
     let store = MemoryStore::new();
-    let (died, mut deaths) = watch::channel(0);
+    let (on_crash, mut deaths) = watch::channel(0);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| {
-        if event.id == KILLER {
-            died.send_modify(|deaths| *deaths += 1);
+        if event.id == CRASHING_ID {
+            on_crash.send_modify(|count| *count += 1);
             return Scripted::hold(&Hold::new(), Scripted::Confirm);
         }
         Scripted::Confirm
     }));
     insert(&store, ["a"].repeat(600));
     let over = |view: &StoreView<'_>| view.pending() == 0;
-    let died = supervise(&short_lease(), &store, &publisher, &mut deaths, over).await;
-    assert!(died <= 5, "{died} crashes");
+    let crashes = supervise(&short_lease(), &store, &publisher, &mut deaths, over).await;
+    assert!(crashes <= 5, "{crashes} crashes");
     store.view(|view| {
-        assert_eq!(view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>(), [KILLER]);
+        assert_eq!(view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>(), [CRASHING_ID]);
         assert_eq!((view.retries(), view.deaths(ROUTE)), (Vec::new(), 0));
     });
     publisher.view(|view| assert_eq!(view.inversions(), []));
@@ -110,13 +110,13 @@ async fn crashing_event_deep_in_a_hot_aggregate_is_dead_lettered() {
 #[tokio::test(start_paused = true)]
 async fn other_events_are_delivered_before_the_crashing_event_is_dead_lettered() {
     let store = MemoryStore::new();
-    let (publisher, mut deaths) = killing("killer");
+    let (publisher, mut deaths) = crashing_publisher("killer");
     insert(&store, ["killer", "killer"]);
-    let neighbours = insert(&store, (0..50).map(|n| n % 10));
+    let others = insert(&store, (0..50).map(|n| n % 10));
     let config = short_lease();
-    let all_but_the_killers = |view: &StoreView<'_>| view.pending() == 2;
-    let died = supervise(&config, &store, &publisher, &mut deaths, all_but_the_killers).await;
-    assert!(died <= 3, "{died} crashes before the other events were delivered");
+    let only_crashing_events_left = |view: &StoreView<'_>| view.pending() == 2;
+    let crashes = supervise(&config, &store, &publisher, &mut deaths, only_crashing_events_left).await;
+    assert!(crashes <= 3, "{crashes} crashes before the other events were delivered");
     store.view(|view| {
         assert_eq!(view.retries().iter().map(|row| row.id).collect::<Vec<_>>(), [1], "its successor was never sent");
         assert_eq!(view.dead_letters(), []);
@@ -124,12 +124,12 @@ async fn other_events_are_delivered_before_the_crashing_event_is_dead_lettered()
     let mut times = BTreeMap::new();
     publisher.view(|view| {
         assert_eq!(view.inversions(), []);
-        neighbours.iter().for_each(|event| *times.entry(view.times(event.event_id)).or_insert(0) += 1);
+        others.iter().for_each(|event| *times.entry(view.times(event.event_id)).or_insert(0) += 1);
     });
     assert!(times.keys().all(|times| (1..=4).contains(times)), "{times:?}");
     // Its successor also crashes the relay, and each is dead-lettered separately.
     let over = |view: &StoreView<'_>| view.pending() == 0;
-    let (publisher, mut deaths) = killing("killer");
+    let (publisher, mut deaths) = crashing_publisher("killer");
     supervise(&config, &store, &publisher, &mut deaths, over).await;
     let dead = store.view(|view| view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>());
     assert_eq!(dead, [1, 2]);
@@ -138,13 +138,13 @@ async fn other_events_are_delivered_before_the_crashing_event_is_dead_lettered()
 #[tokio::test(start_paused = true)]
 async fn crashing_event_is_blocked_under_the_block_policy() {
     let store = MemoryStore::new();
-    let (publisher, mut deaths) = killing("killer");
+    let (publisher, mut deaths) = crashing_publisher("killer");
     insert(&store, ["killer", "a", "killer"]);
     let mut config = short_lease();
     config.on_dead = OnDead::Block;
     let blocked = |view: &StoreView<'_>| view.retry(1).is_some_and(|row| row.blocked) && view.pending() == 2;
-    let died = supervise(&config, &store, &publisher, &mut deaths, blocked).await;
-    assert!((4..=5).contains(&died), "{died} crashes");
+    let crashes = supervise(&config, &store, &publisher, &mut deaths, blocked).await;
+    assert!((4..=5).contains(&crashes), "{crashes} crashes");
     let publisher = Arc::new(MemoryPublisher::new());
     let running = run(config, &store, &publisher);
     elapse(60 * SECOND).await;
@@ -153,11 +153,11 @@ async fn crashing_event_is_blocked_under_the_block_policy() {
     settled(&store).await;
     assert_eq!(publisher.delivered_ids(), [1, 3]);
     running.stop().await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
 }
 
 /// Crashes the relay twice without delivering anything, so that the next run starts in crash recovery.
-pub(crate) fn twice_dead(config: &RouteConfig, store: &MemoryStore) -> impl Future<Output = ()> {
+pub(crate) fn crash_twice(config: &RouteConfig, store: &MemoryStore) -> impl Future<Output = ()> {
     let (config, store) = (config.clone(), store.clone());
     async move {
         let publisher =
@@ -177,7 +177,7 @@ async fn failed_attempt_replaces_the_crash_mark() {
     let store = MemoryStore::new();
     insert(&store, ["a"]);
     let config = short_lease();
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
@@ -186,7 +186,7 @@ async fn failed_attempt_replaces_the_crash_mark() {
     store.wait_until(|view| view.retry(1).is_some_and(|row| (row.attempts, row.crashes) == (1, 0))).await;
     settled(&store).await;
     running.stop().await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
 }
 
 // The relay is shut down during crash recovery, and the broker does not respond within the grace period.
@@ -196,7 +196,7 @@ async fn shutdown_clears_the_crash_mark_of_an_unacknowledged_event() {
     insert(&store, ["a", "b"]);
     let mut config = short_lease();
     config.shutdown_grace = 2 * SECOND;
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let hold = Hold::new();
     let held = hold.clone();
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| Scripted::hold(&held, Scripted::Confirm)));
@@ -204,7 +204,7 @@ async fn shutdown_clears_the_crash_mark_of_an_unacknowledged_event() {
     hold.reached().await;
     assert_eq!(store.view(|view| view.retries().len()), 1);
     running.stop().await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     assert_eq!(store.view(|view| view.deaths(ROUTE)), 0, "a clean release resets the crash count");
 }
 
@@ -214,7 +214,7 @@ async fn event_is_not_sent_until_its_crash_mark_is_written() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b", "c"]);
     let config = short_lease();
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let hold = Hold::new();
     store.script(Call::WriteBack, Fault::Refuse(StoreErrorKind::Unavailable));
     store.script(Call::WriteBack, Fault::FailAfterWork(StoreErrorKind::Unavailable));
@@ -233,7 +233,7 @@ async fn event_is_not_sent_until_its_crash_mark_is_written() {
     running.status(|status| !status.owner).await;
     settled(&store).await;
     assert_eq!(publisher.view(|view| view.copies()), 0, "the fenced relay sent nothing");
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     taking_over.stop().await;
     running.stop().await;
 }
@@ -245,7 +245,7 @@ async fn database_restart_ends_crash_recovery_without_penalizing_events() {
     insert(&store, 0..40);
     let mut config = short_lease();
     config.window = 10;
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let publisher = Arc::new(MemoryPublisher::new().with_latency(Duration::from_millis(20)));
     let running = run(config, &store, &publisher);
     for so_far in [3, 6, 9] {
@@ -254,7 +254,7 @@ async fn database_restart_ends_crash_recovery_without_penalizing_events() {
     }
     settled(&store).await;
     assert!((3..=10).contains(&store.calls(Call::WriteBack)), "{} crash marks", store.calls(Call::WriteBack));
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     assert_eq!(store.view(|view| view.deaths(ROUTE)), 0);
     publisher.view(|view| assert_eq!((view.inversions(), view.copies()), (vec![], 0)));
     running.stop().await;
@@ -267,7 +267,7 @@ async fn unconfirmed_event_is_dead_lettered_during_crash_recovery() {
     insert(&store, ["a", "b"]);
     let mut config = short_lease();
     (config.max_attempts, config.retry_max, config.blame_after) = (3, SECOND, 10 * SECOND);
-    twice_dead(&config, &store).await;
+    crash_twice(&config, &store).await;
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         1 => Scripted::fail(ErrorKind::Unconfirmed),
         _ => Scripted::Confirm,
@@ -288,13 +288,14 @@ async fn crashing_event_is_dead_lettered_when_relays_share_a_route() {
     for first in ["a", "killer"] {
         let store = MemoryStore::new();
         let (one, two) = (store.clone(), store.another_relay());
-        let ((publisher, mut deaths), (other, mut other_deaths)) = (killing("killer"), killing("killer"));
+        let ((publisher, mut deaths), (other, mut other_deaths)) =
+            (crashing_publisher("killer"), crashing_publisher("killer"));
         let config = short_lease();
         insert(&store, [first]);
-        let (mut running, mut beside) = (run(config.clone(), &one, &publisher), run(config.clone(), &two, &other));
+        let (mut running, mut peer) = (run(config.clone(), &one, &publisher), run(config.clone(), &two, &other));
         elapse(10 * SECOND).await;
         insert(&store, (0..40).map(|n| if n == 20 { "killer".to_owned() } else { (n % 8).to_string() }));
-        let mut died = 0;
+        let mut crashes = 0;
         loop {
             tokio::select! {
                 changed = deaths.changed() => {
@@ -305,27 +306,30 @@ async fn crashing_event_is_dead_lettered_when_relays_share_a_route() {
                 }
                 changed = other_deaths.changed() => {
                     changed.expect("the publisher is alive");
-                    beside.kill().await;
+                    peer.kill().await;
                     elapse(SECOND).await;
-                    beside = run(config.clone(), &two, &other);
+                    peer = run(config.clone(), &two, &other);
                 }
                 () = store.wait_until(|view| view.pending() == 0) => break,
             }
-            died += 1;
-            assert!(died < 15, "{died} crashes");
+            crashes += 1;
+            assert!(crashes < 15, "{crashes} crashes");
         }
-        let killers = if first == "killer" { 2 } else { 1 };
-        assert!((4 * killers..=6 * killers).contains(&died), "{died} crashes caused by {killers} events");
+        let crashing_events = if first == "killer" { 2 } else { 1 };
+        assert!(
+            (4 * crashing_events..=6 * crashing_events).contains(&crashes),
+            "{crashes} crashes caused by {crashing_events} events"
+        );
         store.view(|view| {
             let kinds: Vec<_> =
                 view.dead_letters().iter().map(|dead| (dead.kind.as_str(), &*dead.envelope.aggregate_id)).collect();
-            assert_eq!(kinds, vec![("crash", "killer"); killers]);
+            assert_eq!(kinds, vec![("crash", "killer"); crashing_events]);
             assert_eq!(view.retries(), []);
         });
         for publisher in [&publisher, &other] {
             publisher.view(|view| assert_eq!(view.inversions(), []));
         }
         running.stop().await;
-        beside.stop().await;
+        peer.stop().await;
     }
 }

@@ -57,7 +57,7 @@ impl Running {
     }
 
     /// Requests shutdown without waiting.
-    pub(crate) fn ask_to_stop(&self) {
+    pub(crate) fn request_shutdown(&self) {
         self.shutdown.cancel();
     }
 
@@ -91,12 +91,12 @@ pub(crate) fn assert_once_in_order(store: &MemoryStore, publisher: &MemoryPublis
         assert_eq!(view.inversions(), []);
         assert_eq!((view.delivered().len(), view.copies()), (events, 0));
     });
-    assert_nothing_charged(store);
+    assert_no_retries_or_dead_letters(store);
     assert_eq!(store.view(|view| view.pending()), 0);
 }
 
 /// Asserts that there are no retry rows or dead letters.
-pub(crate) fn assert_nothing_charged(store: &MemoryStore) {
+pub(crate) fn assert_no_retries_or_dead_letters(store: &MemoryStore) {
     store.view(|view| {
         assert_eq!(view.retries(), []);
         assert_eq!(view.dead_letters(), []);

@@ -10,7 +10,7 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted
 use tokio::time::Instant;
 
 use crate::fixture::{
-    MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled,
+    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, run, settled,
 };
 
 /// Records the route's not-ready reason at every later status change.
@@ -33,8 +33,8 @@ async fn failing_publishes_with_passing_probes_count_as_one_outage() {
     let kinds = [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured, ErrorKind::Unavailable];
     for (kind, most) in kinds.map(|kind| (kind, if kind == ErrorKind::Unavailable { 2 } else { 1 })) {
         let store = MemoryStore::new();
-        let mended = Arc::new(AtomicBool::new(true));
-        let works = Arc::clone(&mended);
+        let recovered = Arc::new(AtomicBool::new(true));
+        let works = Arc::clone(&recovered);
         let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| match works.load(Relaxed) {
             true => Scripted::Confirm,
             false => Scripted::Fail(PublishError::new(kind, "does not take events").with_topic("elsewhere")),
@@ -46,7 +46,7 @@ async fn failing_publishes_with_passing_probes_count_as_one_outage() {
         let running = run(config, &store, &publisher);
         settled(&store).await;
         running.status(|status| status.not_ready().is_none()).await;
-        mended.store(false, Relaxed);
+        recovered.store(false, Relaxed);
         insert(&store, 0..50);
         running.status(|status| status.not_ready().is_some()).await;
         if most == 2 {
@@ -60,13 +60,13 @@ async fn failing_publishes_with_passing_probes_count_as_one_outage() {
         if kind != ErrorKind::Unconfirmed {
             assert!(outages <= most, "{kind}: {outages} outages reported");
             assert_eq!(flickers, 0, "{kind}: became ready during the outage");
-            assert_nothing_charged(&store);
+            assert_no_retries_or_dead_letters(&store);
             let calls = publisher.view(|view| view.publishes());
             assert!(calls < 150, "{kind}: the backoff must grow; {calls} calls in a minute");
         }
         let turns = running.health.turns() - turns;
         assert!(turns < 60 * 150, "{kind}: {turns} loop iterations in a minute");
-        mended.store(true, Relaxed);
+        recovered.store(true, Relaxed);
         settled(&store).await;
         running.status(|status| status.not_ready().is_none()).await;
         publisher.view(|view| assert_eq!((view.inversions(), view.copies()), (vec![], 0)));

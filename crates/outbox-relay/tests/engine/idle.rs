@@ -8,7 +8,7 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::crashing_events::{killing, short_lease};
+use crate::crashing_events::{crashing_publisher, short_lease};
 use crate::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, run};
 
 fn relay(store: &MemoryStore, publisher: &Arc<impl Publisher>) -> Relay {
@@ -39,7 +39,7 @@ async fn run_until_idle_publishes_everything_and_closes_the_publisher() {
 async fn crashing_event_is_dead_lettered_across_separate_runs() {
     let store = MemoryStore::new();
     insert(&store, ["killer", "killer", "good"]);
-    let (publisher, mut deaths) = killing("killer");
+    let (publisher, mut deaths) = crashing_publisher("killer");
     for _ in 0..10 {
         let route =
             Relay::builder(Arc::new(store.clone())).route(short_lease(), Arc::<MemoryPublisher>::clone(&publisher));

@@ -187,25 +187,25 @@ async fn spilled_event_with_a_distant_retry_is_rechecked_every_minute() {
 
 /// The publisher method that panics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Spot {
+enum Method {
     Capabilities,
     Check,
     Close,
 }
 
 #[derive(Debug)]
-struct PanicsAt(Spot, MemoryPublisher, AtomicU64);
+struct PanicsAt(Method, MemoryPublisher, AtomicU64);
 
 impl PanicsAt {
-    fn pass(&self, spot: Spot) {
-        assert_ne!(self.0, spot, "scripted panic");
+    fn pass(&self, method: Method) {
+        assert_ne!(self.0, method, "scripted panic");
     }
 }
 
 #[async_trait]
 impl Publisher for PanicsAt {
     fn capabilities(&self) -> Capabilities {
-        self.pass(Spot::Capabilities);
+        self.pass(Method::Capabilities);
         self.1.capabilities()
     }
 
@@ -220,13 +220,13 @@ impl Publisher for PanicsAt {
     async fn check(&self) -> Result<(), PublishError> {
         // Only the first 10 checks panic.
         if self.2.fetch_add(1, Relaxed) < 10 {
-            self.pass(Spot::Check);
+            self.pass(Method::Check);
         }
         self.1.check().await
     }
 
     async fn close(&self) {
-        self.pass(Spot::Close);
+        self.pass(Method::Close);
         self.1.close().await;
     }
 }
@@ -234,9 +234,9 @@ impl Publisher for PanicsAt {
 /// A panic must surface as an error or an outage, never as a live relay that does nothing.
 #[tokio::test(start_paused = true)]
 async fn panic_in_capabilities_check_or_close_does_not_hang_the_relay() {
-    for spot in [Spot::Capabilities, Spot::Check, Spot::Close] {
+    for method in [Method::Capabilities, Method::Check, Method::Close] {
         let store = MemoryStore::new();
-        let publisher = Arc::new(PanicsAt(spot, MemoryPublisher::new(), AtomicU64::new(0)));
+        let publisher = Arc::new(PanicsAt(method, MemoryPublisher::new(), AtomicU64::new(0)));
         insert(&store, (0..20).map(|n| n % 5));
         let relay = Relay::builder(Arc::new(store.clone()))
             .route(config(), Arc::clone(&publisher) as Arc<dyn Publisher>)
@@ -244,25 +244,25 @@ async fn panic_in_capabilities_check_or_close_does_not_hang_the_relay() {
             .expect("a valid config");
         let (health, shutdown) = (relay.health(), CancellationToken::new());
         let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
-        if spot == Spot::Check {
-            let told = |reason: Option<String>| reason.is_some_and(|reason| reason.contains("check panicked"));
+        if method == Method::Check {
+            let is_reported = |reason: Option<String>| reason.is_some_and(|reason| reason.contains("check panicked"));
             let mut watch = health.routes()[0].watch();
-            watch.wait_for(|status| told(status.not_ready())).await.expect("the route runs");
+            watch.wait_for(|status| is_reported(status.not_ready())).await.expect("the route runs");
         }
-        if spot != Spot::Capabilities {
+        if method != Method::Capabilities {
             settled(&store).await;
             shutdown.cancel();
         }
         let ended =
             tokio::time::timeout(60 * SECOND, running).await.expect("the relay stops").expect("the panic is caught");
-        assert_eq!(ended.is_err(), spot != Spot::Check, "{spot:?}: {ended:?}");
+        assert_eq!(ended.is_err(), method != Method::Check, "{method:?}: {ended:?}");
         if let Err(error) = ended {
             assert!(error.to_string().contains("scripted panic"), "{error}");
         }
         store.view(|view| {
-            assert_eq!((view.retries(), view.dead_letters().len()), (vec![], 0), "{spot:?}");
+            assert_eq!((view.retries(), view.dead_letters().len()), (vec![], 0), "{method:?}");
             // Events are settled and the route is released before `close` is called.
-            if spot == Spot::Close {
+            if method == Method::Close {
                 assert_eq!((view.pending(), view.owner(crate::fixture::ROUTE)), (0, None));
             }
         });

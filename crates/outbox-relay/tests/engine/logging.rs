@@ -17,7 +17,7 @@ use crate::fixture::{SECOND, config, elapse, insert, is_full, run};
 
 /// A subscriber that collects this thread's log messages.
 #[derive(Debug, Default, Clone)]
-struct Lines(Arc<Mutex<Vec<String>>>);
+struct LogCapture(Arc<Mutex<Vec<String>>>);
 
 struct Message(String);
 
@@ -33,7 +33,7 @@ impl Visit for Message {
 
 static SPANS: AtomicUsize = AtomicUsize::new(1);
 
-impl Subscriber for Lines {
+impl Subscriber for LogCapture {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::INFO
     }
@@ -57,7 +57,7 @@ impl Subscriber for Lines {
     fn exit(&self, _: &Id) {}
 }
 
-impl Lines {
+impl LogCapture {
     fn begin() -> (Self, DefaultGuard) {
         let lines = Self::default();
         let guard = tracing::subscriber::set_default(lines.clone());
@@ -72,32 +72,32 @@ impl Lines {
 /// Routes already log database outages, so promotion failures are logged only when nothing else is failing.
 #[tokio::test(start_paused = true)]
 async fn promotion_failures_are_logged_a_few_times_per_minute() {
-    let (lines, _guard) = Lines::begin();
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let mut config = config();
     config.poll_interval = SECOND;
     let relay = Relay::builder(Arc::new(store.clone())).route(config, Arc::new(MemoryPublisher::new()));
     let (relay, shutdown) = (relay.build().expect("a valid config"), CancellationToken::new());
     let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
-    let told = async |about: &str| {
+    let logged = async |about: &str| {
         elapse(60 * SECOND).await;
         lines.take().iter().filter(|line| line.contains(about)).count()
     };
-    assert_eq!(told("scheduled").await, 0);
+    assert_eq!(logged("scheduled").await, 0);
     store.set_down(StoreErrorKind::Unavailable);
-    assert_eq!(told("scheduled").await, 0);
+    assert_eq!(logged("scheduled").await, 0);
     store.set_up();
-    assert_eq!((told("the database has recovered").await, told("scheduled").await), (1, 0));
+    assert_eq!((logged("the database has recovered").await, logged("scheduled").await), (1, 0));
     (0..12).for_each(|_| store.script(Call::Promote, Fault::Refuse(StoreErrorKind::Unprepared)));
-    assert!((2..=4).contains(&told("the table `scheduled` is").await));
-    assert_eq!(told("the table `scheduled` has recovered").await, 1);
+    assert!((2..=4).contains(&logged("the table `scheduled` is").await));
+    assert_eq!(logged("the table `scheduled` has recovered").await, 1);
     shutdown.cancel();
     running.await.expect("run does not panic").expect("the run succeeds");
 }
 
 #[tokio::test(start_paused = true)]
 async fn full_broker_queue_is_logged_a_few_times_per_minute() {
-    let (lines, _guard) = Lines::begin();
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Throttled)));
     let running = run(config(), &store, &publisher);
@@ -105,29 +105,29 @@ async fn full_broker_queue_is_logged_a_few_times_per_minute() {
     assert!(lines.take().iter().any(|line| line.contains("owns the route")), "the subscriber captures messages");
     insert(&store, 0..50);
     elapse(60 * SECOND).await;
-    let told = lines.take();
-    assert!((1..=6).contains(&told.len()), "{told:?}");
+    let logged = lines.take();
+    assert!((1..=6).contains(&logged.len()), "{logged:?}");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn dead_letter_log_messages_are_rate_limited() {
-    let (lines, _guard) = Lines::begin();
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     let running = run(config(), &store, &publisher);
     insert(&store, 0..5_000);
     store.wait_until(|view| view.dead_letters().len() == 5_000).await;
     elapse(30 * SECOND).await;
-    let told = lines.take();
-    let of = |text: &str| told.iter().filter(|line| line.contains(text)).count();
-    assert_eq!((of("dead-lettering it"), of("suppressed log messages")), (20, 1), "{told:?}");
+    let logged = lines.take();
+    let of = |text: &str| logged.iter().filter(|line| line.contains(text)).count();
+    assert_eq!((of("dead-lettering it"), of("suppressed log messages")), (20, 1), "{logged:?}");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn paused_topic_log_messages_are_rate_limited() {
-    let (lines, _guard) = Lines::begin();
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_topic(|event| event.aggregate_id.clone()).with_script(|event, _| {
         let missing = PublishError::new(ErrorKind::Misconfigured, "no exchange");
@@ -138,16 +138,16 @@ async fn paused_topic_log_messages_are_rate_limited() {
     let topics = if is_full() { 2_000 } else { 200 };
     insert(&store, 0..topics);
     elapse(60 * SECOND).await;
-    let told = lines.take();
-    let paused = told.iter().filter(|line| line.contains("topic paused")).count();
+    let logged = lines.take();
+    let paused = logged.iter().filter(|line| line.contains("topic paused")).count();
     assert!((1..=60).contains(&paused), "{paused} lines");
-    assert!(told.len() < 70, "{} lines", told.len());
+    assert!(logged.len() < 70, "{} lines", logged.len());
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn overdue_read_fails_readiness_and_logs_its_whole_duration() {
-    let (lines, _guard) = Lines::begin();
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let running = run(config(), &store, &Arc::new(MemoryPublisher::new()));
     elapse(SECOND).await;

@@ -30,16 +30,16 @@ impl Running {
     async fn stop(mut self) -> Vec<Observed> {
         self.shutdown.cancel();
         self.task.await.expect("run does not panic").expect("the run succeeds");
-        let mut news = Vec::new();
+        let mut notifications = Vec::new();
         while let Some(event) = self.observer.next().await {
-            news.push(event);
+            notifications.push(event);
         }
-        news
+        notifications
     }
 }
 
 /// Summarizes a notification as a short string.
-fn word(event: &Observed) -> String {
+fn summary(event: &Observed) -> String {
     match &event.became {
         Became::Published => "published".to_owned(),
         Became::Retrying(failure) => format!("{} {}", failure.kind, failure.attempts),
@@ -67,10 +67,10 @@ async fn each_outcome_is_observed_once_and_in_order() {
         (config.max_attempts, config.on_dead) = (3, on_dead);
         let running = start(config, &store, &Arc::new(publisher));
         elapse(60 * SECOND).await; // longer than all retries
-        let mut told = BTreeMap::<String, Vec<String>>::new();
+        let mut observed = BTreeMap::<String, Vec<String>>::new();
         for event in running.stop().await {
             assert_eq!((&*event.route, &*event.aggregate_type, &*event.event_type), (ROUTE, "order", "order.placed"));
-            told.entry(event.aggregate_id.clone()).or_default().push(word(&event));
+            observed.entry(event.aggregate_id.clone()).or_default().push(summary(&event));
         }
         let expected = [
             ("away", vec!["published".to_owned()]),
@@ -80,7 +80,7 @@ async fn each_outcome_is_observed_once_and_in_order() {
             ("plain", vec!["published".to_owned()]),
             ("rejected", vec![format!("{end}: rejected 0")]),
         ];
-        assert_eq!(told, expected.map(|(aggregate, words)| (aggregate.to_owned(), words)).into());
+        assert_eq!(observed, expected.map(|(aggregate, words)| (aggregate.to_owned(), words)).into());
     }
 }
 
@@ -98,10 +98,10 @@ async fn unread_observer_does_not_block_and_still_receives_a_dead_letter() {
     insert(&store, ["rejected"]);
     settled(&store).await;
     let missed = usize::try_from(running.observer.missed()).unwrap();
-    let news = running.stop().await;
+    let notifications = running.stop().await;
     assert!(missed > EVENTS / 2, "{missed}");
-    assert_eq!(news.len() + missed, EVENTS + 1);
-    assert_eq!(news.last().map(word).as_deref(), Some("dead: rejected 0"));
+    assert_eq!(notifications.len() + missed, EVENTS + 1);
+    assert_eq!(notifications.last().map(summary).as_deref(), Some("dead: rejected 0"));
 }
 
 #[tokio::test(start_paused = true)]
@@ -128,15 +128,15 @@ async fn event_resent_after_a_crash_is_observed_again() {
     let publisher = Arc::new(MemoryPublisher::new());
     let inserted = insert(&store, ["a"]);
     store.script(Call::Settle, Fault::Delay(60 * SECOND));
-    let mut told = Vec::new();
+    let mut observed = Vec::new();
     let mut first = start(config(), &store, &publisher);
-    told.extend(first.observer.next().await);
+    observed.extend(first.observer.next().await);
     first.task.abort();
     assert!(first.task.await.unwrap_err().is_cancelled());
     assert_eq!(first.observer.next().await, None, "the relay has ended");
     let second = start(config(), &store, &publisher);
     settled(&store).await;
-    told.extend(second.stop().await);
-    let told: Vec<_> = told.iter().map(|event| (event.event_id, word(event))).collect();
-    assert_eq!(told, vec![(inserted[0].event_id, "published".to_owned()); 2]);
+    observed.extend(second.stop().await);
+    let observed: Vec<_> = observed.iter().map(|event| (event.event_id, summary(event))).collect();
+    assert_eq!(observed, vec![(inserted[0].event_id, "published".to_owned()); 2]);
 }

@@ -7,7 +7,7 @@ use outbox_relay::{DestinationState, Ordering};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::fixture::{SECOND, assert_nothing_charged, config, insert, run, settled};
+use crate::fixture::{SECOND, assert_no_retries_or_dead_letters, config, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn publisher_panic_uses_attempts_of_only_the_causing_event() {
@@ -50,7 +50,7 @@ async fn missing_outcome_counts_as_unconfirmed() {
     let running = run(config(), &store, &publisher);
     settled(&store).await;
     assert_eq!(publisher.delivered_ids(), [1, 3, 2]);
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     running.stop().await;
 }
 

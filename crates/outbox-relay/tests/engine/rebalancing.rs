@@ -8,7 +8,7 @@ use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, StoreErrorKind};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 
-use crate::fixture::{MILLI, ROUTE, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, ROUTE, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run, settled};
 
 /// A destination shared by several relays. It ignores `close`, so that one relay's shutdown does not affect the others.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ async fn relays_join_and_leave_without_duplicates() {
         assert_eq!(view.delivered().len() - view.copies(), 12_000);
         assert!(view.copies() <= config().window, "{} duplicates", view.copies());
     });
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     third.stop().await;
     assert!(store.view(|view| view.shares(ROUTE).is_empty()), "all buckets are released");
 }

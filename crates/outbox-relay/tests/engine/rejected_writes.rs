@@ -19,39 +19,47 @@ use tokio_util::sync::CancellationToken;
 use crate::fixture::{MILLI, SECOND, config, elapse, event, insert};
 
 /// A predicate that decides whether the store accepts a write-back.
-type Takes = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;
+type AcceptsWrite = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;
 
 /// Wraps the memory store and fails every statement that touches a row chosen by the test.
-struct Picky {
+struct RejectingStore {
     store: MemoryStore,
-    takes: Mutex<Takes>,
+    accepts: Mutex<AcceptsWrite>,
     /// A row that can't be deleted.
-    keeps: Mutex<Option<i64>>,
+    undeletable: Mutex<Option<i64>>,
     deletions: AtomicUsize,
     statements: Mutex<Vec<Vec<i64>>>,
     /// Results are truncated to this length.
-    answers: usize,
+    max_results: usize,
     /// The number of upcoming `promote` calls that find only rejected scheduled events.
-    refusing: AtomicUsize,
+    rejected_promotions: AtomicUsize,
 }
 
-impl std::fmt::Debug for Picky {
+impl std::fmt::Debug for RejectingStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Picky").finish_non_exhaustive()
+        f.debug_struct("RejectingStore").finish_non_exhaustive()
     }
 }
 
-impl Picky {
-    fn new(store: &MemoryStore, takes: impl Fn(&WriteBack) -> bool + Send + Sync + 'static) -> Self {
-        let takes = Mutex::new(Box::new(takes) as Takes);
-        let (keeps, deletions, statements) = (Mutex::default(), AtomicUsize::new(0), Mutex::default());
-        let refusing = AtomicUsize::new(0);
-        Self { store: store.clone(), takes, keeps, deletions, statements, answers: usize::MAX, refusing }
+impl RejectingStore {
+    fn new(store: &MemoryStore, accepts: impl Fn(&WriteBack) -> bool + Send + Sync + 'static) -> Self {
+        let accepts = Mutex::new(Box::new(accepts) as AcceptsWrite);
+        let (undeletable, deletions, statements) = (Mutex::default(), AtomicUsize::new(0), Mutex::default());
+        let rejected_promotions = AtomicUsize::new(0);
+        Self {
+            store: store.clone(),
+            accepts,
+            undeletable,
+            deletions,
+            statements,
+            max_results: usize::MAX,
+            rejected_promotions,
+        }
     }
 }
 
 #[async_trait]
-impl Store for Picky {
+impl Store for RejectingStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.store.acquire(route, lease).await
     }
@@ -82,15 +90,15 @@ impl Store for Picky {
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
         self.deletions.fetch_add(1, Relaxed);
-        let keeps = *self.keeps.lock().expect("the mutex is not poisoned");
-        if keeps.is_some_and(|id| confirmed.iter().any(|event| event.id == id)) {
+        let undeletable = *self.undeletable.lock().expect("the mutex is not poisoned");
+        if undeletable.is_some_and(|id| confirmed.iter().any(|event| event.id == id)) {
             return Err(StoreError::new(StoreErrorKind::Failed, "a foreign key refers to it"));
         }
         self.store.settle(route, confirmed).await
     }
 
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
-        if self.refusing.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok() {
+        if self.rejected_promotions.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok() {
             let refusal = Some(StoreError::new(StoreErrorKind::Failed, "a custom check constraint"));
             return Ok(Promotion { events: 0, more: true, refusal });
         }
@@ -106,11 +114,11 @@ impl Store for Picky {
             .lock()
             .expect("the mutex is not poisoned")
             .push(changes.iter().map(|change| change.id).collect());
-        if !changes.iter().all(|change| (self.takes.lock().expect("the mutex is not poisoned"))(change)) {
+        if !changes.iter().all(|change| (self.accepts.lock().expect("the mutex is not poisoned"))(change)) {
             return Err(StoreError::new(StoreErrorKind::Failed, "the table refuses it"));
         }
         let mut statuses = self.store.write_back(ownership, changes).await?;
-        statuses.truncate(self.answers);
+        statuses.truncate(self.max_results);
         Ok(statuses)
     }
 
@@ -120,7 +128,7 @@ impl Store for Picky {
 
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
         let mut states = self.store.retry_states(route, waiting).await?;
-        states.truncate(self.answers);
+        states.truncate(self.max_results);
         Ok(states)
     }
 }
@@ -128,27 +136,29 @@ impl Store for Picky {
 #[tokio::test(start_paused = true)]
 async fn rejected_write_back_delays_only_its_event() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |change| change.id != 300));
+    let rejecting = Arc::new(RejectingStore::new(&store, |change| change.id != 300));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, 1..=500);
-    let route = Route::new(config(), Arc::<Picky>::clone(&picky), Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route =
+        Route::new(config(), Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+            .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.dead_letters().len() == 499).await;
     elapse(SECOND).await;
     assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
     assert_eq!(health.gauges().refused_write_backs.load(Relaxed), 1);
-    let statements = picky.statements.lock().unwrap().len();
+    let statements = rejecting.statements.lock().unwrap().len();
     assert!(statements < 60, "{statements} statements for one bad row of 500");
 
     // The rejected row does not delay later events and is retried with a growing backoff.
     insert(&store, ["later"]);
     store.wait_until(|view| view.dead_letters().len() == 500).await;
-    let before = picky.statements.lock().unwrap().len();
+    let before = rejecting.statements.lock().unwrap().len();
     elapse(600 * SECOND).await;
-    let tries = picky.statements.lock().unwrap().len() - before;
+    let tries = rejecting.statements.lock().unwrap().len() - before;
     assert!((5..60).contains(&tries), "{tries} tries in ten minutes");
-    *picky.takes.lock().unwrap() = Box::new(|_| true);
+    *rejecting.accepts.lock().unwrap() = Box::new(|_| true);
     store.wait_until(|view| view.dead_letters().len() == 501).await;
     assert_eq!(store.view(|view| view.pending()), 0);
     shutdown.cancel();
@@ -158,13 +168,14 @@ async fn rejected_write_back_delays_only_its_event() {
 #[tokio::test(start_paused = true)]
 async fn undeletable_row_does_not_delay_other_events() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |_| true));
-    *picky.keeps.lock().unwrap() = Some(300);
+    let rejecting = Arc::new(RejectingStore::new(&store, |_| true));
+    *rejecting.undeletable.lock().unwrap() = Some(300);
     let publisher = Arc::new(MemoryPublisher::new());
     insert(&store, 1..=500);
     let mut config = config();
     config.window = 100;
-    let route = Route::new(config, Arc::<Picky>::clone(&picky), Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+        .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 1).await;
@@ -172,10 +183,10 @@ async fn undeletable_row_does_not_delay_other_events() {
     insert(&store, 501..=700);
     store.wait_until(|view| view.pending() == 1).await;
     elapse(SECOND).await;
-    let before = picky.deletions.load(Relaxed);
+    let before = rejecting.deletions.load(Relaxed);
     elapse(60 * SECOND).await;
-    assert!(picky.deletions.load(Relaxed) - before <= 61, "the deletion is retried once per second");
-    *picky.keeps.lock().unwrap() = None;
+    assert!(rejecting.deletions.load(Relaxed) - before <= 61, "the deletion is retried once per second");
+    *rejecting.undeletable.lock().unwrap() = None;
     store.wait_until(|view| view.pending() == 0).await;
     publisher.view(|view| assert_eq!((view.delivered().len(), view.copies()), (700, 0)));
     shutdown.cancel();
@@ -185,14 +196,14 @@ async fn undeletable_row_does_not_delay_other_events() {
 #[tokio::test(start_paused = true)]
 async fn rejected_error_text_is_replaced_with_a_plain_one() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |change| !change.error.contains("as the test says")));
+    let rejecting = Arc::new(RejectingStore::new(&store, |change| !change.error.contains("as the test says")));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
         (1, _) => Scripted::fail(ErrorKind::Rejected),
         (2, 1) => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
     }));
     insert(&store, ["a", "b", "c"]);
-    let route = Route::new(config(), picky, Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route = Route::new(config(), rejecting, Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
     let shutdown = CancellationToken::new();
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 0).await;
@@ -209,10 +220,10 @@ async fn rejected_error_text_is_replaced_with_a_plain_one() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_does_not_wait_for_a_rejected_write_back() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |_| false));
+    let rejecting = Arc::new(RejectingStore::new(&store, |_| false));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, ["a"]);
-    let route = Route::new(config(), Arc::<Picky>::clone(&picky), publisher).unwrap();
+    let route = Route::new(config(), Arc::<RejectingStore>::clone(&rejecting), publisher).unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
@@ -228,9 +239,9 @@ async fn shutdown_does_not_wait_for_a_rejected_write_back() {
 #[tokio::test(start_paused = true)]
 async fn truncated_store_results_lose_no_events() {
     let store = MemoryStore::new();
-    let mut picky = Picky::new(&store, |_| true);
-    picky.answers = 1;
-    let picky = Arc::new(picky);
+    let mut rejecting = RejectingStore::new(&store, |_| true);
+    rejecting.max_results = 1;
+    let rejecting = Arc::new(rejecting);
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
@@ -238,15 +249,16 @@ async fn truncated_store_results_lose_no_events() {
     insert(&store, 0..10);
     let mut config = config();
     (config.retry_initial, config.retry_max) = (10 * SECOND, 10 * SECOND);
-    let route = Route::new(config, Arc::<Picky>::clone(&picky), Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+        .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
-    let told = health.status().not_ready().unwrap_or_default();
-    assert!(told.contains("1 results for"), "the missing results are reported: {told}");
+    let reason = health.status().not_ready().unwrap_or_default();
+    assert!(reason.contains("1 results for"), "the missing results are reported: {reason}");
     store.wait_until(|view| view.pending() == 0).await;
     assert_eq!(publisher.view(|view| (view.delivered().len(), view.copies())), (10, 0));
-    assert!(picky.statements.lock().unwrap().iter().any(|ids| ids.len() > 1));
+    assert!(rejecting.statements.lock().unwrap().iter().any(|ids| ids.len() > 1));
     shutdown.cancel();
     task.await.unwrap().unwrap();
 }
@@ -255,13 +267,13 @@ async fn truncated_store_results_lose_no_events() {
 #[tokio::test(start_paused = true)]
 async fn scheduled_event_behind_thousands_of_rejected_ones_is_promoted_in_seconds() {
     let store = MemoryStore::new();
-    let mut picky = Picky::new(&store, |_| true);
-    *picky.refusing.get_mut() = 20;
-    let picky = Arc::new(picky);
+    let mut rejecting = RejectingStore::new(&store, |_| true);
+    *rejecting.rejected_promotions.get_mut() = 20;
+    let rejecting = Arc::new(rejecting);
     store.schedule(&event("a"), SECOND);
     // Each relay needs its own publisher, because it closes the publisher when it stops.
     let relay = || {
-        let (store, publisher) = (Arc::<Picky>::clone(&picky), Arc::new(MemoryPublisher::new()));
+        let (store, publisher) = (Arc::<RejectingStore>::clone(&rejecting), Arc::new(MemoryPublisher::new()));
         let relay = Relay::builder(store).route(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
         (relay, publisher)
     };
@@ -274,7 +286,7 @@ async fn scheduled_event_behind_thousands_of_rejected_ones_is_promoted_in_second
     task.await.unwrap().unwrap();
 
     // `run_until_idle` skips the rejected events without waiting between calls.
-    picky.refusing.store(20, Relaxed);
+    rejecting.rejected_promotions.store(20, Relaxed);
     store.schedule(&event("b"), MILLI);
     elapse(MILLI).await;
     let begun = Instant::now();

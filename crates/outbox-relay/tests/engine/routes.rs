@@ -91,20 +91,20 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
         }))
     };
     let kinds = [("down", ErrorKind::Unavailable), ("slow", ErrorKind::Throttled), ("lost", ErrorKind::Misconfigured)];
-    let well = Arc::new(MemoryPublisher::new());
+    let healthy = Arc::new(MemoryPublisher::new());
     let mut routes: Vec<(RouteConfig, Arc<dyn Publisher>)> = Vec::new();
     for (name, kind) in kinds {
         let mut config = config(name, &[name]);
         (config.queue_events, config.window, config.batch_size) = (100, 50, 50);
         routes.push((config, refusing(kind)));
     }
-    routes.push((config("well", &["well"]), to(&well)));
+    routes.push((config("well", &["well"]), to(&healthy)));
     for number in 0..4_000 {
         store.insert(&of(["down", "slow", "lost", "well"][number % 4], number % 600, "changed"));
     }
     let running = run(&store, routes);
     let begun = Instant::now();
-    well.wait_for(1_000).await;
+    healthy.wait_for(1_000).await;
     assert!(begun.elapsed() < SECOND, "the healthy route took {:?}", begun.elapsed());
     for part in 1..=6 {
         // The short form lasts three minutes; the backoff reaches its 2 s maximum in the first part.
@@ -113,7 +113,7 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
         for number in 0..400 {
             store.insert(&of(["down", "slow", "lost", "well"][number % 4], number % 600, "changed"));
         }
-        well.wait_for(before + 100).await;
+        healthy.wait_for(before + 100).await;
         assert!(inserted.elapsed() < 200 * MILLI, "in part {part} it took {:?}", inserted.elapsed());
         for route in &running.health.routes()[..3] {
             let gauges = route.gauges();
@@ -124,7 +124,7 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
         }
         assert_eq!(running.health.routes()[3].status().not_ready(), None);
     }
-    assert_all_of(&well, "well", 1_600);
+    assert_all_of(&healthy, "well", 1_600);
     store.view(|view| assert_eq!((view.retries().len(), view.dead_letters().len(), view.pending()), (0, 0, 4_800)));
     running.stop().await;
 }
@@ -135,12 +135,12 @@ async fn hanging_publisher_does_not_block_other_routes() {
     let hold = Hold::new();
     let held = hold.clone();
     let hanging = Arc::new(MemoryPublisher::new().with_script(move |_, _| Scripted::hold(&held, Scripted::Confirm)));
-    let well = Arc::new(MemoryPublisher::new());
-    let running = run(&store, vec![(config("hangs", &["a"]), hanging), (config("well", &[]), to(&well))]);
+    let healthy = Arc::new(MemoryPublisher::new());
+    let running = run(&store, vec![(config("hangs", &["a"]), hanging), (config("well", &[]), to(&healthy))]);
     for number in 0..2_000 {
         store.insert(&of(["a", "b"][number % 2], number, "changed"));
     }
-    well.wait_for(1_000).await;
+    healthy.wait_for(1_000).await;
     assert!(running.health.routes()[0].gauges().in_flight.load(Relaxed) > 0);
     hold.release();
     running.stop().await;
@@ -158,9 +158,9 @@ async fn unrouted_event_is_kept_and_reported() {
     }
     orders.wait_for(50).await;
     elapse(20 * SECOND).await;
-    let told = || running.health.unrouted().map(|event| (event.id, event.event_id, event.event_type));
+    let reported = || running.health.unrouted().map(|event| (event.id, event.event_id, event.event_type));
     let counted = "counted".to_owned();
-    assert_eq!(told(), Some((first.id, first.event_id, counted.clone())));
+    assert_eq!(reported(), Some((first.id, first.event_id, counted.clone())));
     assert_eq!(running.health.routes()[0].status().not_ready(), None, "unrouted events do not affect readiness");
     let (reads, lanes) = (store.calls(Call::Read), store.calls(Call::OpenLane));
     elapse(100 * SECOND).await;
@@ -170,13 +170,13 @@ async fn unrouted_event_is_kept_and_reported() {
     // Deleting the reported event reveals the next one, until none is left.
     store.delete_event(first.id);
     elapse(20 * SECOND).await;
-    assert_eq!(told(), Some((second.id, second.event_id, counted)));
+    assert_eq!(reported(), Some((second.id, second.event_id, counted)));
     store.delete_event(second.id);
     elapse(20 * SECOND).await;
-    assert_eq!(told(), None);
+    assert_eq!(reported(), None);
     let late = store.insert(&of("stock", 3, "counted"));
     elapse(20 * SECOND).await;
-    assert_eq!(told().map(|(id, ..)| id), Some(late.id));
+    assert_eq!(reported().map(|(id, ..)| id), Some(late.id));
     assert_eq!(store.view(|view| view.ids()), [late.id], "never dropped");
     running.stop().await;
 }

@@ -69,7 +69,7 @@ async fn shutdown_leaves_locked_events_for_the_next_run() {
     let running = run(config(), &store, &publisher);
     store.wait_until(|view| view.pending() == 2).await;
     let asked = Instant::now();
-    running.ask_to_stop();
+    running.request_shutdown();
     elapse(2 * SECOND).await;
     brief.rollback();
     running.stop().await;

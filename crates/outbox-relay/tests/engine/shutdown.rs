@@ -107,7 +107,7 @@ async fn failures_during_shutdown_are_written_back() {
     insert(&store, ["a", "b", "c"]);
     let running = run(config(), &store, &publisher);
     hold.reached().await;
-    running.ask_to_stop();
+    running.request_shutdown();
     elapse(SECOND).await;
     hold.release();
     running.stop().await;

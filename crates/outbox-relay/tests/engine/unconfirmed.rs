@@ -10,7 +10,7 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishE
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::fixture::{MILLI, SECOND, assert_nothing_charged, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn lost_acknowledgement_resends_the_same_id_and_uses_no_attempt() {
@@ -28,7 +28,7 @@ async fn lost_acknowledgement_resends_the_same_id_and_uses_no_attempt() {
             assert_eq!((view.delivered().len(), view.copies()), (80, 40));
             assert!(events.iter().all(|event| view.times(event.event_id) == 2));
         });
-        assert_nothing_charged(&store);
+        assert_no_retries_or_dead_letters(&store);
         running.stop().await;
     }
 }
@@ -51,7 +51,7 @@ async fn timed_out_publish_counts_as_unconfirmed() {
     assert!((5 * SECOND..7 * SECOND).contains(&begun.elapsed()), "took {:?}", begun.elapsed());
     assert_eq!(publisher.delivered_ids(), [1, 2]);
     assert_eq!(publisher.view(|view| view.times(events[0].event_id)), 2);
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     running.stop().await;
 }
 
@@ -74,7 +74,7 @@ async fn lost_acknowledgements_use_no_attempt_while_nothing_else_is_accepted() {
     insert(&store, ["a", "b"]);
     let running = run(config(), &store, &publisher);
     elapse(300 * SECOND).await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     assert!(running.health.status().not_ready().is_some());
     running.stop().await;
 }
@@ -82,13 +82,13 @@ async fn lost_acknowledgements_use_no_attempt_while_nothing_else_is_accepted() {
 /// A broker that drops the connection on one aggregate's events. Earlier events of the call are delivered, but none is
 /// acknowledged.
 #[derive(Debug)]
-struct Cutting {
+struct Disconnecting {
     inner: MemoryPublisher,
     poison: &'static str,
 }
 
 #[async_trait]
-impl Publisher for Cutting {
+impl Publisher for Disconnecting {
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
     }
@@ -118,7 +118,7 @@ impl Publisher for Cutting {
 #[tokio::test(start_paused = true)]
 async fn event_that_breaks_the_connection_is_isolated_and_dead_lettered() {
     let store = MemoryStore::new();
-    let publisher = Arc::new(Cutting { inner: MemoryPublisher::new().with_latency(MILLI), poison: "7" });
+    let publisher = Arc::new(Disconnecting { inner: MemoryPublisher::new().with_latency(MILLI), poison: "7" });
     insert(&store, (0..30).map(|n| n % 10));
     let mut config = config();
     (config.max_attempts, config.retry_initial, config.retry_max) = (3, 200 * MILLI, 400 * MILLI);
@@ -148,11 +148,11 @@ async fn isolated_event_uses_no_attempts_during_a_broker_outage() {
     publisher.wait_until(|view| view.publishes() == 2).await;
     publisher.set_down();
     elapse(120 * SECOND).await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     publisher.set_script(|_, _| Scripted::Confirm);
     publisher.set_up();
     settled(&store).await;
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     running.stop().await;
 }
 
@@ -183,8 +183,8 @@ async fn event_that_breaks_the_connection_is_dead_lettered_on_a_paused_topic() {
 async fn two_thousand_unconfirmed_events_drain_quickly_alongside_new_ones() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
-    let away = Arc::new(AtomicBool::new(true));
-    let lost = Arc::clone(&away);
+    let is_down = Arc::new(AtomicBool::new(true));
+    let lost = Arc::clone(&is_down);
     publisher.set_script(
         move |_, _| {
             if lost.load(Relaxed) { Scripted::fail(ErrorKind::Unconfirmed) } else { Scripted::Confirm }
@@ -193,7 +193,7 @@ async fn two_thousand_unconfirmed_events_drain_quickly_alongside_new_ones() {
     let events = insert(&store, 0..2_000);
     let running = run(config(), &store, &publisher);
     publisher.wait_until(|view| events.iter().all(|event| view.times(event.event_id) >= 2)).await;
-    away.store(false, Relaxed);
+    is_down.store(false, Relaxed);
     let back = Instant::now();
     let mut new = 0;
     while store.view(|view| view.pending() > 0) {

@@ -12,14 +12,15 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
 use crate::fixture::{
-    MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, is_full, run, settled,
+    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, is_full, run,
+    settled,
 };
 
 /// One of several queues sends no acknowledgements, while the broker otherwise responds.
 #[tokio::test(start_paused = true)]
 async fn unresponsive_topic_delays_no_other_and_uses_no_attempts() {
-    let (store, mended) = (MemoryStore::new(), Arc::new(AtomicBool::new(false)));
-    let works = Arc::clone(&mended);
+    let (store, recovered) = (MemoryStore::new(), Arc::new(AtomicBool::new(false)));
+    let works = Arc::clone(&recovered);
     let silent = || Scripted::Fail(PublishError::new(ErrorKind::Unconfirmed, "no confirm").with_topic("silent"));
     let publisher = MemoryPublisher::new().with_topic(|event| event.aggregate_id.clone());
     let publisher = Arc::new(publisher.with_script(move |event, _| match &*event.aggregate_id {
@@ -34,9 +35,9 @@ async fn unresponsive_topic_delays_no_other_and_uses_no_attempts() {
         elapse(20 * SECOND).await;
         assert_eq!(store.view(|view| view.pending()), 3, "the other topic's event is delivered");
     }
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     assert_eq!(running.health.counters().outages.load(Relaxed), 0);
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     settled(&store).await;
     publisher
         .view(|view| assert_eq!((view.delivered().len(), view.copies(), view.inversions()), (rounds + 3, 0, vec![])));
@@ -44,12 +45,12 @@ async fn unresponsive_topic_delays_no_other_and_uses_no_attempts() {
 }
 
 /// The publisher's acknowledgement timeout.
-const PATIENCE: Duration = Duration::from_secs(12);
+const ACK_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// A publisher with one topic per aggregate. A call that includes an unresponsive topic delivers its other events at
 /// once, but returns only after the acknowledgement timeout.
 #[derive(Debug)]
-struct Waiting {
+struct PartlyUnresponsive {
     inner: MemoryPublisher,
     /// Whether topics that start with `a` are unresponsive.
     is_a_silent: AtomicBool,
@@ -57,7 +58,7 @@ struct Waiting {
     is_b_silent: AtomicBool,
 }
 
-impl Waiting {
+impl PartlyUnresponsive {
     fn new(inner: MemoryPublisher) -> Self {
         let inner = inner.with_topic(|event| event.aggregate_id.clone()).with_latency(MILLI);
         Self { inner, is_a_silent: AtomicBool::new(true), is_b_silent: AtomicBool::new(true) }
@@ -73,7 +74,7 @@ impl Waiting {
 }
 
 #[async_trait]
-impl Publisher for Waiting {
+impl Publisher for PartlyUnresponsive {
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
     }
@@ -83,16 +84,16 @@ impl Publisher for Waiting {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let (silent, heard): (Vec<usize>, Vec<usize>) =
+        let (silent, responsive): (Vec<usize>, Vec<usize>) =
             (0..events.len()).partition(|index| self.is_silent(&events[*index]));
-        let sent: Vec<Envelope> = heard.iter().map(|index| events[*index].clone()).collect();
-        let answers = self.inner.publish(&sent).await.into_outcomes(sent.len());
+        let sent: Vec<Envelope> = responsive.iter().map(|index| events[*index].clone()).collect();
+        let outcomes = self.inner.publish(&sent).await.into_outcomes(sent.len());
         let mut report = PublishReport::unfilled(events.len());
-        for (index, answer) in heard.into_iter().zip(answers) {
-            report.set(index, answer);
+        for (index, outcome) in responsive.into_iter().zip(outcomes) {
+            report.set(index, outcome);
         }
         if !silent.is_empty() {
-            elapse(PATIENCE).await;
+            elapse(ACK_TIMEOUT).await;
         }
         for index in silent {
             let error = PublishError::new(ErrorKind::Unconfirmed, "no confirm").with_topic(&events[index].aggregate_id);
@@ -113,14 +114,14 @@ impl Publisher for Waiting {
 #[tokio::test(start_paused = true)]
 async fn recovered_topics_do_not_wait_for_unresponsive_ones() {
     let store = MemoryStore::new();
-    let publisher = Arc::new(Waiting::new(MemoryPublisher::new()));
+    let publisher = Arc::new(PartlyUnresponsive::new(MemoryPublisher::new()));
     insert(&store, (0..400).map(|n| format!("{}{n}", if n % 2 == 0 { 'a' } else { 'b' })));
     let running = run(config(), &store, &publisher);
     elapse(100 * SECOND).await;
     publisher.is_a_silent.store(false, Relaxed);
-    let mended = Instant::now();
+    let recovered = Instant::now();
     store.wait_until(|view| view.pending() == 200).await;
-    assert!(mended.elapsed() < 60 * SECOND, "took {:?}", mended.elapsed());
+    assert!(recovered.elapsed() < 60 * SECOND, "took {:?}", recovered.elapsed());
     publisher.is_b_silent.store(false, Relaxed);
     settled(&store).await;
     assert_once_in_order(&store, &publisher.inner, 400);
@@ -134,7 +135,7 @@ async fn isolated_event_is_not_starved_by_unresponsive_topics() {
         "unlucky" if nth <= 2 => Scripted::fail(ErrorKind::Unconfirmed),
         _ => Scripted::Confirm,
     });
-    let publisher = Arc::new(Waiting::new(inner));
+    let publisher = Arc::new(PartlyUnresponsive::new(inner));
     let running = run(config(), &store, &publisher);
     for n in 0..40 {
         insert(&store, [format!("a{n}")]);

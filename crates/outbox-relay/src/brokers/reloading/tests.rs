@@ -74,12 +74,12 @@ impl Publisher for Session {
     }
 }
 
-struct Rig {
+struct Fixture {
     broker: Arc<Broker>,
     publisher: Reloading,
 }
 
-impl Rig {
+impl Fixture {
     /// Starts with the password `old`. The first reload finds `new`.
     fn new(passwords: &[&'static str], anonymous_checks: bool) -> Self {
         let passwords = Mutex::new(passwords.to_vec());
@@ -118,72 +118,72 @@ async fn next_reload() {
 
 #[tokio::test(start_paused = true)]
 async fn changed_secret_is_used_without_a_failure() {
-    let rig = Rig::new(&["old", "new"], false);
-    rig.publish().await.unwrap();
+    let fixture = Fixture::new(&["old", "new"], false);
+    fixture.publish().await.unwrap();
     next_reload().await;
-    rig.publish().await.unwrap();
-    assert_eq!(rig.stored(), ["old", "new"]);
+    fixture.publish().await.unwrap();
+    assert_eq!(fixture.stored(), ["old", "new"]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn secret_written_before_the_broker_accepts_it_causes_no_failure() {
     for anonymous_checks in [false, true] {
-        let rig = Rig::new(&["old"], anonymous_checks);
+        let fixture = Fixture::new(&["old"], anonymous_checks);
         for _ in 0..2 {
             next_reload().await;
-            rig.publisher.check().await.unwrap();
-            rig.publish().await.unwrap();
+            fixture.publisher.check().await.unwrap();
+            fixture.publish().await.unwrap();
         }
-        rig.broker.passwords.lock().unwrap().push("new");
+        fixture.broker.passwords.lock().unwrap().push("new");
         next_reload().await;
-        rig.publish().await.unwrap();
-        assert_eq!(rig.stored(), ["old", "old", "new"]);
+        fixture.publish().await.unwrap();
+        assert_eq!(fixture.stored(), ["old", "old", "new"]);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn replaced_client_is_closed_after_its_last_call() {
-    let rig = Rig::new(&["old", "new"], false);
-    let gate = rig.broker.gate.write().await;
+    let fixture = Fixture::new(&["old", "new"], false);
+    let gate = fixture.broker.gate.write().await;
     let rotate = async {
         next_reload().await;
-        rig.publish().await.unwrap();
+        fixture.publish().await.unwrap();
         next_reload().await;
-        assert!(rig.closed().is_empty());
+        assert!(fixture.closed().is_empty());
         drop(gate);
     };
-    let (in_flight, ()) = tokio::join!(rig.publish(), rotate);
+    let (in_flight, ()) = tokio::join!(fixture.publish(), rotate);
     assert_eq!(in_flight, Ok(()));
     next_reload().await;
-    assert_eq!((rig.stored(), rig.closed()), (vec!["new", "old"], vec!["old"]));
+    assert_eq!((fixture.stored(), fixture.closed()), (vec!["new", "old"], vec!["old"]));
 }
 
 #[tokio::test(start_paused = true)]
 async fn unconfirmed_event_is_not_resent_with_the_previous_secret() {
-    let rig = Rig::new(&["old", "new"], false);
+    let fixture = Fixture::new(&["old", "new"], false);
     next_reload().await;
-    *rig.broker.failure.lock().unwrap() = Some(ErrorKind::Unconfirmed);
-    let _gate = rig.broker.gate.write().await;
-    let outcome = tokio::time::timeout(RELOAD_INTERVAL, rig.publish()).await;
+    *fixture.broker.failure.lock().unwrap() = Some(ErrorKind::Unconfirmed);
+    let _gate = fixture.broker.gate.write().await;
+    let outcome = tokio::time::timeout(RELOAD_INTERVAL, fixture.publish()).await;
     assert_eq!(outcome.unwrap(), Err(ErrorKind::Unconfirmed));
 }
 
 #[tokio::test(start_paused = true)]
 async fn revoked_secret_does_not_hide_a_failing_event() {
-    let rig = Rig::new(&["new"], false);
-    assert_eq!(rig.publisher.check().await.unwrap_err().report(), "password *** refused");
+    let fixture = Fixture::new(&["new"], false);
+    assert_eq!(fixture.publisher.check().await.unwrap_err().report(), "password *** refused");
     next_reload().await;
-    rig.publisher.check().await.unwrap();
-    *rig.broker.failure.lock().unwrap() = Some(ErrorKind::Failed);
-    assert_eq!(rig.publish().await, Err(ErrorKind::Failed));
-    *rig.broker.failure.lock().unwrap() = None;
-    assert_eq!(rig.publish().await, Ok(()));
+    fixture.publisher.check().await.unwrap();
+    *fixture.broker.failure.lock().unwrap() = Some(ErrorKind::Failed);
+    assert_eq!(fixture.publish().await, Err(ErrorKind::Failed));
+    *fixture.broker.failure.lock().unwrap() = None;
+    assert_eq!(fixture.publish().await, Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
 async fn closed_publisher_does_not_reload() {
-    let rig = Rig::new(&["old", "new"], false);
-    rig.publisher.close().await;
+    let fixture = Fixture::new(&["old", "new"], false);
+    fixture.publisher.close().await;
     next_reload().await;
-    assert_eq!(rig.publish().await, Err(ErrorKind::Unavailable));
+    assert_eq!(fixture.publish().await, Err(ErrorKind::Unavailable));
 }

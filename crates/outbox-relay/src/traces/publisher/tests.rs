@@ -19,26 +19,26 @@ fn event(id: i64, traceparent: Option<&str>) -> Envelope {
     .with_headers(traceparent.map(|value| ("Traceparent".to_owned(), value.to_owned())).into_iter().collect())
 }
 
-fn watched(within: &Arc<MemoryPublisher>) -> (TracedPublisher, Receiver<Sent>) {
+fn watched(inner: &Arc<MemoryPublisher>) -> (TracedPublisher, Receiver<Sent>) {
     let (spans, queue) = Spans::new();
-    let watched = Arc::new(Watched { route: "orders".to_owned(), system: "memory" });
-    let within = Arc::<MemoryPublisher>::clone(within);
-    (TracedPublisher::new(within, watched, spans), queue)
+    let watched = Arc::new(SharedAttributes { route: "orders".to_owned(), system: "memory" });
+    let inner = Arc::<MemoryPublisher>::clone(inner);
+    (TracedPublisher::new(inner, watched, spans), queue)
 }
 
 /// Drains the queue and returns each span's event ID and error kind.
-fn noted(queue: &mut Receiver<Sent>) -> Vec<(EventId, Option<ErrorKind>)> {
+fn recorded(queue: &mut Receiver<Sent>) -> Vec<(EventId, Option<ErrorKind>)> {
     std::iter::from_fn(|| queue.try_recv().ok()).map(|sent| (sent.event_id, sent.error)).collect()
 }
 
 #[tokio::test]
 async fn each_traced_event_gets_a_span_with_its_outcome() {
-    let within = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
+    let inner = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
         2 => Scripted::fail(ErrorKind::Rejected),
         4 => Scripted::Forget,
         _ => Scripted::Confirm,
     }));
-    let (publisher, mut queue) = watched(&within);
+    let (publisher, mut queue) = watched(&inner);
     let events = [
         event(1, Some(SAMPLED)),
         event(2, Some(SAMPLED)),
@@ -52,30 +52,30 @@ async fn each_traced_event_gets_a_span_with_its_outcome() {
     let (confirmed, unconfirmed) = (Ok(&Receipt::confirmed()), Err(ErrorKind::Unconfirmed));
     assert_eq!(kinds, [confirmed, Err(ErrorKind::Rejected), confirmed, unconfirmed, confirmed, confirmed]);
     let expected = [(0, None), (1, Some(ErrorKind::Rejected)), (3, Some(ErrorKind::Unconfirmed))];
-    assert_eq!(noted(&mut queue), expected.map(|(index, error)| (events[index].event_id, error)));
+    assert_eq!(recorded(&mut queue), expected.map(|(index, error)| (events[index].event_id, error)));
     assert_eq!(publisher.publish(&events[4..]).await.into_outcomes(2).len(), 2);
-    assert_eq!(noted(&mut queue), []);
+    assert_eq!(recorded(&mut queue), []);
 }
 
 #[tokio::test]
 async fn panicked_call_records_unconfirmed_spans() {
-    let within = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::Panic));
-    let (publisher, mut queue) = watched(&within);
+    let inner = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::Panic));
+    let (publisher, mut queue) = watched(&inner);
     let events = [event(1, Some(SAMPLED))];
     let sent = events[0].event_id;
     let panicked = tokio::spawn(async move { publisher.publish(&events).await }).await;
     assert!(panicked.is_err());
-    assert_eq!(noted(&mut queue), [(sent, Some(ErrorKind::Unconfirmed))]);
+    assert_eq!(recorded(&mut queue), [(sent, Some(ErrorKind::Unconfirmed))]);
 }
 
 #[tokio::test]
 async fn full_queue_drops_spans_without_blocking() {
-    let within = Arc::new(MemoryPublisher::new());
-    let (publisher, mut queue) = watched(&within);
+    let inner = Arc::new(MemoryPublisher::new());
+    let (publisher, mut queue) = watched(&inner);
     let events: Vec<_> = (0..10_000).map(|id| event(id, Some(SAMPLED))).collect();
     let outcomes = publisher.publish(&events).await.into_outcomes(events.len());
     assert!(outcomes.iter().all(Result::is_ok));
-    assert_eq!(noted(&mut queue).len(), 8192);
+    assert_eq!(recorded(&mut queue).len(), 8192);
     drop(queue);
     assert!(publisher.publish(&events[..1]).await.into_outcomes(1)[0].is_ok());
 }

@@ -28,12 +28,12 @@ struct Table {
 
 impl Table {
     /// Executes settle statements until none is due.
-    fn settle(&mut self, queue: &mut SettleQueue, now: Instant, hurry: bool, refuses: impl Fn(i64) -> bool) {
-        while let Some((events, copies)) = queue.begin(now, |_, _| hurry) {
+    fn settle(&mut self, queue: &mut SettleQueue, now: Instant, urgent: bool, refuses: impl Fn(i64) -> bool) {
+        while let Some((events, history)) = queue.begin(now, |_, _| urgent) {
             self.statements += 1;
-            assert!(queue.begin(now, |_, _| hurry).is_none(), "only one statement runs at a time");
+            assert!(queue.begin(now, |_, _| urgent).is_none(), "only one statement runs at a time");
             let ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
-            match copies {
+            match history {
                 History::Skip => self.lost.extend(ids),
                 History::Keep if ids.iter().any(|id| refuses(*id)) => {
                     queue.history_refused(events, now);
@@ -41,7 +41,7 @@ impl Table {
                 }
                 History::Keep => self.copied.extend(ids),
             }
-            queue.settled(&events, copies);
+            queue.settled(&events, history);
         }
     }
 }
@@ -106,21 +106,21 @@ fn undeletable_event_is_isolated_under_steady_traffic() {
     let (mut queue, now, mut refused) = (SettleQueue::new(), Instant::now(), 0);
     (0..1_000).for_each(|id| queue.push(unsettled(id)));
     for id in 1_000.. {
-        let (events, copies) = queue.begin(now, |_, _| false).unwrap();
+        let (events, history) = queue.begin(now, |_, _| false).unwrap();
         queue.push(unsettled(id));
         if !events.iter().any(|event| event.event.id == 300) {
-            queue.settled(&events, copies);
+            queue.settled(&events, history);
             continue;
         }
         refused += 1;
-        if let Some(event) = queue.refused(events, copies) {
+        if let Some(event) = queue.refused(events, history) {
             assert_eq!(event.event.id, 300);
             break;
         }
         assert!(refused < 30, "the event was not isolated");
     }
-    while let Some((events, copies)) = queue.begin(now, |_, _| false) {
-        queue.settled(&events, copies);
+    while let Some((events, history)) = queue.begin(now, |_, _| false) {
+        queue.settled(&events, history);
     }
     assert!(queue.is_drained());
 }
@@ -132,21 +132,21 @@ fn settle_that_failed_in_an_outage_is_retried_with_history() {
     queue.push(unsettled(1));
     let (events, _) = queue.begin(now, |_, _| false).unwrap();
     queue.history_refused(events, now);
-    let (events, copies) = queue.begin(now, |_, _| true).unwrap();
-    assert_eq!(copies, History::Skip);
+    let (events, history) = queue.begin(now, |_, _| true).unwrap();
+    assert_eq!(history, History::Skip);
     queue.failed(events);
-    let (events, copies) = queue.begin(now, |_, _| false).unwrap();
-    assert_eq!((events.len(), copies, events[0].refused), (1, History::Keep, false));
+    let (events, history) = queue.begin(now, |_, _| false).unwrap();
+    assert_eq!((events.len(), history, events[0].refused), (1, History::Keep, false));
 }
 
 /// Executes one settle statement that skips locked rows. Returns the IDs that it attempted.
 fn settle_past(queue: &mut SettleQueue, now: Instant, is_locked: impl Fn(i64) -> bool) -> Option<Vec<i64>> {
-    let (events, copies) = queue.begin(now, |_, _| false)?;
+    let (events, history) = queue.begin(now, |_, _| false)?;
     let mut ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
     ids.sort_unstable();
     let (locked, deleted): (Vec<_>, Vec<_>) = events.into_iter().partition(|event| is_locked(event.event.id));
     queue.lock(locked, now);
-    queue.settled(&deleted, copies);
+    queue.settled(&deleted, history);
     Some(ids)
 }
 
@@ -163,8 +163,8 @@ fn locked_events_are_retried_separately_once_per_second() {
         assert_eq!(settle_past(&mut queue, now, |id| id < 3), Some(vec![0, 1, 2]));
         assert_eq!(settle_past(&mut queue, now, |id| id < 3), Some(vec![10]));
         assert_eq!(settle_past(&mut queue, now, |id| id < 3), None);
-        let forgotten = if now - begun < STALE_AFTER { 0 } else { 3 };
-        assert_eq!((queue.stale_locks(now), queue.may_end(now)), (forgotten, forgotten == 3), "after {second} s");
+        let stale = if now - begun < STALE_AFTER { 0 } else { 3 };
+        assert_eq!((queue.stale_locks(now), queue.may_end(now)), (stale, stale == 3), "after {second} s");
     }
     // After a failed statement, locked events are still retried separately from the others.
     let now = begun + 10 * SECOND;
