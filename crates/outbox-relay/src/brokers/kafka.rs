@@ -5,8 +5,26 @@ use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const KAFKA: Place = Place::Table("route.kafka");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "kafka", about: "Apache Kafka (feature `kafka`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "kafka",
+    about: "Apache Kafka (feature `kafka`).",
+    keys: KEYS,
+    destination_keys: &["", "brokers", "", "", "topic"],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_kafka"],
+    muted_log_targets: &["krafka"],
+    messaging_system: "kafka",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.kafka]
+brokers = "localhost:9092"
+# The topic must exist. Use "{aggregate_type}" for one topic per aggregate type.
+topic = "events"
+"#;
 
 #[cfg(feature = "kafka")]
 const STATE: State =

@@ -1,6 +1,6 @@
-//! The publisher registry: one file per broker, with its keys, validation and constructor.
+//! The publisher registry. Each broker's file holds its keys, validation, constructor, `init` template and log targets.
 //!
-//! A broker is added in its file and in [`ALL`], and gets a feature of its name in `Cargo.toml`.
+//! To add a broker, write its file, list it in [`ALL`] and add a feature of the same name to `Cargo.toml`.
 
 mod kafka;
 mod nats;
@@ -41,4 +41,19 @@ pub(crate) fn connect(routes: &[RouteSettings]) -> Result<Vec<Arc<dyn Publisher>
         }
     }
     if problems.is_empty() { Ok(publishers) } else { Err(Failure::Config(problems)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ALL;
+
+    #[test]
+    fn key_lists_name_only_declared_keys() {
+        for broker in ALL {
+            let names = broker.destination_keys.iter().filter(|name| !name.is_empty());
+            for name in names.chain(broker.url_keys).chain(broker.literal_keys) {
+                assert!(broker.keys.iter().any(|key| key.name == *name), "{} has no key {name}", broker.name);
+            }
+        }
+    }
 }

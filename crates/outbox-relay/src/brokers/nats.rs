@@ -5,8 +5,26 @@ use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const NATS: Place = Place::Table("route.nats");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "nats", about: "NATS JetStream (feature `nats`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "nats",
+    about: "NATS JetStream (feature `nats`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "", "topic"],
+    url_keys: &["url"],
+    literal_keys: &["expected_stream"],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_nats"],
+    muted_log_targets: &["async_nats"],
+    messaging_system: "nats",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.nats]
+url = "nats://localhost:4222"
+# The subject, such as events.order.placed. Create a JetStream stream for "events.>".
+topic = "events.{event_type:tokens}"
+"#;
 
 #[cfg(feature = "nats")]
 const STATE: State =

@@ -5,8 +5,28 @@ use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const RABBITMQ: Place = Place::Table("route.rabbitmq");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "rabbitmq", about: "RabbitMQ (feature `rabbitmq`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "rabbitmq",
+    about: "RabbitMQ (feature `rabbitmq`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "exchange", "topic"],
+    url_keys: &["url"],
+    literal_keys: &["exchange"],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_rabbitmq"],
+    muted_log_targets: &["lapin"],
+    messaging_system: "rabbitmq",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.rabbitmq]
+url = "amqp://localhost"
+# The exchange must exist and have a bound queue. amq.topic exists on every broker.
+exchange = "amq.topic"
+# The routing key, such as order.placed.
+topic = "{event_type:tokens}"
+"#;
 
 #[cfg(feature = "rabbitmq")]
 const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };

@@ -5,8 +5,25 @@ use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const SQS: Place = Place::Table("route.sqs");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "sqs", about: "Amazon SQS (feature `sqs`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "sqs",
+    about: "Amazon SQS (feature `sqs`).",
+    keys: KEYS,
+    destination_keys: &["", "", "queue_url", "", ""],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_sqs"],
+    muted_log_targets: &[],
+    messaging_system: "aws_sqs",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.sqs]
+# Use a FIFO queue to preserve order. Credentials come from the AWS default credential chain.
+queue_url = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"
+"#;
 
 #[cfg(feature = "sqs")]
 const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };

@@ -14,8 +14,20 @@ pub(super) const BROKER: Broker = Broker {
     name: "stdout",
     about: "JSON lines on stdout. Has no keys; enable it with `[route.stdout]` or `OUTBOX__ROUTE__0__STDOUT={}`. At most one route can use it.",
     keys: &[],
+    destination_keys: &["", "", "", "", ""],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: true,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &[],
+    muted_log_targets: &[],
+    messaging_system: "stdout",
     state: State::Enabled { check, connect, examine: None },
 };
+
+const TEMPLATE: &str = "# Prints each event as a line of JSON.
+[route.stdout]
+";
 
 fn check(_table: &Table, _route: &RouteSettings) -> Vec<(&'static str, String)> {
     Vec::new()

@@ -1,12 +1,39 @@
 //! Configuration keys and publisher setup for webhooks.
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use uuid::Uuid;
+
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const WEBHOOK: Place = Place::Table("route.webhook");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "webhook", about: "Signed HTTP POST (feature `webhook`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "webhook",
+    about: "Signed HTTP POST (feature `webhook`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "", ""],
+    url_keys: &["url", "proxy_url"],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.replace("{secret}", &signing_secret()),
+    log_targets: &["outbox_webhook"],
+    muted_log_targets: &[],
+    messaging_system: "webhook",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.webhook]
+# Hosts other than loopback require https.
+url = "http://localhost:8080/events"
+# A newly generated signing secret. Share it with the receiver and keep it out of version control.
+secret = "{secret}"
+"#;
+
+/// Two version 4 UUIDs provide 244 bits from the operating system's secure random source.
+fn signing_secret() -> String {
+    format!("whsec_{}", BASE64_STANDARD.encode([Uuid::new_v4().into_bytes(), Uuid::new_v4().into_bytes()].concat()))
+}
 
 #[cfg(feature = "webhook")]
 const STATE: State =

@@ -18,6 +18,7 @@ use super::retries::RetriesCommand;
 use super::routes::RoutesCommand;
 use super::scheduled::ScheduledCommand;
 use super::wal::WalCommand;
+use crate::brokers;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -60,14 +61,20 @@ pub(crate) enum Invocation {
     /// Writes outbox.toml, or the file given by --config. An existing file is never overwritten.
     #[command(after_help = "Example:\n  outbox-relay init --broker rabbitmq")]
     Init {
-        /// Destination: stdout, rabbitmq, nats, sqs, kafka or webhook
-        #[arg(long, value_name = "NAME")]
+        #[arg(long, value_name = "NAME", help = broker_help())]
         broker: String,
     },
     #[command(flatten)]
     Command(Box<Command>),
     #[command(flatten)]
     Generate(Generate),
+}
+
+/// The help for `init --broker`. It lists every broker, including those that are not compiled in.
+fn broker_help() -> String {
+    let mut names: Vec<&str> = brokers::ALL.iter().map(|broker| broker.name).collect();
+    let last = names.pop().unwrap_or_default();
+    format!("Destination: {} or {last}", names.join(", "))
 }
 
 /// Commands that read the configuration.

@@ -7,32 +7,26 @@ use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
+use crate::brokers;
 use crate::settings::{Log, LogFormat};
 
-/// Crates that follow `log.level`. Drivers log from `warn` only, because their debug lines may contain addresses and
-/// SQL.
-const OWN_TARGETS: &[&str] = &[
-    "outbox_core",
-    "outbox_kafka",
-    "outbox_nats",
-    "outbox_pg",
-    "outbox_rabbitmq",
-    "outbox_relay",
-    "outbox_sqs",
-    "outbox_webhook",
-];
+/// Crates that follow `log.level`, in addition to each broker's `log_targets`. Drivers log from `warn` only, because
+/// their debug lines may contain addresses and SQL.
+const OWN_TARGETS: &[&str] = &["outbox_core", "outbox_pg", "outbox_relay"];
 
-/// Clients that log every error they also return. The relay logs those errors itself.
-///
-/// The PostgreSQL driver would log the value of an unknown URL parameter, such as a misspelt password.
-const MUTED_TARGETS: &[&str] = &["lapin", "async_nats", "krafka", "sqlx_postgres::options"];
+/// Targets that are never logged, in addition to each broker's `muted_log_targets`. The PostgreSQL driver would log the
+/// value of an unknown URL parameter, such as a misspelt password.
+const MUTED_TARGETS: &[&str] = &["sqlx_postgres::options"];
 
 /// Installs the global subscriber. Later calls have no effect.
 pub(crate) fn start(log: Log) {
     let drivers = LevelFilter::from_level(log.level.min(Level::WARN));
-    let own = OWN_TARGETS.iter().map(|target| (*target, LevelFilter::from_level(log.level)));
-    let filter = Targets::new().with_default(drivers).with_targets(own);
-    let filter = filter.with_targets(MUTED_TARGETS.iter().map(|target| (*target, LevelFilter::OFF)));
+    let own = OWN_TARGETS.iter().chain(brokers::ALL.iter().flat_map(|broker| broker.log_targets));
+    let muted = MUTED_TARGETS.iter().chain(brokers::ALL.iter().flat_map(|broker| broker.muted_log_targets));
+    let filter = Targets::new()
+        .with_default(drivers)
+        .with_targets(own.map(|target| (*target, LevelFilter::from_level(log.level))))
+        .with_targets(muted.map(|target| (*target, LevelFilter::OFF)));
     let registry = tracing_subscriber::registry().with(filter);
     let lines = tracing_subscriber::fmt::layer().with_writer(stderr);
     let started = match log.format {

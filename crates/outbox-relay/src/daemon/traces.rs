@@ -27,8 +27,7 @@ impl Tracer {
     pub(super) fn wrap(&self, publisher: Arc<dyn Publisher>, route: &RouteSettings) -> Arc<dyn Publisher> {
         #[cfg(feature = "traces")]
         if let Some(traces) = &self.traces {
-            let system = if route.broker.name() == "sqs" { "aws_sqs" } else { route.broker.name() };
-            return traces.watch(publisher, &route.config.name, system);
+            return traces.watch(publisher, &route.config.name, route.broker.entry().messaging_system);
         }
         publisher
     }

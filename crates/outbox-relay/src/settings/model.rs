@@ -242,7 +242,7 @@ impl Reader<'_> {
                 problems.push(self.missing(&Path::new(None, "route"), "a `[[route]]` with a table `[route.stdout]`"));
             }
         }
-        let (mut routes, mut names) = (Vec::new(), BTreeMap::new());
+        let (mut routes, mut names) = (Vec::<RouteSettings>::new(), BTreeMap::new());
         for index in self.layers.routes.iter().copied().take(outbox_core::MAX_ROUTES + 1) {
             let config = self.config(Some(index), problems);
             let earlier = *names.entry(config.name.clone()).or_insert(index);
@@ -254,9 +254,9 @@ impl Reader<'_> {
             let format = self.format(index, problems);
             let Some(broker) = self.broker(index, problems) else { continue };
             let route = RouteSettings { index, config, format, broker };
-            if route.broker.name() == "stdout" && route.format != Format::Plain {
-                let problem = self.problem(&Path::of_route(index, "format"), "stdout supports only `plain`");
-                problems.push(problem.remedy("leave it out"));
+            if route.broker.entry().is_line_stream && route.format != Format::Plain {
+                let problem = format!("{} supports only `plain`", route.broker.name());
+                problems.push(self.problem(&Path::of_route(index, "format"), problem).remedy("leave it out"));
             }
             if let State::Enabled { check, connect, .. } = route.broker.state() {
                 for (name, problem) in check(&route.broker, &route) {
@@ -271,10 +271,10 @@ impl Reader<'_> {
             }
             routes.push(route);
         }
-        let mut to_stdout = routes.iter().filter(|route| route.broker.name() == "stdout");
-        if let Some(first) = to_stdout.next() {
-            for route in to_stdout {
-                let problem = format!("route[{}] also writes to stdout, and their lines would interleave", first.index);
+        for route in routes.iter().filter(|route| route.broker.entry().is_line_stream) {
+            let name = route.broker.name();
+            if let Some(first) = routes.iter().find(|other| other.index < route.index && other.broker.name() == name) {
+                let problem = format!("route[{}] also writes to {name}, and their lines would interleave", first.index);
                 problems.push(Problem::new(route.broker.path(), problem).remedy("keep one of them"));
             }
         }

@@ -16,7 +16,7 @@ use super::path::Path;
 use super::{Problem, RouteSettings, Value, secret_file};
 use crate::failure::{Failure, with_causes};
 
-/// An entry of the publisher registry.
+/// An entry of the publisher registry: everything that the binary needs to know about one broker.
 #[derive(Debug)]
 pub(crate) struct Broker {
     /// The name of both its `[route.<name>]` table and its Cargo feature.
@@ -24,6 +24,24 @@ pub(crate) struct Broker {
     #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
     pub(crate) about: &'static str,
     pub(crate) keys: &'static [Key],
+    /// The keys whose values identify the destination. Relays of different releases compare a hash of the values, so a
+    /// released list must not change. An empty name adds an empty field, which preserves the hash of earlier releases.
+    pub(crate) destination_keys: &'static [&'static str],
+    /// The keys that hold URLs, whose embedded credentials are redacted from errors.
+    pub(crate) url_keys: &'static [&'static str],
+    /// The keys that could be mistaken for templates. A placeholder in one of them causes a warning.
+    pub(crate) literal_keys: &'static [&'static str],
+    /// Whether the destination is a single stream of lines, which allows only one route and the `plain` format.
+    pub(crate) is_line_stream: bool,
+    /// Renders the `[route.<name>]` table that `init` writes.
+    pub(crate) init_template: fn() -> String,
+    /// The log targets of the adapter, which follow `log.level`.
+    pub(crate) log_targets: &'static [&'static str],
+    /// The log targets of clients that log every error they also return. The relay logs those errors itself.
+    pub(crate) muted_log_targets: &'static [&'static str],
+    /// The OpenTelemetry `messaging.system` attribute of its spans.
+    #[cfg_attr(not(feature = "traces"), expect(dead_code, reason = "read only when spans are exported"))]
+    pub(crate) messaging_system: &'static str,
     pub(crate) state: State,
 }
 
@@ -44,10 +62,7 @@ pub(crate) enum State {
         examine: Option<fn(&Table, &RouteSettings) -> Diagnostics>,
     },
     /// The binary was built without the broker's feature.
-    #[cfg_attr(
-        all(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook"),
-        expect(dead_code, reason = "all brokers are compiled in")
-    )]
+    #[allow(dead_code, reason = "unused if all brokers are compiled in")]
     Disabled,
 }
 
@@ -72,6 +87,11 @@ impl Table {
     /// The broker's name.
     pub(crate) fn name(&self) -> &'static str {
         self.broker.name
+    }
+
+    /// The broker's entry in the registry.
+    pub(crate) const fn entry(&self) -> &'static Broker {
+        self.broker
     }
 
     pub(crate) const fn state(&self) -> State {
@@ -101,23 +121,25 @@ impl Table {
 
     /// Describes the destination without credentials, so that rotating them does not change the description.
     pub(crate) fn destination(&self) -> String {
-        let values = ["url", "brokers", "queue_url", "exchange", "topic"].map(|key| self.text(key).unwrap_or_default());
+        let values: Vec<String> =
+            self.broker.destination_keys.iter().map(|key| self.text(key).unwrap_or_default()).collect();
         let values = values.iter().filter_map(|value| value.split('?').next()?.rsplit('@').next());
         values.fold(self.name().to_owned(), |all, value| all + " " + value)
     }
 
     /// A redactor for the current secrets.
     pub(crate) fn redactor(&self) -> Redactor {
+        let is_secret = |name: &str| self.broker.keys.iter().any(|key| key.name == name && key.is_secret());
         let mut redactor = Redactor::default();
         for key in self.broker.keys {
             let Some(text) = self.text(key.name) else { continue };
-            match key.name {
-                "url" | "proxy_url" => redactor.add_urls(&text),
-                "password_file" | "token_file" if is_file(&text) => {
-                    redactor.add(&secret_file::read(&text).unwrap_or_default())
-                }
-                _ if key.is_secret() => redactor.add(&text),
-                _ => {}
+            if self.broker.url_keys.contains(&key.name) {
+                redactor.add_urls(&text);
+            } else if key.name.strip_suffix("_file").is_some_and(is_secret) && is_file(&text) {
+                // The adapter declares this key and reads the secret itself, so `text` is only a path.
+                redactor.add(&secret_file::read(&text).unwrap_or_default());
+            } else if key.is_secret() {
+                redactor.add(&text);
             }
         }
         redactor
@@ -127,10 +149,7 @@ impl Table {
     ///
     /// # Errors
     /// Fails only if the broker's key list does not match its config type.
-    #[cfg_attr(
-        not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
-        expect(dead_code, reason = "stdout has no config")
-    )]
+    #[allow(dead_code, reason = "unused if only stdout is compiled in")]
     pub(crate) fn config<T: DeserializeOwned>(&self) -> Result<T, Failure> {
         let present = self.broker.keys.iter().filter_map(|key| Some((key, self.values.get(key.name)?)));
         let written = present.map(|(key, value)| match (key.kind, written(value)?) {
@@ -147,10 +166,7 @@ impl Table {
     }
 
     /// The value of a duration key, or zero if it is unset.
-    #[cfg_attr(
-        not(any(feature = "rabbitmq", feature = "nats", feature = "sqs", feature = "kafka", feature = "webhook")),
-        expect(dead_code, reason = "stdout has no timeouts")
-    )]
+    #[allow(dead_code, reason = "unused if only stdout is compiled in")]
     pub(crate) fn duration(&self, name: &str) -> Duration {
         debug_assert!(self.broker.keys.iter().any(|key| key.name == name), "{} has no key {name}", self.path);
         match self.values.get(name) {

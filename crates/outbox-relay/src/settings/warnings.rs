@@ -64,7 +64,7 @@ fn of_routes(routes: &[RouteSettings]) -> Vec<String> {
                 "events that match both `{earlier}` and `{name}` go to `{earlier}` only; events are not fanned out"
             ));
         }
-        for key in ["exchange", "expected_stream"] {
+        for key in route.broker.entry().literal_keys {
             if route.broker.text(key).is_some_and(|text| text.contains('{')) {
                 warnings.push(format!(
                     "{}.{key} is not a template and is used literally; use placeholders in `topic`, or several routes",

@@ -4,9 +4,6 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-use base64::prelude::{BASE64_STANDARD, Engine as _};
-use uuid::Uuid;
-
 use super::output::{Output, print};
 use crate::brokers;
 use crate::failure::Failure;
@@ -25,24 +22,13 @@ pub(super) fn init(broker: &str, path: Option<&Path>, output: Output) -> Result<
 }
 
 fn render(broker: &str, available: &[&str]) -> Result<String, Failure> {
-    let route = match broker {
-        "stdout" => include_str!("stdout.toml"),
-        "rabbitmq" => include_str!("rabbitmq.toml"),
-        "nats" => include_str!("nats.toml"),
-        "kafka" => include_str!("kafka.toml"),
-        "sqs" => include_str!("sqs.toml"),
-        "webhook" => &include_str!("webhook.toml").replace("{secret}", &signing_secret()),
-        _ => return Err(Failure::Usage(format!("unknown broker {broker:?}; available: {}", available.join(", ")))),
+    let Some(entry) = brokers::ALL.iter().find(|entry| entry.name == broker) else {
+        return Err(Failure::Usage(format!("unknown broker {broker:?}; available: {}", available.join(", "))));
     };
     if !available.contains(&broker) {
         return Err(Failure::Usage(format!("this binary lacks {broker}; reinstall it with --features cli,{broker}")));
     }
-    Ok([include_str!("header.toml"), route].concat())
-}
-
-/// Two version 4 UUIDs provide 244 bits from the operating system's secure random source.
-fn signing_secret() -> String {
-    format!("whsec_{}", BASE64_STANDARD.encode([Uuid::new_v4().into_bytes(), Uuid::new_v4().into_bytes()].concat()))
+    Ok(format!("{}{}", include_str!("header.toml"), (entry.init_template)()))
 }
 
 /// Creates a file that only its owner can read, since it may hold credentials.
