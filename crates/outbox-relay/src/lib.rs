@@ -1,15 +1,72 @@
-//! The relay of the transactional outbox.
+//! The relay of a transactional outbox for PostgreSQL.
 //!
-//! The library is the engine: it depends only on `dyn Store` and `dyn Publisher` and runs inside any tokio runtime.
-//! The binary `outbox-relay` wires it to PostgreSQL and the brokers by a config file (feature `cli`).
+//! A service inserts an event into the outbox table in the same transaction as the change that it describes. The relay
+//! reads committed events, publishes them to a broker and deletes each one once the broker has acknowledged it.
+//! Delivery is at least once, and by default the first deliveries of each aggregate's events are in order. Several
+//! relays can share one outbox.
+//!
+//! This crate runs the relay inside your Tokio application. With the `cli` feature, it also builds the standalone
+//! `outbox-relay` binary.
+//!
+//! # Example
+//!
+//! This program creates the outbox schema, then prints every event as a line of JSON until Ctrl-C is pressed:
+//!
+//! ```no_run
+//! use std::sync::Arc;
+//!
+//! use outbox_relay::postgres::{PgConfig, migrate};
+//! use outbox_relay::{PgRelay, RouteConfig, StdoutPublisher};
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let database = PgConfig::new("postgres://localhost/app");
+//!     migrate::up(&mut database.connect().await?, &database.schema).await?;
+//!
+//!     // A route selects events, all of them by default, and sends them to one publisher.
+//!     let publisher = Arc::new(StdoutPublisher::new()?);
+//!     let relay = PgRelay::builder(database).route(RouteConfig::new("events"), publisher).build()?;
+//!
+//!     // `run` shuts down gracefully when the future completes, and returns the future's output.
+//!     relay.run(tokio::signal::ctrl_c()).await??;
+//!     Ok(())
+//! }
+//! ```
+//!
+//! To publish to a broker, enable its feature and pass its publisher instead. The relay retries through database and
+//! broker outages and logs them with `tracing`, so install a subscriber.
+//!
+//! # Cargo features
 //!
 //! | Feature | Enables | Default |
 //! |---|---|---|
-//! | `postgres` | `PgRelay`, the starting point for embedding; re-export of `outbox-pg` | yes |
-//! | `rabbitmq`, `nats`, `sqs`, `kafka`, `webhook` | re-export of `outbox-rabbitmq` and so on | no |
-//! | `wal` | change data capture from the write-ahead log | no |
-//! | `traces` | spans to an OpenTelemetry collector | no |
-//! | `cli` | the binary: config file, commands, probes | no |
+//! | `postgres` | [`PgRelay`], and `outbox-pg` as [`postgres`] | yes |
+//! | `wal` | Change data capture from the write-ahead log ([`PgRelayBuilder::with_capture`]); implies `postgres` | no |
+//! | `rabbitmq` | The RabbitMQ publisher, as [`rabbitmq`] | no |
+//! | `nats` | The NATS JetStream publisher, as [`nats`] | no |
+//! | `kafka` | The Apache Kafka publisher, as [`kafka`] | no |
+//! | `sqs` | The Amazon SQS publisher, as [`sqs`] | no |
+//! | `webhook` | The HTTP webhook publisher, as [`webhook`] | no |
+//! | `traces` | Span export to an OpenTelemetry collector ([`traces`]) | no |
+//! | `cli` | The binary, with its commands, HTTP API and web console ([`cli`]); implies `wal` | no |
+//!
+//! Without any feature, the crate has no database driver or broker client.
+//!
+//! # Where to go next
+//!
+//! | Task | Start at |
+//! |---|---|
+//! | Write events to the outbox | [`outbox_pg`] |
+//! | Configure filters, ordering, retries and memory limits | [`RouteConfig`] |
+//! | Keep a history of published events, or expire dead letters | [`PgRelayBuilder`] |
+//! | Handle events in process, without a broker | [`HandlerPublisher`] |
+//! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`metrics`] |
+//! | React to published, retried and dead-lettered events | [`Observer`] |
+//! | Use a custom store, or publish the backlog and exit | [`Relay`], [`Relay::run_until_idle`] |
+//! | Support another broker | [`outbox_core::Publisher`] |
+//!
+//! The manual is in the repository's `docs` directory. Start with `embedding.md`, and see `guarantees.md` for the exact
+//! delivery guarantees.
 
 mod config;
 mod engine;
