@@ -46,6 +46,7 @@ pub struct Observer {
 /// An event and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "notification")]
 pub struct Observed {
     /// The event's route.
     pub route: Arc<str>,
@@ -65,6 +66,7 @@ pub struct Observed {
 /// [`RouteHealth::watch`](crate::RouteHealth::watch) for outages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "outcome")]
 pub enum Became {
     /// The destination acknowledged the event.
     Published,

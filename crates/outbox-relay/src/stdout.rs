@@ -110,6 +110,7 @@ impl StdoutPublisher {
     /// Supplies a read handle to the output file, so that output after a partial line starts on a new line. Call it
     /// before the first publish.
     #[must_use]
+    #[doc(alias = "with_output_file")]
     pub fn with_written(mut self, written: impl Read + Seek + Send + 'static) -> Self {
         if let Some(out) = Arc::get_mut(&mut self.out) {
             out.get_mut().written = Some(Box::new(written));

@@ -39,6 +39,7 @@ const DEAD_KINDS: [&str; 5] =
 /// Values supplied from outside the engine. Fields that are `None` are omitted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "external_metrics")]
 pub struct Outside {
     /// Whether the relay is listening for commit notifications; `None` if it only polls.
     pub listener_up: Option<bool>,
@@ -53,6 +54,7 @@ pub struct Outside {
 /// The state of this process's WAL capture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "capture_stats")]
 pub struct CaptureFigures {
     /// Copied events, including defects.
     pub events: u64,
@@ -72,6 +74,7 @@ impl From<&outbox_pg::wal::CaptureHealth> for CaptureFigures {
 /// The state of the capture slot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "slot_stats")]
 pub struct SlotFigures {
     /// Whether a process reads the slot.
     pub active: bool,
@@ -86,6 +89,7 @@ pub struct SlotFigures {
 /// Rows that this process's retention runs have deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "retention_stats")]
 pub struct RetentionFigures {
     /// Time since the last complete run, or since the process started.
     pub age: Duration,
@@ -105,6 +109,7 @@ impl From<&outbox_pg::RetentionHealth> for RetentionFigures {
 /// Database gauges across all routes. Values that could not be queried are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "database_stats")]
 pub struct DatabaseFigures {
     /// Events that are committed and not yet confirmed.
     pub pending: Option<u64>,

@@ -34,6 +34,7 @@ pub struct RouteStatus {
     /// How many of the route's 64 buckets this relay owns.
     pub buckets: usize,
     /// Whether this relay owns the first bucket, whose owner runs singleton tasks.
+    #[doc(alias = "is_leader")]
     pub leads: bool,
     /// How this relay's routes differ from the active ones. A standby relay is still ready, so a rolling update can
     /// proceed.
@@ -255,6 +256,7 @@ impl RouteHealth {
 
     /// The number of loop iterations, for detecting a busy loop.
     #[must_use]
+    #[doc(alias = "iterations")]
     pub fn turns(&self) -> u64 {
         self.heartbeat.turns.load(Relaxed)
     }
