@@ -7,13 +7,12 @@ use outbox_core::{Change, Envelope, EventId, WriteBack};
 use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
-/// How much waits for an observer, of all routes together: twice what a route with the default window can confirm at
-/// once, and twice as much again, which is kept free for failures. Some 2 MB; 40 MB with the longest names and errors.
-const QUEUE: usize = 8192;
+/// Queue capacity per observer, shared by all routes. Half of it holds two default windows of published events, and the
+/// other half is reserved for failures. Uses about 2 MB, or 40 MB with the longest names and errors.
+const QUEUE_CAPACITY: usize = 8192;
 
-/// Published events leave so much of the queue free: there can be any number of them, and they must not crowd out the
-/// one dead letter that somebody waits for.
-const FOR_FAILURES: usize = QUEUE / 2;
+/// Capacity that notifications of published events may not use, so that a burst of them cannot displace a dead letter.
+const RESERVED_FOR_FAILURES: usize = QUEUE_CAPACITY / 2;
 
 /// Receives event outcomes from a [`Relay`](crate::Relay), for example for metrics or alerts.
 ///
@@ -26,10 +25,10 @@ const FOR_FAILURES: usize = QUEUE / 2;
 /// fn alarm(relay: &mut Relay) {
 ///     let mut observer = relay.observe();
 ///     tokio::spawn(async move {
-///         // Ends with the relay.
+///         // The loop ends when the relay stops.
 ///         while let Some(event) = observer.next().await {
 ///             if let Became::Dead(failure) = event.became {
-///                 println!("{} {} needs a person: {}", event.aggregate_type, event.aggregate_id, failure.error);
+///                 println!("{} {} was dead-lettered: {}", event.aggregate_type, event.aggregate_id, failure.error);
 ///             }
 ///         }
 ///     });
@@ -47,6 +46,7 @@ pub struct Observer {
 /// An event and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "notification")]
 pub struct Observed {
     /// The event's route.
     pub route: Arc<str>,
@@ -66,8 +66,9 @@ pub struct Observed {
 /// [`RouteHealth::watch`](crate::RouteHealth::watch) for outages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "outcome")]
 pub enum Became {
-    /// The destination has confirmed it.
+    /// The destination acknowledged the event.
     Published,
     /// An attempt failed and will be retried automatically.
     Retrying(Failure),
@@ -106,39 +107,39 @@ impl Observer {
     }
 }
 
-/// The relay's end of an observer.
+/// The sending half of an observer's queue.
 #[derive(Debug, Clone)]
-pub(crate) struct Told {
+pub(crate) struct ObserverSender {
     queue: mpsc::Sender<Observed>,
     missed: Arc<AtomicU64>,
 }
 
-pub(crate) fn observer() -> (Told, Observer) {
-    let ((sender, receiver), missed) = (mpsc::channel(QUEUE), Arc::<AtomicU64>::default());
-    (Told { queue: sender, missed: Arc::clone(&missed) }, Observer { queue: receiver, missed })
+pub(crate) fn observer() -> (ObserverSender, Observer) {
+    let ((sender, receiver), missed) = (mpsc::channel(QUEUE_CAPACITY), Arc::<AtomicU64>::default());
+    (ObserverSender { queue: sender, missed: Arc::clone(&missed) }, Observer { queue: receiver, missed })
 }
 
-/// Who observes a route.
+/// The observers of one route.
 #[derive(Debug)]
 pub(crate) struct Observers {
     route: Arc<str>,
-    told: Vec<Told>,
+    senders: Vec<ObserverSender>,
 }
 
 impl Observers {
     pub(crate) fn new(route: &str) -> Self {
-        Self { route: route.into(), told: Vec::new() }
+        Self { route: route.into(), senders: Vec::new() }
     }
 
-    pub(crate) fn add(&mut self, told: Told) {
-        self.told.push(told);
+    pub(crate) fn add(&mut self, sender: ObserverSender) {
+        self.senders.push(sender);
     }
 
     pub(crate) fn published(&self, event: &Envelope) {
-        self.tell(event, FOR_FAILURES, || Became::Published);
+        self.notify(event, RESERVED_FOR_FAILURES, || Became::Published);
     }
 
-    /// This was written about an event that is not published.
+    /// Reports a committed retry, block or dead letter.
     pub(crate) fn wrote_back(&self, event: &Envelope, write_back: &WriteBack) {
         let became = match write_back.change {
             Change::Retry { .. } => Became::Retrying,
@@ -147,21 +148,21 @@ impl Observers {
             Change::Acquit => return,
         };
         let WriteBack { attempts, kind, ref error, .. } = *write_back;
-        self.tell(event, 0, || became(Failure { attempts, kind, error: error.clone() }));
+        self.notify(event, 0, || became(Failure { attempts, kind, error: error.clone() }));
     }
 
-    /// Copies nothing for who would not get it.
-    fn tell(&self, event: &Envelope, leave_free: usize, became: impl Fn() -> Became) {
-        for Told { queue, missed } in &self.told {
-            let place = match queue.try_reserve() {
-                Ok(place) if queue.capacity() >= leave_free => place,
+    /// Notifies each observer whose queue has `leave_free` slots to spare. Nothing is copied for the others.
+    fn notify(&self, event: &Envelope, leave_free: usize, became: impl Fn() -> Became) {
+        for ObserverSender { queue, missed } in &self.senders {
+            let permit = match queue.try_reserve() {
+                Ok(permit) if queue.capacity() >= leave_free => permit,
                 Ok(_) | Err(TrySendError::Full(())) => {
                     missed.fetch_add(1, Relaxed);
                     continue;
                 }
                 Err(TrySendError::Closed(())) => continue,
             };
-            place.send(Observed {
+            permit.send(Observed {
                 route: Arc::clone(&self.route),
                 event_id: event.event_id,
                 aggregate_type: event.aggregate_type.clone(),

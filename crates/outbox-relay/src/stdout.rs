@@ -1,4 +1,4 @@
-//! The publisher `stdout`: JSON lines, for development and for pipes.
+//! The `stdout` publisher, which writes JSON lines for development and for pipes.
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -50,7 +50,7 @@ use tokio::sync::Mutex as AsyncMutex;
 /// Writes run on a separate thread. If the future is dropped, the write in progress may still complete, but no later
 /// one starts. The next call waits for it.
 pub struct StdoutPublisher {
-    out: Arc<AsyncMutex<Out>>,
+    out: Arc<AsyncMutex<Output>>,
     closed: AtomicBool,
     timeout: Duration,
 }
@@ -58,20 +58,20 @@ pub struct StdoutPublisher {
 /// `PIPE_BUF`: writes up to this size do not interleave with those of another process on the same pipe.
 const ATOMIC_WRITE_BYTES: usize = if cfg!(target_os = "linux") { 4096 } else { 512 };
 
-struct Out {
+struct Output {
     writer: Box<dyn Write + Send>,
     /// Whole lines are combined into writes of at most this size. Zero unless the writer is known to be unbuffered.
     chunk_bytes: usize,
-    /// The last line broke off: begin the next one with a line break.
-    torn: bool,
-    /// The same output to be read, where it is a file.
-    written: Option<Box<dyn Written>>,
+    /// The last line is incomplete, so the next write must start with a line break.
+    has_partial_line: bool,
+    /// A read handle to the output, if the output is a file.
+    written: Option<Box<dyn ReadHandle>>,
 }
 
-/// What can be looked at while others write to it.
-trait Written: Read + Seek + Send {}
+/// A read handle to a file that other processes may be writing.
+trait ReadHandle: Read + Seek + Send {}
 
-impl<T: Read + Seek + Send> Written for T {}
+impl<T: Read + Seek + Send> ReadHandle for T {}
 
 impl StdoutPublisher {
     /// The default time to wait for a blocked reader. It is below the relay's default `publish_timeout` (30 s), so the
@@ -103,13 +103,14 @@ impl StdoutPublisher {
     }
 
     fn chunked(writer: impl Write + Send + 'static, chunk_bytes: usize) -> Self {
-        let out = Out { writer: Box::new(writer), chunk_bytes, torn: false, written: None };
+        let out = Output { writer: Box::new(writer), chunk_bytes, has_partial_line: false, written: None };
         Self { out: Arc::new(AsyncMutex::new(out)), closed: AtomicBool::new(false), timeout: Self::DEFAULT_TIMEOUT }
     }
 
     /// Supplies a read handle to the output file, so that output after a partial line starts on a new line. Call it
     /// before the first publish.
     #[must_use]
+    #[doc(alias = "with_output_file")]
     pub fn with_written(mut self, written: impl Read + Seek + Send + 'static) -> Self {
         if let Some(out) = Arc::get_mut(&mut self.out) {
             out.get_mut().written = Some(Box::new(written));
@@ -125,7 +126,7 @@ impl StdoutPublisher {
         self
     }
 
-    async fn lock(&self) -> Result<tokio::sync::OwnedMutexGuard<Out>, PublishError> {
+    async fn lock(&self) -> Result<tokio::sync::OwnedMutexGuard<Output>, PublishError> {
         let closed = || PublishError::new(ErrorKind::Unavailable, "the publisher is closed");
         if self.closed.load(Relaxed) {
             return Err(closed());
@@ -167,7 +168,8 @@ impl Publisher for StdoutPublisher {
         for (index, event) in events.iter().enumerate() {
             let aggregate = (event.aggregate_type.as_str(), event.aggregate_id.as_str());
             let start = text.len();
-            match if held_back.contains(&aggregate) { Err(out_of_turn()) } else { encode(event, &mut text) } {
+            match if held_back.contains(&aggregate) { Err(skipped_after_rejection()) } else { encode(event, &mut text) }
+            {
                 Ok(()) => {
                     indices.push(index);
                     offsets.push(text.len());
@@ -193,7 +195,7 @@ impl Publisher for StdoutPublisher {
                 _ if place < progress.flushed => Ok(Receipt::confirmed()),
                 _ if place < progress.begun => Err(unconfirmed(stop.as_ref())),
                 Some(error) => Err(error.clone()),
-                None => continue, // can't be: without an error all lines are flushed; unfilled is unconfirmed
+                None => continue, // unreachable without an error; an unset outcome counts as unconfirmed
             };
             report.set(index, outcome);
         }
@@ -201,27 +203,27 @@ impl Publisher for StdoutPublisher {
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        // Whether a pipe has a reader shows only at the next line; that nobody is stuck in it shows here.
+        // This detects a blocked write. A closed pipe is detected only by the next write.
         self.lock().await.map(drop)
     }
 
     async fn close(&self) {
         self.closed.store(true, Relaxed);
-        // Each call flushes what it confirms, so nothing is left to flush; wait for the call that is under way.
+        // Every call flushes the lines that it confirms, so only wait for the call in progress.
         let _ = tokio::time::timeout(self.timeout, self.out.lock()).await;
     }
 }
 
-/// How far the writing thread has come, in lines. `flushed <= begun`.
+/// The writer thread's progress, in lines. Invariant: `flushed <= begun`.
 #[derive(Debug, Default, Clone, Copy)]
 struct Progress {
     begun: usize,
     flushed: usize,
-    /// The caller waits no longer: begin no further line.
+    /// The caller has stopped waiting, so no further line may start.
     stopped: bool,
 }
 
-/// Stops the writing thread when the caller goes away, so that no line of a dropped call follows later.
+/// Stops the writer thread when the publish future is dropped, so that a cancelled call starts no more lines.
 struct StopOnDrop(Arc<Mutex<Progress>>);
 
 impl StopOnDrop {
@@ -238,7 +240,7 @@ impl Drop for StopOnDrop {
     }
 }
 
-impl Out {
+impl Output {
     /// Writes and flushes `text`, whose line `n` is `offsets[n]..offsets[n + 1]`. Returns the error that stopped it.
     fn write_lines(&mut self, text: &[u8], offsets: &[usize], progress: &Mutex<Progress>) -> Option<PublishError> {
         let with = |change: &dyn Fn(&mut Progress)| {
@@ -246,16 +248,17 @@ impl Out {
             change(&mut progress);
             progress.stopped
         };
-        // Each time, since another relay may have died in the middle of a line of the same file.
-        if let Some(Ok(torn)) = self.written.as_mut().map(breaks_off) {
-            self.torn = torn;
+        // Check on every call, because another relay that shares the file may have crashed in the middle of a line.
+        if let Some(Ok(has_partial_line)) = self.written.as_mut().map(ends_with_partial_line) {
+            self.has_partial_line = has_partial_line;
         }
         let mut first = 0;
         while first + 1 < offsets.len() {
             let start = offsets[first];
             let lines_ending_by = |offset: usize| offsets.partition_point(|end| *end <= offset) - 1;
             let end = lines_ending_by(start + self.chunk_bytes).max(first + 1);
-            // Under one lock: either the caller sees these lines as started, or they never start.
+            // Check and update under one lock, so that the caller either sees these lines as started or they never
+            // start.
             if with(&|progress| progress.begun = if progress.stopped { first } else { end }) {
                 return None;
             }
@@ -275,11 +278,12 @@ impl Out {
 
     /// Writes and flushes whole lines. An error includes the number of bytes written.
     fn write_chunk(&mut self, chunk: &[u8]) -> Result<(), (usize, io::Error)> {
-        if self.torn {
+        if self.has_partial_line {
             self.write_all(b"\n").map_err(|(_, error)| (0, error))?;
-            self.torn = false;
+            self.has_partial_line = false;
         }
-        self.write_all(chunk).inspect_err(|(written, _)| self.torn = *written > 0 && chunk[written - 1] != b'\n')?;
+        self.write_all(chunk)
+            .inspect_err(|(written, _)| self.has_partial_line = *written > 0 && chunk[written - 1] != b'\n')?;
         self.writer.flush().map_err(|error| (chunk.len(), error))
     }
 
@@ -298,7 +302,7 @@ impl Out {
 }
 
 /// Whether a file ends in the middle of a line.
-fn breaks_off(file: &mut Box<dyn Written>) -> io::Result<bool> {
+fn ends_with_partial_line(file: &mut Box<dyn ReadHandle>) -> io::Result<bool> {
     if file.seek(SeekFrom::End(0))? == 0 {
         return Ok(false);
     }
@@ -312,8 +316,9 @@ fn stuck(timeout: Duration) -> PublishError {
     PublishError::new(ErrorKind::Unavailable, format!("the output was blocked by its reader for {timeout:?}"))
 }
 
-/// For what comes after an event that can't be written: whether that one is given up or waits is not decided yet.
-fn out_of_turn() -> PublishError {
+/// The error for later events of an aggregate whose earlier event was rejected. They must wait until the engine has
+/// dead-lettered or blocked that event.
+fn skipped_after_rejection() -> PublishError {
     PublishError::new(ErrorKind::Unavailable, "skipped: an earlier event of its aggregate can't be written")
 }
 
@@ -333,7 +338,7 @@ struct Line<'a> {
     headers: &'a outbox_core::Headers,
 }
 
-/// Appends an event and its line break.
+/// Appends an event as one line of JSON.
 fn encode(event: &Envelope, line: &mut Vec<u8>) -> Result<(), PublishError> {
     let rejected = |detail: &str| PublishError::new(ErrorKind::Rejected, detail);
     let head = Line {
@@ -347,7 +352,7 @@ fn encode(event: &Envelope, line: &mut Vec<u8>) -> Result<(), PublishError> {
     };
     serde_json::to_writer(&mut *line, &head)
         .map_err(|error| rejected("the event can't be written as JSON").with_source(error))?;
-    line.pop(); // the closing brace: the payload follows
+    line.pop(); // remove the closing brace to append the payload
     match &event.payload {
         Payload::Json(json) => {
             let value: &RawValue =

@@ -1,5 +1,5 @@
-//! How often the engine asks for memory, counted: a figure that no machine changes. What the store and the publisher need
-//! is not counted, but the future of each call and the events, which come allocated, are theirs as well.
+//! Counts the engine's heap allocations, a measure that does not depend on the machine. Allocations of the store and
+//! the publisher, including the events, are excluded; the boxed future of each call is counted.
 
 use std::borrow::Cow;
 use std::future::poll_fn;
@@ -20,11 +20,12 @@ use outbox_testkit::memory::MemoryStore;
 use tokio::runtime::Builder;
 use tokio_util::sync::CancellationToken;
 
-/// One for the queue of the event's aggregate; what comes with a read, a batch or a settle is shared by a thousand.
-const MOST_FOR_1000: u64 = 1_100;
+/// Allowed allocations per 1,000 events: one per event for its aggregate's queue, plus the amortized cost of reads,
+/// batches and settles.
+const MAX_PER_1000_EVENTS: u64 = 1_100;
 
-/// Does the work of others without counting what they allocate.
-async fn aside<T>(work: impl Future<Output = T>) -> T {
+/// Runs a future without counting its allocations.
+async fn uncounted<T>(work: impl Future<Output = T>) -> T {
     let mut work = pin!(work);
     poll_fn(|context| {
         let mut polled = Poll::Pending;
@@ -35,69 +36,69 @@ async fn aside<T>(work: impl Future<Output = T>) -> T {
 }
 
 #[derive(Debug)]
-struct Aside<T>(T);
+struct Uncounted<T>(T);
 
-type Answer<T> = Result<T, StoreError>;
+type StoreResult<T> = Result<T, StoreError>;
 
 #[async_trait]
-impl Store for Aside<MemoryStore> {
-    async fn acquire(&self, route: &Selection, lease: Duration) -> Answer<Acquisition> {
-        aside(self.0.acquire(route, lease)).await
+impl Store for Uncounted<MemoryStore> {
+    async fn acquire(&self, route: &Selection, lease: Duration) -> StoreResult<Acquisition> {
+        uncounted(self.0.acquire(route, lease)).await
     }
 
-    async fn take_more(&self, ownership: &Ownership) -> Answer<Acquisition> {
-        aside(self.0.take_more(ownership)).await
+    async fn take_more(&self, ownership: &Ownership) -> StoreResult<Acquisition> {
+        uncounted(self.0.take_more(ownership)).await
     }
 
-    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Answer<Renewal> {
-        aside(self.0.renew(ownership, condition)).await
+    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> StoreResult<Renewal> {
+        uncounted(self.0.renew(ownership, condition)).await
     }
 
-    async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Answer<()> {
-        aside(self.0.give_back(ownership, buckets)).await
+    async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> StoreResult<()> {
+        uncounted(self.0.give_back(ownership, buckets)).await
     }
 
-    async fn release(&self, ownership: &Ownership) -> Answer<()> {
-        aside(self.0.release(ownership)).await
+    async fn release(&self, ownership: &Ownership) -> StoreResult<()> {
+        uncounted(self.0.release(ownership)).await
     }
 
-    async fn open_lane(&self, ownership: &Ownership) -> Answer<Box<dyn Lane>> {
-        Ok(Box::new(Aside(aside(self.0.open_lane(ownership)).await?)))
+    async fn open_lane(&self, ownership: &Ownership) -> StoreResult<Box<dyn Lane>> {
+        Ok(Box::new(Uncounted(uncounted(self.0.open_lane(ownership)).await?)))
     }
 
-    async fn open_unrouted_lane(&self, routes: &Routes) -> Answer<Box<dyn Lane>> {
-        aside(self.0.open_unrouted_lane(routes)).await
+    async fn open_unrouted_lane(&self, routes: &Routes) -> StoreResult<Box<dyn Lane>> {
+        uncounted(self.0.open_unrouted_lane(routes)).await
     }
 
-    async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Answer<Vec<i64>> {
-        aside(self.0.settle(route, confirmed)).await
+    async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> StoreResult<Vec<i64>> {
+        uncounted(self.0.settle(route, confirmed)).await
     }
 
-    async fn promote(&self, route: &str) -> Answer<Promotion> {
-        aside(self.0.promote(route)).await
+    async fn promote(&self, route: &str) -> StoreResult<Promotion> {
+        uncounted(self.0.promote(route)).await
     }
 
-    async fn write_back(&self, ownership: &Ownership, changes: &[WriteBack]) -> Answer<Vec<WriteBackStatus>> {
-        aside(self.0.write_back(ownership, changes)).await
+    async fn write_back(&self, ownership: &Ownership, changes: &[WriteBack]) -> StoreResult<Vec<WriteBackStatus>> {
+        uncounted(self.0.write_back(ownership, changes)).await
     }
 
-    async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Answer<()> {
-        aside(self.0.forget_deaths(ownership, buckets)).await
+    async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> StoreResult<()> {
+        uncounted(self.0.forget_deaths(ownership, buckets)).await
     }
 
-    async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Answer<Vec<RetryState>> {
-        aside(self.0.retry_states(route, waiting)).await
+    async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> StoreResult<Vec<RetryState>> {
+        uncounted(self.0.retry_states(route, waiting)).await
     }
 }
 
 #[async_trait]
-impl Lane for Aside<Box<dyn Lane>> {
-    async fn read(&mut self, request: ReadRequest) -> Answer<ReadBatch> {
-        aside(self.0.read(request)).await
+impl Lane for Uncounted<Box<dyn Lane>> {
+    async fn read(&mut self, request: ReadRequest) -> StoreResult<ReadBatch> {
+        uncounted(self.0.read(request)).await
     }
 
-    async fn sweep(&mut self, after: i64) -> Answer<SweepPage> {
-        aside(self.0.sweep(after)).await
+    async fn sweep(&mut self, after: i64) -> StoreResult<SweepPage> {
+        uncounted(self.0.sweep(after)).await
     }
 
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {
@@ -105,12 +106,12 @@ impl Lane for Aside<Box<dyn Lane>> {
     }
 }
 
-/// Confirms everything at once.
+/// A publisher that acknowledges every event immediately.
 #[derive(Debug)]
-struct Confirms;
+struct AckingPublisher;
 
 #[async_trait]
-impl Publisher for Confirms {
+impl Publisher for AckingPublisher {
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }
@@ -120,7 +121,7 @@ impl Publisher for Confirms {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        aside(async {
+        uncounted(async {
             let mut report = PublishReport::unfilled(events.len());
             (0..events.len()).for_each(|event| report.set(event, Ok(Receipt::confirmed())));
             report
@@ -135,7 +136,7 @@ impl Publisher for Confirms {
     async fn close(&self) {}
 }
 
-/// Allocations of a route that sends so many events, from its start to its end.
+/// Counts the allocations of a route that starts, publishes `events` events and stops.
 fn allocations(ordering: Ordering, events: usize) -> u64 {
     let runtime = Builder::new_current_thread().enable_time().start_paused(true).build().expect("a runtime");
     let counted = measure(|| {
@@ -150,22 +151,23 @@ fn allocations(ordering: Ordering, events: usize) -> u64 {
                 }
             });
             let shutdown = CancellationToken::new();
-            let route = Route::new(config, Arc::new(Aside(store.clone())), Arc::new(Confirms)).expect("a valid config");
+            let route = Route::new(config, Arc::new(Uncounted(store.clone())), Arc::new(AckingPublisher))
+                .expect("a valid config");
             let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
-            aside(store.wait_until(|view| view.pending() == 0)).await;
+            uncounted(store.wait_until(|view| view.pending() == 0)).await;
             shutdown.cancel();
-            running.await.expect("run does not panic").expect("run ends well");
+            running.await.expect("run does not panic").expect("run succeeds");
         });
     });
     counted.count_total
 }
 
 #[test]
-fn an_event_costs_few_allocations() {
+fn allocations_per_event_stay_within_budget() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
-        // What a start and an end need is in both.
-        let thousandths = (allocations(ordering, 30_000) - allocations(ordering, 10_000)) / 20;
-        println!("{ordering:?}: {thousandths} allocations for 1000 events");
-        assert!(thousandths <= MOST_FOR_1000, "{ordering:?}: {thousandths} allocations for 1000 events");
+        // Subtracting two runs cancels out the cost of startup and shutdown.
+        let per_1000_events = (allocations(ordering, 30_000) - allocations(ordering, 10_000)) / 20;
+        println!("{ordering:?}: {per_1000_events} allocations for 1000 events");
+        assert!(per_1000_events <= MAX_PER_1000_EVENTS, "{ordering:?}: {per_1000_events} allocations for 1000 events");
     }
 }

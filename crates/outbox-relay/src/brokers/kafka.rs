@@ -1,18 +1,36 @@
-//! Kafka.
+//! Configuration keys and publisher setup for Kafka.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const KAFKA: Place = Place::Table("route.kafka");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "kafka", about: "Apache Kafka (feature `kafka`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "kafka",
+    about: "Apache Kafka (feature `kafka`).",
+    keys: KEYS,
+    destination_keys: &["", "brokers", "", "", "topic"],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_kafka"],
+    muted_log_targets: &["krafka"],
+    messaging_system: "kafka",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.kafka]
+brokers = "localhost:9092"
+# The topic must exist. Use "{aggregate_type}" for one topic per aggregate type.
+topic = "events"
+"#;
 
 #[cfg(feature = "kafka")]
 const STATE: State =
-    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "kafka"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const CONVERTERS: &[&str] = &["string", "json", "json-with-schema"];
 
@@ -202,38 +220,39 @@ mod publisher {
 
     use crate::credentials::aws_credentials::AwsCredentials;
     use crate::failure::{Failure, with_causes};
-    use crate::settings::table::Examined;
+    use crate::settings::table::Diagnostics;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let timeout =
             table.duration("confirm_timeout").saturating_add(table.duration("connect_timeout").saturating_mul(3));
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
-            format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),
+            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
         )]
     }
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
-        Ok(Arc::new(make(table, route)?))
+        Ok(Arc::new(build_publisher(table, route)?))
     }
 
-    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Examined {
-        let made = make(table, route);
+    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Diagnostics {
+        let built = build_publisher(table, route);
         Box::pin(async move {
-            let Ok(publisher) = made else { return Ok(Vec::new()) }; // reported with the configuration
+            let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error
             let warnings = publisher.unbatched_topics().await;
             publisher.close().await;
             warnings
         })
     }
 
-    fn make(table: &Table, route: &RouteSettings) -> Result<KafkaPublisher, Failure> {
+    fn build_publisher(table: &Table, route: &RouteSettings) -> Result<KafkaPublisher, Failure> {
         let mut config: KafkaConfig = table.config()?;
         config.format = route.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);

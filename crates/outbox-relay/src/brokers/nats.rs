@@ -1,24 +1,43 @@
-//! NATS JetStream.
+//! Configuration keys and publisher setup for NATS JetStream.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const NATS: Place = Place::Table("route.nats");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "nats", about: "NATS JetStream (feature `nats`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "nats",
+    about: "NATS JetStream (feature `nats`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "", "topic"],
+    url_keys: &["url"],
+    literal_keys: &["expected_stream"],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_nats"],
+    muted_log_targets: &["async_nats"],
+    messaging_system: "nats",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.nats]
+url = "nats://localhost:4222"
+# The subject, such as events.order.placed. Create a JetStream stream for "events.>".
+topic = "events.{event_type:tokens}"
+"#;
 
 #[cfg(feature = "nats")]
 const STATE: State =
-    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "nats"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
         NATS,
         "url",
-        // Not as a URL that is shown without its password: a user alone is a token, and there may be several servers.
+        // Hidden entirely, unlike `SecretUrl`: a user name without a password is a token, and the value may list
+        // several servers.
         Kind::Secret,
         Default::Required("nats://localhost:4222"),
         "Server URL: `nats://user:password@host:4222` or `tls://…`. Separate several servers of one cluster with commas.",
@@ -135,29 +154,30 @@ mod publisher {
     use outbox_nats::{ConfigError, NatsConfig, NatsPublisher, QUESTION_TIMEOUT};
 
     use crate::failure::Failure;
-    use crate::settings::table::Examined;
+    use crate::settings::table::Diagnostics;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let timeout = table.duration("confirm_timeout").saturating_mul(2);
         let timeout = timeout.saturating_add(table.duration("connect_timeout")).saturating_add(QUESTION_TIMEOUT);
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
             format!(
-                "2 × confirm_timeout + connect_timeout + {QUESTION_TIMEOUT:?} stream lookup ({ours}) must be less than publish_timeout ({theirs})"
+                "2 × confirm_timeout + connect_timeout + {QUESTION_TIMEOUT:?} stream lookup ({total}) must be less than publish_timeout ({limit})"
             ),
         )]
     }
 
-    pub(super) fn examine(table: &Table, _: &RouteSettings) -> Examined {
+    pub(super) fn examine(table: &Table, _: &RouteSettings) -> Diagnostics {
         let publisher = table.config().ok().and_then(|config| NatsPublisher::connect(config).ok());
         Box::pin(async move {
-            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // reported with the configuration
+            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
             let warning = |name| {
                 format!(
                     "stream {name:?} has interest retention and no consumer, so it discards events; add a durable consumer"

@@ -1,17 +1,37 @@
-//! RabbitMQ.
+//! Configuration keys and publisher setup for RabbitMQ.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const RABBITMQ: Place = Place::Table("route.rabbitmq");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "rabbitmq", about: "RabbitMQ (feature `rabbitmq`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "rabbitmq",
+    about: "RabbitMQ (feature `rabbitmq`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "exchange", "topic"],
+    url_keys: &["url"],
+    literal_keys: &["exchange"],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_rabbitmq"],
+    muted_log_targets: &["lapin"],
+    messaging_system: "rabbitmq",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.rabbitmq]
+url = "amqp://localhost"
+# The exchange must exist and have a bound queue. amq.topic exists on every broker.
+exchange = "amq.topic"
+# The routing key, such as order.placed.
+topic = "{event_type:tokens}"
+"#;
 
 #[cfg(feature = "rabbitmq")]
-const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
 #[cfg(not(feature = "rabbitmq"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -117,17 +137,18 @@ mod publisher {
     use crate::failure::Failure;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout").saturating_mul(3);
         let timeout = table.duration("confirm_timeout").saturating_add(connects);
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "confirm_timeout",
-            format!("confirm_timeout + 3 × connect_timeout ({ours}) must be less than publish_timeout ({theirs})"),
+            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})"),
         )]
     }
 

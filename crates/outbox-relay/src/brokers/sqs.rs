@@ -1,17 +1,34 @@
-//! Amazon SQS.
+//! Configuration keys and publisher setup for Amazon SQS.
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const SQS: Place = Place::Table("route.sqs");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "sqs", about: "Amazon SQS (feature `sqs`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "sqs",
+    about: "Amazon SQS (feature `sqs`).",
+    keys: KEYS,
+    destination_keys: &["", "", "queue_url", "", ""],
+    url_keys: &[],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.to_owned(),
+    log_targets: &["outbox_sqs"],
+    muted_log_targets: &[],
+    messaging_system: "aws_sqs",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.sqs]
+# Use a FIFO queue to preserve order. Credentials come from the AWS default credential chain.
+queue_url = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"
+"#;
 
 #[cfg(feature = "sqs")]
-const STATE: State = State::Here { check: publisher::check, connect: publisher::connect, examine: None };
+const STATE: State = State::Enabled { check: publisher::check, connect: publisher::connect, examine: None };
 #[cfg(not(feature = "sqs"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -111,16 +128,17 @@ mod publisher {
     use crate::failure::Failure;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let timeout = table.duration("request_timeout").saturating_mul(2);
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "request_timeout",
-            format!("2 × request_timeout ({ours}) must be less than publish_timeout ({theirs}), to allow for queueing"),
+            format!("2 × request_timeout ({total}) must be less than publish_timeout ({limit}), to allow for queueing"),
         )]
     }
 

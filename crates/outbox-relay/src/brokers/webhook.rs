@@ -1,18 +1,45 @@
-//! Webhooks.
+//! Configuration keys and publisher setup for webhooks.
+
+use base64::prelude::{BASE64_STANDARD, Engine as _};
+use uuid::Uuid;
 
 use super::{Broker, State};
 use crate::settings::keys::{Default, Key, Kind, Place, key};
 
 const WEBHOOK: Place = Place::Table("route.webhook");
 
-pub(super) const BROKER: Broker =
-    Broker { name: "webhook", about: "Signed HTTP POST (feature `webhook`).", keys: KEYS, state: STATE };
+pub(super) const BROKER: Broker = Broker {
+    name: "webhook",
+    about: "Signed HTTP POST (feature `webhook`).",
+    keys: KEYS,
+    destination_keys: &["url", "", "", "", ""],
+    url_keys: &["url", "proxy_url"],
+    literal_keys: &[],
+    is_line_stream: false,
+    init_template: || TEMPLATE.replace("{secret}", &signing_secret()),
+    log_targets: &["outbox_webhook"],
+    muted_log_targets: &[],
+    messaging_system: "webhook",
+    state: STATE,
+};
+
+const TEMPLATE: &str = r#"[route.webhook]
+# Hosts other than loopback require https.
+url = "http://localhost:8080/events"
+# A newly generated signing secret. Share it with the receiver and keep it out of version control.
+secret = "{secret}"
+"#;
+
+/// Two version 4 UUIDs provide 244 bits from the operating system's secure random source.
+fn signing_secret() -> String {
+    format!("whsec_{}", BASE64_STANDARD.encode([Uuid::new_v4().into_bytes(), Uuid::new_v4().into_bytes()].concat()))
+}
 
 #[cfg(feature = "webhook")]
 const STATE: State =
-    State::Here { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
+    State::Enabled { check: publisher::check, connect: publisher::connect, examine: Some(publisher::examine) };
 #[cfg(not(feature = "webhook"))]
-const STATE: State = State::Absent;
+const STATE: State = State::Disabled;
 
 const KEYS: &[Key] = &[
     key(
@@ -158,40 +185,41 @@ mod publisher {
     use outbox_webhook::{ConfigError, TURN_PATIENCE, WebhookConfig, WebhookPublisher};
 
     use crate::failure::Failure;
-    use crate::settings::table::Examined;
+    use crate::settings::table::Diagnostics;
     use crate::settings::{Problem, RouteSettings, Table, format_duration};
 
-    /// The engine would end each call before the publisher can say which of its events were confirmed.
+    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
+    /// learning which events were acknowledged.
     pub(super) fn check(table: &Table, route: &RouteSettings) -> Vec<(&'static str, String)> {
         let connects = table.duration("connect_timeout");
         let timeout = table.duration("request_timeout").saturating_add(connects).saturating_add(TURN_PATIENCE);
         if timeout < route.config.publish_timeout {
             return Vec::new();
         }
-        let (ours, theirs) = (format_duration(timeout), format_duration(route.config.publish_timeout));
+        let (total, limit) = (format_duration(timeout), format_duration(route.config.publish_timeout));
         vec![(
             "request_timeout",
             format!(
-                "request_timeout + connect_timeout + {TURN_PATIENCE:?} queue wait ({ours}) must be less than publish_timeout ({theirs})"
+                "request_timeout + connect_timeout + {TURN_PATIENCE:?} queue wait ({total}) must be less than publish_timeout ({limit})"
             ),
         )]
     }
 
     pub(super) fn connect(table: &Table, route: &RouteSettings) -> Result<Arc<dyn Publisher>, Failure> {
-        Ok(Arc::new(make(table, route)?))
+        Ok(Arc::new(build_publisher(table, route)?))
     }
 
-    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Examined {
-        let made = make(table, route);
+    pub(super) fn examine(table: &Table, route: &RouteSettings) -> Diagnostics {
+        let built = build_publisher(table, route);
         Box::pin(async move {
-            match made {
+            match built {
                 Ok(publisher) => publisher.examine().await.map(|()| Vec::new()),
-                Err(_) => Ok(Vec::new()), // the configuration was checked before
+                Err(_) => Ok(Vec::new()), // configuration loading reports this error
             }
         })
     }
 
-    fn make(table: &Table, route: &RouteSettings) -> Result<WebhookPublisher, Failure> {
+    fn build_publisher(table: &Table, route: &RouteSettings) -> Result<WebhookPublisher, Failure> {
         let mut config: WebhookConfig = table.config()?;
         config.format = route.format.clone();
         let problem = |error: ConfigError| Problem::new(format!("{}.{}", table.path(), error.field), error.problem);

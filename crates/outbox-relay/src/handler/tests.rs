@@ -1,4 +1,4 @@
-//! What becomes of an event, whatever its handler does, under paused time.
+//! Event outcomes for handlers that succeed, fail, panic or hang, with paused time.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -28,8 +28,8 @@ fn kinds(outcomes: &[Outcome]) -> Vec<&'static str> {
     outcomes.iter().map(|outcome| outcome.as_ref().map_or_else(|error| error.kind().as_str(), |_| "ok")).collect()
 }
 
-/// The call itself panics for one type, before it has made a future.
-fn answers_as_told(event: Envelope) -> Handling {
+/// A handler whose behaviour depends on the event type. For one type, it panics before returning a future.
+fn scripted_handler(event: Envelope) -> HandlerFuture {
     assert_ne!(event.event_type, "panics at once");
     Box::pin(async move {
         match event.event_type.as_str() {
@@ -43,18 +43,18 @@ fn answers_as_told(event: Envelope) -> Handling {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_event_has_the_outcome_of_its_own_handler() {
-    let publisher = HandlerPublisher::new(answers_as_told);
+async fn each_event_gets_the_outcome_of_its_handler_call() {
+    let publisher = HandlerPublisher::new(scripted_handler);
     let outcomes = published(&publisher, &["fine", "fails", "away", "panics", "panics at once", "hangs", "fine"]).await;
     assert_eq!(kinds(&outcomes), ["ok", "failed", "unavailable", "failed", "failed", "unconfirmed", "ok"]);
-    let told: Vec<String> = outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.report())).collect();
-    assert_eq!(told[0], "the handler failed: no paper");
-    assert_eq!(told[2], "the handler panicked: no ink");
-    assert_eq!(told[4], "the handler did not return within 10s");
+    let messages: Vec<String> = outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.report())).collect();
+    assert_eq!(messages[0], "the handler failed: no paper");
+    assert_eq!(messages[2], "the handler panicked: no ink");
+    assert_eq!(messages[4], "the handler did not return within 10s");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_handler_gives_back_what_it_has_not_begun() {
+async fn slow_handler_throttles_events_that_have_not_started() {
     let slow = HandlerPublisher::new(async |_| {
         tokio::time::timeout(Duration::from_secs(4), std::future::pending::<()>()).await.unwrap_err();
         Ok(())
@@ -65,20 +65,20 @@ async fn a_slow_handler_gives_back_what_it_has_not_begun() {
     assert_eq!(begun.elapsed(), Duration::from_secs(12));
 }
 
-/// The shared suite over a handler that notes what it gets. There is nothing between the two in which a fault could be.
+/// Runs the conformance suite on a handler that records its events. There is no transport to inject faults into.
 #[derive(Default)]
-struct Noted(Arc<Mutex<Vec<Arrived>>>);
+struct RecordingHarness(Arc<Mutex<Vec<Arrived>>>);
 
 #[async_trait]
-impl PublisherHarness for Noted {
+impl PublisherHarness for RecordingHarness {
     fn claims(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {
-        let notes = Arc::clone(&self.0);
+        let recorded = Arc::clone(&self.0);
         Arc::new(HandlerPublisher::new(move |event| {
-            notes.lock().unwrap_or_else(PoisonError::into_inner).push(arrived(event));
+            recorded.lock().unwrap_or_else(PoisonError::into_inner).push(arrived(event));
             std::future::ready(Ok(()))
         }))
     }
@@ -104,7 +104,7 @@ impl PublisherHarness for Noted {
     }
 }
 
-/// The suite looks for system headers: here they are fields.
+/// Converts envelope fields to the system headers that the suite expects.
 fn arrived(event: Envelope) -> Arrived {
     let event_id = event.event_id.to_string();
     let system = [
@@ -121,8 +121,8 @@ fn arrived(event: Envelope) -> Arrived {
     Arrived { event_id, headers, body: event.payload.data().clone() }
 }
 
-fn setup() -> std::future::Ready<Option<Noted>> {
-    std::future::ready(Some(Noted::default()))
+fn setup() -> std::future::Ready<Option<RecordingHarness>> {
+    std::future::ready(Some(RecordingHarness::default()))
 }
 
 mod handler {

@@ -24,9 +24,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum lifetime of a connection, idle or not.
 const LIFETIME: Duration = Duration::from_secs(30);
 
-/// A listener that holds at most [`MAX_CONNECTIONS`] connections at a time, and always takes a new one.
+/// A listener that keeps at most [`MAX_CONNECTIONS`] connections open, evicting one to accept another.
 #[derive(Debug)]
-pub(crate) struct Bounded {
+pub(crate) struct BoundedListener {
     listener: TcpListener,
     open: Arc<OpenConnections>,
     limits: Limits,
@@ -39,14 +39,14 @@ struct Limits {
     lifetime: Duration,
 }
 
-impl Bounded {
+impl BoundedListener {
     pub(crate) fn new(listener: TcpListener) -> Self {
         let limits = Limits { connections: MAX_CONNECTIONS, request_timeout: REQUEST_TIMEOUT, lifetime: LIFETIME };
         Self { listener, open: Arc::default(), limits }
     }
 }
 
-impl Listener for Bounded {
+impl Listener for BoundedListener {
     type Io = Connection;
     type Addr = SocketAddr;
 
@@ -90,11 +90,11 @@ impl OpenConnections {
     }
 
     /// Registers a connection, evicting others if necessary.
-    fn admit(&self, connection: CancellationToken, most: usize) -> u64 {
+    fn admit(&self, connection: CancellationToken, limit: usize) -> u64 {
         let mut lru = self.lock();
-        while lru.connections.len() >= most.max(1) {
-            if let Some((_, quiet)) = lru.connections.pop_first() {
-                quiet.cancel();
+        while lru.connections.len() >= limit.max(1) {
+            if let Some((_, evicted_connection)) = lru.connections.pop_first() {
+                evicted_connection.cancel();
             }
         }
         lru.push(connection)
@@ -132,8 +132,8 @@ impl Deadline {
     }
 }
 
-impl Connected<IncomingStream<'_, Bounded>> for Deadline {
-    fn connect_info(stream: IncomingStream<'_, Bounded>) -> Self {
+impl Connected<IncomingStream<'_, BoundedListener>> for Deadline {
+    fn connect_info(stream: IncomingStream<'_, BoundedListener>) -> Self {
         stream.io().deadline.clone()
     }
 }
@@ -142,7 +142,7 @@ impl Connected<IncomingStream<'_, Bounded>> for Deadline {
 #[derive(Debug)]
 pub(crate) struct Connection {
     stream: TcpStream,
-    /// The request timeout at first, then `last`.
+    /// Fires at the request timeout, or at `last` once a response has been written.
     end: Pin<Box<Sleep>>,
     /// The end of the connection's lifetime.
     last: Instant,
@@ -216,80 +216,80 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(20);
+    const TIMEOUT: Duration = Duration::from_secs(20);
 
     async fn serve(limits: Limits) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let app = axum::Router::new().route("/", axum::routing::get(async || "well"));
-        // Answers when the time to ask is long over.
+        // This handler responds well after the request timeout.
         let slow = async move |ConnectInfo(deadline): ConnectInfo<Deadline>| {
-            deadline.extend(Instant::now() + PATIENCE);
-            tokio::time::sleep(limits.request_timeout * 2).await; // tidy: this is the slow answer that is waited for
+            deadline.extend(Instant::now() + TIMEOUT);
+            tokio::time::sleep(limits.request_timeout * 2).await; // tidy: simulates a slow handler
             "well"
         };
         let app = app.route("/slow", axum::routing::get(slow)).into_make_service_with_connect_info::<Deadline>();
-        let bounded = Bounded { limits, ..Bounded::new(listener) };
+        let bounded = BoundedListener { limits, ..BoundedListener::new(listener) };
         tokio::spawn(async move { axum::serve(bounded, app).await });
         address
     }
 
-    async fn ask(stream: &mut TcpStream) -> bool {
-        ask_for("/", stream).await
+    async fn request(stream: &mut TcpStream) -> bool {
+        request_path("/", stream).await
     }
 
-    async fn ask_for(path: &str, stream: &mut TcpStream) -> bool {
+    async fn request_path(path: &str, stream: &mut TcpStream) -> bool {
         stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: h\r\n\r\n").as_bytes()).await.unwrap();
-        let mut answer = Vec::new();
-        while stream.read_buf(&mut answer).await.unwrap() > 0 && !answer.ends_with(b"well") {}
-        answer.starts_with(b"HTTP/1.1 200") && answer.ends_with(b"well")
+        let mut response = Vec::new();
+        while stream.read_buf(&mut response).await.unwrap() > 0 && !response.ends_with(b"well") {}
+        response.starts_with(b"HTTP/1.1 200") && response.ends_with(b"well")
     }
 
-    /// Whether the other side has closed it, in order or not.
-    async fn is_closed(stream: &mut TcpStream) {
+    /// Waits until the server closes or resets the connection.
+    async fn wait_until_closed(stream: &mut TcpStream) {
         let closed = async { while stream.read_buf(&mut Vec::new()).await.is_ok_and(|bytes| bytes > 0) {} };
-        tokio::time::timeout(PATIENCE, closed).await.expect("it is closed");
+        tokio::time::timeout(TIMEOUT, closed).await.expect("the server closes the connection");
     }
 
     #[tokio::test]
-    async fn a_new_connection_takes_the_place_of_the_one_that_was_quiet_for_longest() {
+    async fn new_connection_evicts_the_least_recently_served() {
         let long = Duration::from_secs(600);
         let address = serve(Limits { connections: 3, request_timeout: long, lifetime: long }).await;
         let mut busy = TcpStream::connect(address).await.unwrap();
-        let mut silent = TcpStream::connect(address).await.unwrap();
+        let mut idle = TcpStream::connect(address).await.unwrap();
         let mut partial = TcpStream::connect(address).await.unwrap();
         partial.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX-Slow: ").await.unwrap();
-        assert!(ask(&mut busy).await, "it is not the oldest any more");
+        assert!(request(&mut busy).await, "a request makes this the most recently served connection");
         let mut others = Vec::new();
-        for quiet in [&mut silent, &mut partial] {
+        for evicted_connection in [&mut idle, &mut partial] {
             let mut next = TcpStream::connect(address).await.unwrap();
-            is_closed(quiet).await;
-            assert!(ask(&mut busy).await);
-            assert!(ask(&mut next).await);
+            wait_until_closed(evicted_connection).await;
+            assert!(request(&mut busy).await);
+            assert!(request(&mut next).await);
             others.push(next);
         }
     }
 
     #[tokio::test]
-    async fn who_was_told_to_stay_gets_a_late_answer() {
-        let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: PATIENCE };
+    async fn extended_deadline_allows_a_slow_response() {
+        let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: TIMEOUT };
         let mut stream = TcpStream::connect(serve(limits).await).await.unwrap();
-        assert!(ask_for("/slow", &mut stream).await);
+        assert!(request_path("/slow", &mut stream).await);
     }
 
     #[tokio::test]
-    async fn who_does_not_ask_in_time_is_closed_and_who_has_asked_may_stay_for_a_while() {
+    async fn idle_connection_times_out_and_served_connection_lasts_its_lifetime() {
         let (soon, later) = (Duration::from_millis(300), Duration::from_millis(1500));
         let address = serve(Limits { connections: 9, request_timeout: soon, lifetime: later }).await;
-        let mut asking = TcpStream::connect(address).await.unwrap();
+        let mut active = TcpStream::connect(address).await.unwrap();
         let begun = Instant::now();
-        assert!(ask(&mut asking).await);
-        let mut silent = TcpStream::connect(address).await.unwrap();
-        is_closed(&mut silent).await;
+        assert!(request(&mut active).await);
+        let mut idle = TcpStream::connect(address).await.unwrap();
+        wait_until_closed(&mut idle).await;
         let mut partial = TcpStream::connect(address).await.unwrap();
         partial.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX-Slow: ").await.unwrap();
-        is_closed(&mut partial).await;
-        is_closed(&mut asking).await;
+        wait_until_closed(&mut partial).await;
+        wait_until_closed(&mut active).await;
         assert!(begun.elapsed() >= later, "{:?}", begun.elapsed());
     }
 }

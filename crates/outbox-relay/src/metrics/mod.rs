@@ -4,7 +4,7 @@
 //! ```
 //! use outbox_relay::metrics::{CONTENT_TYPE, Outside, render};
 //! # fn answer(relay: &outbox_relay::Relay) -> (&'static str, String) {
-//! // In the handler of a scrape; it reads memory only.
+//! // Call this in the `/metrics` handler. It performs no I/O.
 //! (CONTENT_TYPE, render(&relay.health(), &Outside::default()))
 //! # }
 //! ```
@@ -29,16 +29,17 @@ use crate::{RelayHealth, RouteHealth};
 /// The `Content-Type` of the response.
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The label `route` of what belongs to the whole outbox and not to one of its routes.
+/// The `route` label of metrics that describe the whole outbox.
 const ALL_ROUTES: &str = "*";
 
-/// The kinds of dead letters that are shown from the start, so that the first one is a change.
+/// Dead letter kinds that are exported as zero from startup, so that the first occurrence appears as an increase.
 const DEAD_KINDS: [&str; 5] =
     ["crash", "undecodable", ErrorKind::Failed.as_str(), ErrorKind::Rejected.as_str(), ErrorKind::Unconfirmed.as_str()];
 
 /// Values supplied from outside the engine. Fields that are `None` are omitted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "external_metrics")]
 pub struct Outside {
     /// Whether the relay is listening for commit notifications; `None` if it only polls.
     pub listener_up: Option<bool>,
@@ -53,6 +54,7 @@ pub struct Outside {
 /// The state of this process's WAL capture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "capture_stats")]
 pub struct CaptureFigures {
     /// Copied events, including defects.
     pub events: u64,
@@ -72,6 +74,7 @@ impl From<&outbox_pg::wal::CaptureHealth> for CaptureFigures {
 /// The state of the capture slot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "slot_stats")]
 pub struct SlotFigures {
     /// Whether a process reads the slot.
     pub active: bool,
@@ -86,6 +89,7 @@ pub struct SlotFigures {
 /// Rows that this process's retention runs have deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "retention_stats")]
 pub struct RetentionFigures {
     /// Time since the last complete run, or since the process started.
     pub age: Duration,
@@ -105,6 +109,7 @@ impl From<&outbox_pg::RetentionHealth> for RetentionFigures {
 /// Database gauges across all routes. Values that could not be queried are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[doc(alias = "database_stats")]
 pub struct DatabaseFigures {
     /// Events that are committed and not yet confirmed.
     pub pending: Option<u64>,
@@ -165,7 +170,7 @@ pub fn render(relay: &RelayHealth, outside: &Outside) -> String {
     database(&mut text, &outside.database);
     gauges(&mut text, routes);
     let owns = |route: &RouteHealth| route.status().owner;
-    // Only the owner of a route looks for them.
+    // Only a relay that owns buckets scans for unrouted events.
     let unrouted = routes.iter().any(owns).then(|| relay.unrouted());
     let age = unrouted.map(|event| event.map(|event| SystemTime::now().duration_since(event.created_at)));
     let age = age.map(|age| age.and_then(Result::ok).unwrap_or_default());
@@ -287,7 +292,7 @@ fn gauges(text: &mut Text, routes: &[RouteHealth]) {
     each(&families::SPILLED, |route| Some(number(route.gauges().spilled_aggregates.load(Relaxed))));
     each(&families::BREAKER, |route| {
         let status = route.status();
-        // Nobody has asked it yet, or it is another relay's business.
+        // Omit the gauge until the destination has been checked, and while other relays own the route.
         let known = status.owner && status.destination != DestinationState::Unknown;
         known.then(|| number(route.gauges().breaker.load(Relaxed)))
     });
@@ -297,7 +302,7 @@ fn gauges(text: &mut Text, routes: &[RouteHealth]) {
     each(&families::STANDBY, |route| Some(flag(route.status().standby.is_some())));
 }
 
-/// Beyond 2^53 the format's floats are not exact.
+/// Converts a count to a sample value. Precision is lost above 2^53.
 #[expect(clippy::cast_precision_loss, reason = "the format has floats only")]
 const fn number(count: u64) -> f64 {
     count as f64

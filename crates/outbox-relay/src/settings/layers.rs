@@ -1,4 +1,4 @@
-//! Merges the file, environment and `--set`, in rising precedence, into paths such as `relay.window`.
+//! Merges the file, the environment and `--set`, in increasing precedence, into paths such as `relay.window`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -6,34 +6,34 @@ use std::ffi::OsString;
 use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
-use super::keys::{Key, Kind, Place, later_key};
-use super::path::{Path, place};
+use super::keys::{Key, Kind, Place, reserved_key};
+use super::path::{Path, parse_index};
 use super::registry::Registry;
 use super::secret_file;
 use crate::failure::problem::{MAX_PROBLEMS, Origin, Problem};
 
-/// The prefix of all variables that are read.
+/// The prefix of the relay's environment variables.
 pub(crate) const ENV_PREFIX: &str = "OUTBOX__";
 
-/// Above the route limit, so that excess routes are reported by count instead of as unknown keys.
+/// Higher than the route limit, so that excess routes are reported as too many routes instead of as unknown keys.
 const MAX_PARSED_ROUTES: usize = 1000;
 
 /// A value before it is checked against its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Raw {
-    /// Text in quotes, in the file.
+    /// A TOML string.
     Quoted(String),
-    /// A whole number, in the file.
+    /// A TOML integer.
     Integer(String),
-    /// Text without a type: a variable or `--set`.
+    /// Untyped text from an environment variable or `--set`.
     Bare(String),
-    /// `true` or `false`, in the file.
+    /// A TOML boolean.
     Switch(bool),
-    /// A table below a route, perhaps empty: in the file, or `{}` as a variable or `--set`.
+    /// A route's subtable, possibly empty. Written as `{}` in an environment variable or `--set`.
     Table,
-    /// A list of texts in quotes, in the file.
+    /// A TOML array of strings.
     List(Vec<String>),
-    /// Anything else, by the name of its type.
+    /// Any other TOML value, identified by its type name.
     Other(&'static str),
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Found {
 pub(crate) struct Layers {
     pub(super) registry: Registry,
     pub(crate) values: BTreeMap<Path, Found>,
-    /// The tables of brokers, by the place of their `[[route]]`.
+    /// The origin of each broker table, keyed by route index and broker name.
     pub(crate) brokers: BTreeMap<(usize, String), Origin>,
     /// The indexes of all mentioned routes.
     pub(crate) routes: BTreeSet<usize>,
@@ -58,7 +58,7 @@ pub(crate) struct Layers {
 }
 
 impl Layers {
-    /// Reads the text of a config file. No message repeats the text: it may hold a secret.
+    /// Parses a configuration file. Errors never quote its text, which may contain secrets.
     pub(crate) fn add_file(&mut self, path: &str, text: &str) {
         let breaks: Vec<usize> = text.match_indices('\n').map(|(offset, _)| offset).collect();
         let line = |offset: usize| breaks.partition_point(|at| *at < offset) + 1;
@@ -88,11 +88,11 @@ impl Layers {
                 }
                 DeValue::Table(entries) => self.add_table(&Path::new(None, name), entries, &origin),
                 DeValue::Array(routes) if name == "route" => {
-                    for (place, route) in routes.iter().enumerate().take(MAX_PARSED_ROUTES) {
-                        let path = Path::new(Some(place), "route");
+                    for (index, route) in routes.iter().enumerate().take(MAX_PARSED_ROUTES) {
+                        let path = Path::new(Some(index), "route");
                         match route.get_ref() {
                             DeValue::Table(entries) => {
-                                self.routes.insert(place);
+                                self.routes.insert(index);
                                 self.add_table(&path, entries, &origin);
                             }
                             _ => self.problems.push(Problem::new(path.to_string(), "is not a table").at(&at)),
@@ -104,7 +104,7 @@ impl Layers {
         }
     }
 
-    /// Reads the environment: every variable that begins with [`ENV_PREFIX`], and no other.
+    /// Reads the environment variables that start with [`ENV_PREFIX`].
     ///
     /// Values are trimmed like secret files, because variables are often filled from such files.
     pub(crate) fn add_env(&mut self, variables: impl IntoIterator<Item = (OsString, OsString)>) {
@@ -163,13 +163,13 @@ impl Layers {
     }
 
     /// Reports gaps in the route indexes.
-    pub(crate) fn check_numbers(&mut self) {
-        let missing = (0..).find(|place| !self.routes.contains(place)).unwrap_or_default();
+    pub(crate) fn check_route_indexes(&mut self) {
+        let missing = (0..).find(|index| !self.routes.contains(index)).unwrap_or_default();
         if let Some(next) = self.routes.range(missing..).next().copied() {
             let set = |path: &Path| path.route == Some(next);
             let origin = self.values.iter().find(|(path, _)| set(path)).map(|(_, found)| &found.origin);
             let origin =
-                origin.or_else(|| self.brokers.iter().find(|((place, _), _)| *place == next).map(|(_, at)| at));
+                origin.or_else(|| self.brokers.iter().find(|((index, _), _)| *index == next).map(|(_, at)| at));
             let problem = Problem::new(format!("route[{next}]"), format!("is set, but there is no route[{missing}]"));
             let problem = origin.map_or(problem.clone(), |origin| problem.at(origin));
             self.problems
@@ -191,14 +191,14 @@ impl Layers {
                 }
             }
             if let Some((_, is_file)) = self.registry.find(&path.key).filter(|(key, _)| key.is_secret()) {
-                let twin = match path.key.strip_suffix("_file").filter(|_| is_file) {
-                    Some(secret) => path.beside(secret),
-                    None => path.beside(format!("{}_file", path.key)),
+                let counterpart = match path.key.strip_suffix("_file").filter(|_| is_file) {
+                    Some(secret) => path.sibling(secret),
+                    None => path.sibling(format!("{}_file", path.key)),
                 };
-                if !paths.contains(&twin) {
-                    self.values.remove(&twin);
+                if !paths.contains(&counterpart) {
+                    self.values.remove(&counterpart);
                 } else if is_file {
-                    let problem = format!("contradicts `{twin}`, which is set in the same place");
+                    let problem = format!("contradicts `{counterpart}`, which is set in the same place");
                     let problem = Problem::new(path.to_string(), problem).at(&found.origin);
                     self.problems.push(problem.remedy("keep one of them"));
                 }
@@ -212,7 +212,7 @@ impl Layers {
     fn add_table(&mut self, table: &Path, entries: &DeTable<'_>, origin: &dyn Fn(usize) -> Origin) {
         let mut layer = Vec::new();
         for (name, value) in entries {
-            let path = table.beside(format!("{}.{}", table.key, name.get_ref()));
+            let path = table.sibling(format!("{}.{}", table.key, name.get_ref()));
             let raw = match value.get_ref() {
                 value if self.registry.find(&path.key).is_some_and(|(key, _)| matches!(key.kind, Kind::Tables)) => {
                     Raw::Bare(json(value).to_string())
@@ -233,7 +233,7 @@ impl Layers {
 
                 DeValue::String(text) => Raw::Quoted(text.clone().into_owned()),
                 DeValue::Integer(number) if number.radix() == 10 => Raw::Integer(number.as_str().to_owned()),
-                DeValue::Array(values) => texts(values),
+                DeValue::Array(values) => string_array(values),
                 DeValue::Boolean(switch) => Raw::Switch(*switch),
                 other => Raw::Other(other.type_str()),
             };
@@ -272,8 +272,8 @@ fn bare(text: String) -> Raw {
     if text.trim() == "{}" { Raw::Table } else { Raw::Bare(text) }
 }
 
-/// A list, if it holds nothing but texts.
-fn texts(values: &DeArray<'_>) -> Raw {
+/// Converts an array. Only arrays of strings are supported.
+fn string_array(values: &DeArray<'_>) -> Raw {
     let text = |value: &Spanned<DeValue<'_>>| match value.get_ref() {
         DeValue::String(text) => Some(text.clone().into_owned()),
         _ => None,
@@ -286,7 +286,7 @@ fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str
     let rest = key.strip_prefix("route.")?;
     let (name, below) = rest.split_once('.').map_or((rest, None), |(name, below)| (name, Some(below)));
     let own = format!("route.{name}");
-    let is_key = name == "match" || registry.find(&own).is_some() || later_key(&own).is_some();
+    let is_key = name == "match" || registry.find(&own).is_some() || reserved_key(&own).is_some();
     let is_table = *raw == Raw::Table || below.is_some();
     (is_table && !is_key).then_some(name)
 }
@@ -295,19 +295,19 @@ fn broker_of<'a>(registry: &Registry, key: &'a str, raw: &Raw) -> Option<&'a str
 fn env_path(registry: &Registry, rest: &str) -> Result<Path, Problem> {
     let parts: Vec<&str> = rest.split("__").collect();
     let plain = !rest.contains(|c: char| c.is_lowercase()) && parts.iter().all(|part| !part.is_empty());
-    let number = |text: &str| place(text).filter(|number| *number < MAX_PARSED_ROUTES);
+    let number = |text: &str| parse_index(text).filter(|number| *number < MAX_PARSED_ROUTES);
     match parts.as_slice() {
-        ["ROUTE", place, below @ ..] if plain && !below.is_empty() && number(place).is_some() => {
-            Ok(Path::of_route(number(place).unwrap_or_default(), &below.join(".").to_lowercase()))
+        ["ROUTE", index, below @ ..] if plain && !below.is_empty() && number(index).is_some() => {
+            Ok(Path::of_route(number(index).unwrap_or_default(), &below.join(".").to_lowercase()))
         }
         [table, _, ..] if plain && *table != "ROUTE" => Ok(Path::new(None, parts.join(".").to_lowercase())),
         _ => Err(unknown_variable(registry, &format!("{ENV_PREFIX}{rest}"))),
     }
 }
 
-/// A variable with our prefix that sets nothing.
+/// Reports a variable that has the relay's prefix but matches no key.
 pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> Problem {
-    // The nearest one is of the same route.
+    // Suggest a variable with the same route index.
     let route = name.strip_prefix(ENV_PREFIX).and_then(|rest| rest.strip_prefix("ROUTE__"));
     let number: Option<usize> = route.and_then(|rest| rest.split("__").next()).and_then(|text| text.parse().ok());
     let variable = |key: &String| Path::new(Some(number.unwrap_or(0)), key.clone()).variable();
@@ -315,7 +315,7 @@ pub(crate) fn unknown_variable(registry: &Registry, name: &str) -> Problem {
     Problem::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }
 
-/// The tables that may stand in a file, some more than once.
+/// The valid top-level table names, with duplicates.
 fn tables(registry: &Registry) -> impl Iterator<Item = &'static str> {
     registry.keys().map(|key| match key.place {
         Place::Table(path) => path.split_once('.').map_or(path, |(table, _)| table),
@@ -323,7 +323,7 @@ fn tables(registry: &Registry) -> impl Iterator<Item = &'static str> {
     })
 }
 
-/// Every key that may be set, with its table, `_file` forms included.
+/// The full path of every valid key, including `_file` forms.
 pub(crate) fn known_keys(registry: &Registry) -> Vec<String> {
     let with_file = |key: &Key| {
         let paths = key.paths();
@@ -338,7 +338,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_may_be_set_by_a_variable_may_stand_in_the_file() {
+    fn every_known_table_is_accepted_in_the_file() {
         let registry = || Registry::new(crate::brokers::ALL, &[]);
         for path in known_keys(&registry()) {
             let (table, _) = path.split_once('.').unwrap();

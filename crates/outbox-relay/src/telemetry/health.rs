@@ -25,7 +25,7 @@ pub enum DestinationState {
     TopicsPaused(usize, String),
 }
 
-/// A route's state at one moment.
+/// A snapshot of a route's state.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct RouteStatus {
@@ -34,6 +34,7 @@ pub struct RouteStatus {
     /// How many of the route's 64 buckets this relay owns.
     pub buckets: usize,
     /// Whether this relay owns the first bucket, whose owner runs singleton tasks.
+    #[doc(alias = "is_leader")]
     pub leads: bool,
     /// How this relay's routes differ from the active ones. A standby relay is still ready, so a rolling update can
     /// proceed.
@@ -62,7 +63,7 @@ impl RouteStatus {
             return Some(format!("database: {error}"));
         }
         if !self.owner {
-            return None; // another relay does the work; this one is ready to take over
+            return None; // another relay owns the route, and this one is ready to take over
         }
         match &self.destination {
             // Only a publish can clear a destination error.
@@ -121,7 +122,7 @@ pub struct Counters {
     pub history_lost: AtomicU64,
     /// Leases lost.
     pub lease_losses: AtomicU64,
-    /// Reads made.
+    /// Reads of the outbox.
     pub reads: AtomicU64,
     /// Times an event was spilled: dropped from memory to be read again.
     pub spilled: AtomicU64,
@@ -174,20 +175,20 @@ impl Gauges {
 
 /// The heartbeat of a route's loop: its last iteration and the iteration count.
 #[derive(Debug)]
-pub(crate) struct Pulse {
-    born: Instant,
-    /// Milliseconds after `born`, plus 1; 0 before the first iteration.
+pub(crate) struct Heartbeat {
+    created: Instant,
+    /// Milliseconds after `created`, plus 1; 0 before the first iteration.
     last: AtomicU64,
     turns: AtomicU64,
 }
 
-impl Default for Pulse {
+impl Default for Heartbeat {
     fn default() -> Self {
-        Self { born: Instant::now(), last: AtomicU64::new(0), turns: AtomicU64::new(0) }
+        Self { created: Instant::now(), last: AtomicU64::new(0), turns: AtomicU64::new(0) }
     }
 }
 
-impl Pulse {
+impl Heartbeat {
     pub(crate) fn beat(&self, now: Instant) {
         self.turns.fetch_add(1, Relaxed);
         self.last.store(self.millis(now).saturating_add(1), Relaxed);
@@ -200,7 +201,7 @@ impl Pulse {
     }
 
     fn millis(&self, now: Instant) -> u64 {
-        u64::try_from(now.saturating_duration_since(self.born).as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(now.saturating_duration_since(self.created).as_millis()).unwrap_or(u64::MAX)
     }
 }
 
@@ -211,7 +212,7 @@ pub struct RouteHealth {
     status: watch::Receiver<RouteStatus>,
     counters: Arc<Counters>,
     gauges: Arc<Gauges>,
-    pulse: Arc<Pulse>,
+    heartbeat: Arc<Heartbeat>,
 }
 
 impl RouteHealth {
@@ -220,9 +221,9 @@ impl RouteHealth {
         status: watch::Receiver<RouteStatus>,
         counters: Arc<Counters>,
         gauges: Arc<Gauges>,
-        pulse: Arc<Pulse>,
+        heartbeat: Arc<Heartbeat>,
     ) -> Self {
-        Self { name, status, counters, gauges, pulse }
+        Self { name, status, counters, gauges, heartbeat }
     }
 
     /// The route's name.
@@ -250,13 +251,14 @@ impl RouteHealth {
     /// startup, takeover and shutdown wait for the database, for at most 20 s per call with the PostgreSQL store.
     #[must_use]
     pub fn is_stuck(&self, limit: Duration) -> bool {
-        !self.status.borrow().ended && self.pulse.since().is_some_and(|since| since > limit)
+        !self.status.borrow().ended && self.heartbeat.since().is_some_and(|since| since > limit)
     }
 
     /// The number of loop iterations, for detecting a busy loop.
     #[must_use]
+    #[doc(alias = "iterations")]
     pub fn turns(&self) -> u64 {
-        self.pulse.turns.load(Relaxed)
+        self.heartbeat.turns.load(Relaxed)
     }
 
     /// The gauges.

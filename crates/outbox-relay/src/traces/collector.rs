@@ -1,4 +1,4 @@
-//! One request to the collector and what its answer means.
+//! Sends export requests to the collector and classifies its responses.
 
 use std::error::Error;
 use std::time::Duration;
@@ -19,15 +19,15 @@ use tokio::time::timeout;
 use super::config::{Target, TracesConfig};
 use crate::ConfigError;
 
-/// How long connection, request and answer may take together: OpenTelemetry's own default.
+/// Total timeout for connecting, sending and receiving. This is the OpenTelemetry default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An answer is a few bytes; nobody else's pages are read to their end.
-const MAX_ANSWER_BYTES: usize = 64 * 1024;
+/// OTLP responses are tiny. The limit protects against an endpoint that returns a large page instead.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 const AGENT: &str = concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION"));
 
-/// A collector that speaks OTLP over HTTP.
+/// An OTLP/HTTP client for one collector.
 #[derive(Debug)]
 pub(super) struct Collector {
     client: Client<HttpsConnector<HttpConnector>, Full<Bytes>>,
@@ -35,17 +35,17 @@ pub(super) struct Collector {
     authorization_source: Option<outbox_core::SecretSource>,
 }
 
-/// Why spans were not taken. The text holds no secret.
+/// A failed export. The message contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Refused {
-    /// The same request can pass later.
-    ForNow(String),
-    /// It never will.
-    ForGood(String),
+pub(super) enum ExportError {
+    /// The request may succeed if it is retried.
+    Retryable(String),
+    /// The request must not be retried.
+    Permanent(String),
 }
 
 impl Collector {
-    /// Connects to nothing yet.
+    /// Creates the client without connecting.
     pub(super) fn new(config: &TracesConfig) -> Result<Self, Vec<ConfigError>> {
         let target = config.target()?;
         let tls = match target.uri.scheme_str() {
@@ -61,17 +61,17 @@ impl Collector {
         })
     }
 
-    /// Where it is, without what could be a secret.
+    /// The collector's host and port, which are safe to log.
     pub(super) fn name(&self) -> &str {
         self.target.uri.authority().map_or("", |authority| authority.as_str())
     }
 
-    /// Hands over a request and tells how many of its spans were left out.
-    pub(super) async fn post(&self, body: Bytes) -> Result<u64, Refused> {
-        let asked = timeout(REQUEST_TIMEOUT, self.exchange(body)).await;
-        let late = |_| Refused::ForNow(format!("no response within {REQUEST_TIMEOUT:?}"));
-        let (status, answer) = asked.map_err(late)?.map_err(Refused::ForNow)?;
-        judge(status, &answer)
+    /// Sends an export request and returns the number of spans that the collector rejected.
+    pub(super) async fn post(&self, body: Bytes) -> Result<u64, ExportError> {
+        let result = timeout(REQUEST_TIMEOUT, self.exchange(body)).await;
+        let timed_out = |_| ExportError::Retryable(format!("no response within {REQUEST_TIMEOUT:?}"));
+        let (status, body) = result.map_err(timed_out)?.map_err(ExportError::Retryable)?;
+        classify(status, &body)
     }
 
     async fn exchange(&self, body: Bytes) -> Result<(StatusCode, Bytes), String> {
@@ -87,22 +87,22 @@ impl Collector {
         }
         let response = self.client.request(request).await.map_err(|error| with_causes(&error))?;
         let (head, body) = response.into_parts();
-        // What can't be read of an answer says nothing against its status.
-        let body = Limited::new(body, MAX_ANSWER_BYTES).collect().await;
+        // If the body cannot be read, the status alone decides the outcome.
+        let body = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
         Ok((head.status, body.map(|body| body.to_bytes()).unwrap_or_default()))
     }
 }
 
-/// As OTLP defines it: these statuses ask to try again, all others don't.
-fn judge(status: StatusCode, answer: &[u8]) -> Result<u64, Refused> {
+/// Classifies a response. OTLP defines only 429, 502, 503 and 504 as retryable.
+fn classify(status: StatusCode, body: &[u8]) -> Result<u64, ExportError> {
     if status.is_success() {
-        let left_out = ExportTraceServiceResponse::decode(answer).ok().and_then(|answer| answer.partial_success);
-        return Ok(left_out.map_or(0, |left_out| left_out.rejected_spans.try_into().unwrap_or(0)));
+        let rejected = ExportTraceServiceResponse::decode(body).ok().and_then(|body| body.partial_success);
+        return Ok(rejected.map_or(0, |rejected| rejected.rejected_spans.try_into().unwrap_or(0)));
     }
     let text = format!("the collector returned {status}");
     Err(match status.as_u16() {
-        429 | 502 | 503 | 504 => Refused::ForNow(text),
-        _ => Refused::ForGood(text),
+        429 | 502 | 503 | 504 => ExportError::Retryable(text),
+        _ => ExportError::Permanent(text),
     })
 }
 
@@ -122,23 +122,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_means_what_otlp_says() {
+    fn responses_are_classified_as_otlp_specifies() {
         let partial = ExportTracePartialSuccess { rejected_spans: 3, error_message: "too old".to_owned() };
         let partial = ExportTraceServiceResponse { partial_success: Some(partial) }.encode_to_vec();
-        assert_eq!(judge(StatusCode::OK, b""), Ok(0));
-        assert_eq!(judge(StatusCode::OK, &partial), Ok(3));
-        assert_eq!(judge(StatusCode::OK, b"<html>"), Ok(0));
-        for (status, may_pass_later) in
-            [(429, true), (503, true), (400, false), (401, false), (404, false), (302, false)]
+        assert_eq!(classify(StatusCode::OK, b""), Ok(0));
+        assert_eq!(classify(StatusCode::OK, &partial), Ok(3));
+        assert_eq!(classify(StatusCode::OK, b"<html>"), Ok(0));
+        for (status, is_retryable) in [(429, true), (503, true), (400, false), (401, false), (404, false), (302, false)]
         {
-            let refused = judge(StatusCode::from_u16(status).unwrap(), b"secret").unwrap_err();
-            assert_eq!(matches!(refused, Refused::ForNow(_)), may_pass_later, "{status}");
-            assert!(!format!("{refused:?}").contains("secret"));
+            let error = classify(StatusCode::from_u16(status).unwrap(), b"secret").unwrap_err();
+            assert_eq!(matches!(error, ExportError::Retryable(_)), is_retryable, "{status}");
+            assert!(!format!("{error:?}").contains("secret"));
         }
     }
 
     #[test]
-    fn any_process_can_make_one() {
+    fn plain_http_client_builds_without_a_runtime() {
         assert!(Collector::new(&TracesConfig::new("http://127.0.0.1:4318")).is_ok());
     }
 }

@@ -1,4 +1,4 @@
-//! Where spans go, checked before anything is sent.
+//! Trace export settings and their validation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -9,7 +9,7 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 
 use crate::{ConfigError, Errors};
 
-/// Where OTLP over HTTP takes spans, below the endpoint.
+/// The OTLP/HTTP path for spans, relative to the endpoint.
 const PATH: &str = "/v1/traces";
 
 /// Trace export settings.
@@ -34,7 +34,7 @@ pub struct TracesConfig {
     pub resource_attributes: BTreeMap<String, String>,
 }
 
-/// What a request needs.
+/// The validated URL and headers of export requests.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) uri: Uri,
@@ -103,8 +103,8 @@ impl TracesConfig {
 
     pub(super) fn target(&self) -> Result<Target, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut wrong = |field, problem: &str| errors.push(ConfigError::new(field, problem));
-        let uri = address(&self.endpoint, self.exact_endpoint).map_err(|problem| wrong("endpoint", problem)).ok();
+        let mut invalid = |field, problem: &str| errors.push(ConfigError::new(field, problem));
+        let uri = address(&self.endpoint, self.exact_endpoint).map_err(|problem| invalid("endpoint", problem)).ok();
         let authorization = self.authorization.as_deref().and_then(|text| {
             let value = HeaderValue::from_str(text).ok().filter(|value| !value.is_empty() && value.to_str().is_ok());
             match value {
@@ -113,19 +113,19 @@ impl TracesConfig {
                     Some(value)
                 }
                 None => {
-                    wrong("authorization", "must be visible ASCII characters, on one line");
+                    invalid("authorization", "must be visible ASCII characters, on one line");
                     None
                 }
             }
         });
         let headers = header_map(&self.headers).unwrap_or_else(|| {
-            wrong("headers", "must contain only valid HTTP header names and values");
+            invalid("headers", "must contain only valid HTTP header names and values");
             HeaderMap::new()
         });
-        if uri.as_ref().is_some_and(|uri| !is_private(uri)) {
+        if uri.as_ref().is_some_and(|uri| !is_secure(uri)) {
             const EXPOSED: &str = "would be sent unencrypted to a remote host; use an endpoint with `https://`";
             if self.authorization.is_some() {
-                wrong("authorization", EXPOSED);
+                invalid("authorization", EXPOSED);
             }
             if headers.contains_key(AUTHORIZATION) {
                 errors.push(ConfigError::new("headers", format!("`authorization` {EXPOSED}")));
@@ -151,7 +151,7 @@ fn header_map(headers: &[(String, String)]) -> Option<HeaderMap> {
 
 fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
     const SHAPE: &str = "must be a URL such as `http://127.0.0.1:4318`";
-    // Of the whole text: the parser drops what follows a `#`, and takes a login with `/` or `#` in it for a host and a path.
+    // Check the raw text: the parser drops fragments and misreads credentials that contain `/` or `#` as host and path.
     if endpoint.contains('@') {
         return Err("must not contain credentials; use `authorization`");
     }
@@ -165,7 +165,7 @@ fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
         Some(_) => return Err("must begin with `http://` or `https://`: OTLP over gRPC is not supported"),
         None => return Err(SHAPE),
     }
-    // It takes anything for a port, too.
+    // The parser also accepts a non-numeric port.
     if authority.as_str() != authority.host() && authority.port_u16().is_none() {
         return Err(SHAPE);
     }
@@ -179,15 +179,15 @@ fn address(endpoint: &str, exact: bool) -> Result<Uri, &'static str> {
     Uri::from_parts(parts).map_err(|_| SHAPE)
 }
 
-/// Whether nobody else can read what goes there.
-fn is_private(uri: &Uri) -> bool {
+/// Whether traffic to the URI is encrypted or stays on loopback.
+fn is_secure(uri: &Uri) -> bool {
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     uri.scheme_str() == Some("https")
         || host == "localhost"
         || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Without the login.
+/// Omits the credentials.
 impl fmt::Debug for TracesConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("TracesConfig").field("service_name", &self.service_name).finish_non_exhaustive()
@@ -198,12 +198,12 @@ impl fmt::Debug for TracesConfig {
 mod tests {
     use super::*;
 
-    fn wrong(config: &TracesConfig) -> Vec<String> {
+    fn invalid(config: &TracesConfig) -> Vec<String> {
         config.validate().err().into_iter().flatten().map(|error| error.field.into_owned()).collect()
     }
 
     #[test]
-    fn an_endpoint_is_a_base_or_the_whole_address() {
+    fn endpoint_is_validated_and_gets_the_traces_path() {
         let check = |endpoint: &str, address: &str| {
             let target = TracesConfig::new(endpoint).target().unwrap();
             assert_eq!(target.uri.to_string(), address, "{endpoint}");
@@ -225,7 +225,7 @@ mod tests {
         ];
         let logins = ["http://u:p@collector", "https://u:p#q@collector", "https://u:1/q@collector"];
         for endpoint in odd.into_iter().chain(logins) {
-            assert_eq!(wrong(&TracesConfig::new(endpoint)), ["endpoint"], "{endpoint}");
+            assert_eq!(invalid(&TracesConfig::new(endpoint)), ["endpoint"], "{endpoint}");
         }
     }
 
@@ -242,15 +242,15 @@ mod tests {
     }
 
     #[test]
-    fn a_login_goes_only_where_nobody_else_reads_it_and_never_shows() {
+    fn authorization_requires_https_or_loopback_and_is_redacted() {
         let with = |endpoint: &str| TracesConfig::new(endpoint).with_authorization("Bearer geheim");
         for endpoint in ["http://127.0.0.1:4318", "http://localhost", "http://[::1]:4318", "https://example.com"] {
-            assert_eq!(wrong(&with(endpoint)), Vec::<&str>::new(), "{endpoint}");
+            assert_eq!(invalid(&with(endpoint)), Vec::<&str>::new(), "{endpoint}");
             assert!(!format!("{:?} {:?}", with(endpoint), with(endpoint).target()).contains("geheim"));
         }
-        assert_eq!(wrong(&with("http://collector:4318")), ["authorization"]);
+        assert_eq!(invalid(&with("http://collector:4318")), ["authorization"]);
         let two_lines = TracesConfig::new("http://localhost").with_authorization("geheim\nx: y");
         assert!(!format!("{:?}", two_lines.validate()).contains("geheim"));
-        assert_eq!(wrong(&two_lines), ["authorization"]);
+        assert_eq!(invalid(&two_lines), ["authorization"]);
     }
 }

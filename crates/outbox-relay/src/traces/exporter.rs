@@ -1,4 +1,4 @@
-//! Between publishers, which never wait, and a collector, which may be slow: a queue that drops what has no room.
+//! Exports spans in batches. The queue drops spans when it is full, so a slow collector never blocks a publisher.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,30 +12,30 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::collector::{Collector, Refused};
+use super::collector::{Collector, ExportError};
 use super::outage::Outage;
 use super::span::{Sent, request};
 
-/// Spans that wait: a few MB, and some seconds of a fast relay.
-const QUEUE: usize = 8192;
+/// Queue capacity in spans: a few MB, or several seconds of output from a fast relay.
+const QUEUE_CAPACITY: usize = 8192;
 
-/// Spans in one request: some 200 KB, which every collector takes.
-const BATCH: usize = 512;
+/// Maximum spans per request: about 200 KB, which every collector accepts.
+const MAX_BATCH: usize = 512;
 
-/// How long the first span of a request waits for others.
+/// How long a partial batch waits for more spans.
 const LINGER: Duration = Duration::from_secs(1);
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// The publishers' end of the queue.
+/// The sending half of the span queue, used by publishers.
 #[derive(Debug, Clone)]
 pub(super) struct Spans {
     queue: mpsc::Sender<Sent>,
-    /// Spans that nobody will see, since the log last told.
+    /// Spans dropped since their number was last logged.
     lost: Arc<AtomicU64>,
 }
 
-/// The collector's end.
+/// Drains the span queue and sends batches to the collector.
 #[derive(Debug)]
 pub(super) struct Exporter {
     queue: mpsc::Receiver<Sent>,
@@ -47,11 +47,11 @@ pub(super) struct Exporter {
 
 impl Spans {
     pub(super) fn new() -> (Self, mpsc::Receiver<Sent>) {
-        let (sender, queue) = mpsc::channel(QUEUE);
+        let (sender, queue) = mpsc::channel(QUEUE_CAPACITY);
         (Self { queue: sender, lost: Arc::default() }, queue)
     }
 
-    /// Never waits.
+    /// Queues a span without waiting, or drops it if the queue is full.
     pub(super) fn add(&self, sent: Sent) {
         if self.queue.try_send(sent).is_err() {
             self.lost.fetch_add(1, Relaxed);
@@ -66,7 +66,7 @@ impl Exporter {
         (spans, Self { queue, lost, collector, resource, outage: Outage::default() })
     }
 
-    /// Sends spans until it is stopped or no publisher is left, then those that wait.
+    /// Exports spans until `stop` is cancelled or all publishers are dropped, then flushes the queue.
     pub(super) async fn run(mut self, stop: CancellationToken) {
         let mut batch = Vec::new();
         while stop.run_until_cancelled(fill(&mut self.queue, &mut batch)).await == Some(true) {
@@ -74,7 +74,7 @@ impl Exporter {
         }
         self.queue.close();
         loop {
-            let room = BATCH.saturating_sub(batch.len());
+            let room = MAX_BATCH.saturating_sub(batch.len());
             self.queue.recv_many(&mut batch, room).await;
             if batch.is_empty() || !self.deliver(&mut batch, &stop).await {
                 return;
@@ -82,25 +82,25 @@ impl Exporter {
         }
     }
 
-    /// Tries until the collector has taken or refused it; meanwhile the queue may run full. Returns false when it was
-    /// stopped before that.
+    /// Retries until the collector accepts or permanently rejects the batch. The queue may overflow meanwhile. Returns
+    /// `false` if `stop` is cancelled first.
     async fn deliver(&mut self, batch: &mut Vec<Sent>, stop: &CancellationToken) -> bool {
         let spans = batch.len() as u64;
         let body = Bytes::from(request(&self.resource, batch.drain(..)).encode_to_vec());
         let mut attempts = 0_u32;
         loop {
             match self.collector.post(body.clone()).await {
-                Ok(left_out) => {
-                    self.lost.fetch_add(left_out, Relaxed);
-                    self.works();
+                Ok(rejected) => {
+                    self.lost.fetch_add(rejected, Relaxed);
+                    self.record_success();
                     return true;
                 }
-                Err(Refused::ForGood(error)) => {
+                Err(ExportError::Permanent(error)) => {
                     self.lost.fetch_add(spans, Relaxed);
-                    self.fails(&error);
+                    self.record_failure(&error);
                     return true;
                 }
-                Err(Refused::ForNow(error)) => self.fails(&error),
+                Err(ExportError::Retryable(error)) => self.record_failure(&error),
             }
             attempts = attempts.saturating_add(1);
             if stop.run_until_cancelled(sleep(RETRY_BACKOFF.delay(attempts))).await.is_none() {
@@ -109,34 +109,34 @@ impl Exporter {
         }
     }
 
-    fn fails(&mut self, error: &str) {
-        if self.outage.fails(Instant::now()) {
+    fn record_failure(&mut self, error: &str) {
+        if self.outage.record_failure(Instant::now()) {
             let collector = self.collector.name();
             tracing::warn!(collector, error, "trace export failed; event delivery is unaffected");
         }
     }
 
-    fn works(&mut self) {
-        if self.outage.works() {
+    fn record_success(&mut self) {
+        if self.outage.record_success() {
             let lost = self.lost.swap(0, Relaxed);
             tracing::info!(lost, "trace export has recovered");
-        } else if self.lost.load(Relaxed) > 0 && self.outage.may_tell(Instant::now()) {
+        } else if self.lost.load(Relaxed) > 0 && self.outage.may_warn(Instant::now()) {
             let lost = self.lost.swap(0, Relaxed);
             tracing::warn!(lost, "trace collector is too slow or rejecting spans; event delivery is unaffected");
         }
     }
 }
 
-/// Waits for spans, and a moment for more. Returns whether there were any: without publishers there never will be.
+/// Waits for a span, then up to [`LINGER`] for more. Returns `false` if the queue is closed and empty.
 ///
 /// # Cancel safety
-/// What was taken from the queue is in the batch.
+/// Spans taken from the queue are already in `batch`, so none is lost.
 async fn fill(queue: &mut mpsc::Receiver<Sent>, batch: &mut Vec<Sent>) -> bool {
-    if queue.recv_many(batch, BATCH).await == 0 {
+    if queue.recv_many(batch, MAX_BATCH).await == 0 {
         return false;
     }
-    let more = async { while batch.len() < BATCH && queue.recv_many(batch, BATCH - batch.len()).await > 0 {} };
-    // What is there by then goes.
+    let more = async { while batch.len() < MAX_BATCH && queue.recv_many(batch, MAX_BATCH - batch.len()).await > 0 {} };
+    // On timeout, the partial batch is sent.
     let _ = timeout(LINGER, more).await;
     true
 }

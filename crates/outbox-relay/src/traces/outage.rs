@@ -1,4 +1,4 @@
-//! When the log tells of a collector: once that it fails, once that it works again. Pure.
+//! Decides when to log a collector outage: once when it starts and once on recovery. Pure.
 
 use std::time::Duration;
 
@@ -6,35 +6,35 @@ use tokio::time::Instant;
 
 use crate::telemetry::LogLimit;
 
-/// So much time lies between two troubles that are told: spans are no reason to read a log.
-const QUIET: Duration = Duration::from_secs(600);
+/// Minimum interval between warnings. It is long because lost spans do not affect delivery.
+const WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
-/// What the log has said.
+/// Tracks the current outage and whether it was logged.
 #[derive(Debug, Default)]
 pub(super) struct Outage {
     limit: Option<LogLimit>,
     is_failing: bool,
-    is_told: bool,
+    is_logged: bool,
 }
 
 impl Outage {
-    /// Whether to say that spans are being lost.
-    pub(super) fn fails(&mut self, now: Instant) -> bool {
+    /// Records a failure. Returns whether to log the start of an outage.
+    pub(super) fn record_failure(&mut self, now: Instant) -> bool {
         if std::mem::replace(&mut self.is_failing, true) {
             return false;
         }
-        self.is_told = self.may_tell(now);
-        self.is_told
+        self.is_logged = self.may_warn(now);
+        self.is_logged
     }
 
-    /// Whether one more trouble may be told.
-    pub(super) fn may_tell(&mut self, now: Instant) -> bool {
-        self.limit.get_or_insert_with(|| LogLimit::once_per(QUIET)).permit(now)
+    /// Returns whether the rate limit allows another warning.
+    pub(super) fn may_warn(&mut self, now: Instant) -> bool {
+        self.limit.get_or_insert_with(|| LogLimit::once_per(WARNING_INTERVAL)).permit(now)
     }
 
-    /// Whether to say that this is over.
-    pub(super) fn works(&mut self) -> bool {
-        std::mem::take(&mut self.is_failing) && self.is_told
+    /// Records a success. Returns whether to log a recovery.
+    pub(super) fn record_success(&mut self) -> bool {
+        std::mem::take(&mut self.is_failing) && self.is_logged
     }
 }
 
@@ -43,16 +43,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_is_two_lines_and_a_flapping_collector_no_more() {
+    fn outage_is_logged_once_and_flapping_is_rate_limited() {
         let begun = Instant::now();
         let mut outage = Outage::default();
-        assert!(!outage.works());
-        let fails = (0..100).filter(|n| outage.fails(begun + Duration::from_secs(*n))).count();
-        assert_eq!((fails, outage.works(), outage.works()), (1, true, false));
+        assert!(!outage.record_success());
+        let warnings = (0..100).filter(|n| outage.record_failure(begun + Duration::from_secs(*n))).count();
+        assert_eq!((warnings, outage.record_success(), outage.record_success()), (1, true, false));
         let mut lines = 0;
         for second in 100..700 {
-            lines += usize::from(outage.fails(begun + Duration::from_secs(second)));
-            lines += usize::from(outage.works());
+            lines += usize::from(outage.record_failure(begun + Duration::from_secs(second)));
+            lines += usize::from(outage.record_success());
         }
         assert_eq!(lines, 2, "one more outage, after ten minutes");
     }

@@ -1,4 +1,4 @@
-//! A publisher that notes what became of events that belong to a trace.
+//! A publisher wrapper that records a span for each traced event.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -10,22 +10,22 @@ use tokio::time::Instant;
 
 use super::context::Context;
 use super::exporter::Spans;
-use super::span::{Sent, Watched};
+use super::span::{Sent, SharedAttributes};
 
-/// The longest topic and event type of a span, in bytes; no broker knows longer names.
+/// Topics and event types in spans are truncated to this many bytes. No broker allows longer names.
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// Does what the publisher within does, and notes it.
+/// Delegates to the wrapped publisher and records the outcomes as spans.
 #[derive(Debug)]
 pub(super) struct TracedPublisher {
-    within: Arc<dyn Publisher>,
-    watched: Arc<Watched>,
+    inner: Arc<dyn Publisher>,
+    watched: Arc<SharedAttributes>,
     spans: Spans,
 }
 
 impl TracedPublisher {
-    pub(super) fn new(within: Arc<dyn Publisher>, watched: Arc<Watched>, spans: Spans) -> Self {
-        Self { within, watched, spans }
+    pub(super) fn new(inner: Arc<dyn Publisher>, watched: Arc<SharedAttributes>, spans: Spans) -> Self {
+        Self { inner, watched, spans }
     }
 
     async fn traced(&self, events: &[Envelope], publish: impl Future<Output = PublishReport>) -> PublishReport {
@@ -43,38 +43,38 @@ impl TracedPublisher {
 #[async_trait]
 impl Publisher for TracedPublisher {
     fn capabilities(&self) -> Capabilities {
-        self.within.capabilities()
+        self.inner.capabilities()
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        self.within.topic(event)
+        self.inner.topic(event)
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.traced(events, self.within.publish(events)).await
+        self.traced(events, self.inner.publish(events)).await
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        self.within.can_batch_in_order(event)
+        self.inner.can_batch_in_order(event)
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        self.traced(events, self.within.publish_in_order(events)).await
+        self.traced(events, self.inner.publish_in_order(events)).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        self.within.check().await
+        self.inner.check().await
     }
 
     async fn close(&self) {
-        self.within.close().await;
+        self.inner.close().await;
     }
 }
 
-/// The events of a call that belong to a trace, until their outcomes are known.
+/// The traced events of a publish call in progress.
 struct Call<'a> {
     spans: &'a Spans,
-    /// With their places among the events of the call.
+    /// Each event's index in the call, and its span.
     sent: Vec<(usize, Sent)>,
     clock: Instant,
 }
@@ -86,9 +86,9 @@ impl<'a> Call<'a> {
             let sent = Sent {
                 context: Context::of(event)?,
                 by: Arc::clone(&publisher.watched),
-                topic: start(&publisher.within.topic(event)),
+                topic: truncate(&publisher.inner.topic(event)),
                 event_id: event.event_id,
-                event_type: start(&event.event_type),
+                event_type: truncate(&event.event_type),
                 begun,
                 took: Duration::ZERO,
                 error: Some(ErrorKind::Unconfirmed),
@@ -107,14 +107,14 @@ impl<'a> Call<'a> {
     }
 }
 
-/// The relay has stopped waiting, or the publisher has panicked: nobody knows what the broker said.
+/// If the call was cancelled or the publisher panicked, the outcomes are unknown and are recorded as unconfirmed.
 impl Drop for Call<'_> {
     fn drop(&mut self) {
         self.end(&[]);
     }
 }
 
-fn start(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text[..text.floor_char_boundary(MAX_TEXT_BYTES)].to_owned()
 }
 

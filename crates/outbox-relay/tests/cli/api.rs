@@ -1,4 +1,4 @@
-//! The API of a running relay beside the commands.
+//! The HTTP API of a running relay, compared with the equivalent CLI commands.
 
 use outbox_testkit::services::postgres::test_database_or_skip;
 use serde_json::{Value, json};
@@ -7,7 +7,7 @@ use crate::api_client::Client;
 use crate::binary::relay;
 use crate::running::Running;
 
-/// Six dead letters of two kinds, three blocked events, and one that waits.
+/// Six dead letters of two kinds, three blocked events and one event awaiting a retry.
 const FILL: &str = "\
 INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at, \
     attempts, reason_kind, reason, died_at) \
@@ -21,21 +21,21 @@ INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, 
   SELECT id, event_id, bucket, aggregate_type, aggregate_id, 10, id < 4, 'failed', 'refused', now() + interval '1 hour' \
     FROM outbox.events";
 
-/// Without what passes while one is asked after the other.
-fn timeless(mut value: Value) -> Value {
+/// Removes the `*_seconds` fields, which change between two requests.
+fn without_durations(mut value: Value) -> Value {
     match &mut value {
         Value::Object(fields) => {
             fields.retain(|name, _| !name.ends_with("_seconds"));
-            fields.values_mut().for_each(|value| *value = timeless(value.take()));
+            fields.values_mut().for_each(|value| *value = without_durations(value.take()));
         }
-        Value::Array(values) => values.iter_mut().for_each(|value| *value = timeless(value.take())),
+        Value::Array(values) => values.iter_mut().for_each(|value| *value = without_durations(value.take())),
         _ => {}
     }
     value
 }
 
 #[test]
-fn it_answers_what_the_commands_print_and_does_what_they_do() {
+fn api_matches_cli_output_and_applies_changes() {
     let Some(db) = test_database_or_skip("cli_api") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -59,9 +59,9 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
         (&format!("/dead-letters?event_ids={second}"), &["dead-letters", "list", "--event-id", second]),
         (&format!("/dead-letters/{second}"), &["dead-letters", "show", second]),
     ] {
-        let answer = timeless(api.get(path));
-        assert!(!answer["items"].as_array().unwrap().is_empty(), "{path}");
-        assert_eq!(answer, timeless(run(args).json()), "{path}");
+        let response = without_durations(api.get(path));
+        assert!(!response["items"].as_array().unwrap().is_empty(), "{path}");
+        assert_eq!(response, without_durations(run(args).json()), "{path}");
     }
     let status = api.get("/status");
     assert_eq!((&status["blocked"]["rows"], &status["dead_letters"]["rows"]), (&json!(3), &json!(6)));
@@ -75,21 +75,21 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
     let audit = db.psql("SELECT os_user, action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
     assert_eq!(audit, "|blocked skip|1|by hand\n|blocked retry|2|\n|dead-letters redrive|2|");
 
-    // One that is no event any more is passed over, and each request comes further.
+    // An invalid dead letter is skipped, and every request still makes progress.
     db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 3").unwrap();
     let mut body = json!({ "kind": "failed", "event_type": "placed", "since": "1d", "new_id": true });
     let (mut sent, mut unfit) = (0, Vec::new());
     loop {
-        let answer = api.post("/dead-letters/redrive", &body.to_string());
-        sent += answer["affected"].as_u64().unwrap();
-        unfit.extend(answer["unfit"].as_array().cloned().unwrap_or_default());
-        let Some(next) = answer.get("next") else { break };
-        (body["after"], body["until"]) = (next.clone(), answer["until"].clone());
+        let response = api.post("/dead-letters/redrive", &body.to_string());
+        sent += response["affected"].as_u64().unwrap();
+        unfit.extend(response["unfit"].as_array().cloned().unwrap_or_default());
+        let Some(next) = response.get("next") else { break };
+        (body["after"], body["until"]) = (next.clone(), response["until"].clone());
     }
     assert_eq!((sent, unfit.len()), (4, 1), "{unfit:?}");
     assert!(unfit[0].as_str().unwrap().starts_with("00000000-0000-4000-8000-000000000003: "), "{unfit:?}");
 
-    // More than one transaction's worth, and one too large to be held in the relay's memory.
+    // Add more dead letters than one transaction handles, and make one too large for the relay to load.
     let many = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
                   attempts, reason_kind, reason) SELECT i, gen_random_uuid(), 'order', '7', 'placed', '1', now(), 1, 'failed', \
                   'refused' FROM generate_series(101, 1100) AS i";
@@ -118,7 +118,7 @@ fn it_answers_what_the_commands_print_and_does_what_they_do() {
 }
 
 #[test]
-fn a_token_is_asked_for_where_one_is_set_and_never_shows() {
+fn configured_token_is_required_and_never_displayed() {
     let Some(db) = test_database_or_skip("cli_api_token") else { return };
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("token");
@@ -135,20 +135,23 @@ fn a_token_is_asked_for_where_one_is_set_and_never_shows() {
     assert!(shown.contains("admin.token = ***") && !shown.contains("geheim"), "{shown}");
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
-    // From a web page as well: who has the token may use it there.
+    // With a valid token, cross-origin requests are accepted too.
     let api = Client::new(
         &address,
         "Host: relay.example\r\nOrigin: https://admin.example\r\nAuthorization: Bearer geheim-0123456789\r\n",
     );
     api.get("/status");
-    let answer = api.ask("GET", "/status", "", b"");
-    assert!(!answer.head.contains("access-control") && answer.head.contains("cache-control: no-store"), "{answer:?}");
+    let response = api.request("GET", "/status", "", b"");
+    assert!(
+        !response.head.contains("access-control") && response.head.contains("cache-control: no-store"),
+        "{response:?}"
+    );
     for wrong in ["", "Authorization: Bearer geheim-0123456788\r\n"] {
-        let stranger = api.with_headers(&format!("Host: localhost\r\n{wrong}"));
+        let unauthorized = api.with_headers(&format!("Host: localhost\r\n{wrong}"));
         for (method, path) in
             [("GET", "/status"), ("POST", "/blocked/retry"), ("GET", "/nowhere"), ("GET", "/openapi.json")]
         {
-            let refused = stranger.ask(method, path, "", b"");
+            let refused = unauthorized.request(method, path, "", b"");
             assert_eq!((refused.status, &refused.body["code"]), (401, &json!("denied")), "{refused:?}");
             assert!(refused.head.contains("www-authenticate: bearer"), "{refused:?}");
             api.validate(method, path, &refused);
@@ -159,7 +162,7 @@ fn a_token_is_asked_for_where_one_is_set_and_never_shows() {
 }
 
 #[test]
-fn without_a_database_it_says_so_and_shows_no_password() {
+fn database_outage_returns_503_without_the_password() {
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"),

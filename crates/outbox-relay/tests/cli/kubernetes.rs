@@ -1,4 +1,4 @@
-//! The Helm chart renders the plain manifests, and Kubernetes knows every field of both.
+//! The Helm chart reproduces the plain manifests, and both pass Kubernetes schema validation.
 
 use std::fs;
 use std::path::Path;
@@ -10,21 +10,21 @@ use outbox_testkit::services::{install, require_or_skip};
 
 use crate::deploy::{deploy, text};
 
-/// The oldest version that the chart takes, and the newest with schemas.
+/// The oldest Kubernetes version that the chart supports, and the newest one with available schemas.
 const VERSIONS: [&str; 4] = ["-k", "1.27", "-k", "1.37"];
 
-/// Everything that is not in the plain manifests.
+/// Sets every chart value that the plain manifests do not use.
 const ALL_VALUES: &str = "secret=a,migrate.secret=b,image.repository=registry.example.com/relay,image.tag=v1,replicas=3,\
     env.OUTBOX__DATABASE__SCHEMA=orders,terminationGracePeriodSeconds=60,pod.priorityClassName=high,\
     pod.nodeSelector.disk=ssd,pod.imagePullSecrets[0].name=c,pod.tolerations[0].operator=Exists,\
     serviceAccount.annotations.role=relay,podMonitor.enabled=true,podMonitor.labels.release=prometheus";
 
-fn said(command: &mut Command) -> String {
+fn stdout_of(command: &mut Command) -> String {
     String::from_utf8(run(command).unwrap().stdout).unwrap()
 }
 
 #[test]
-fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
+fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
     let progress = |line: &str| println!("{line}");
     let Some([helm, kubectl]) = require_or_skip("helm", install::kubernetes_tools(&progress)) else { return };
     let Some(schemas) = require_or_skip("kubernetes-validate", install::kubernetes_schemas(&progress)) else { return };
@@ -35,16 +35,16 @@ fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
     };
 
     run(&mut helm(&["lint", "--strict", "."])).unwrap();
-    let plain = said(&mut helm(&["template", "outbox-relay", ".", "--set", "podMonitor.enabled=true"]));
+    let plain = stdout_of(&mut helm(&["template", "outbox-relay", ".", "--set", "podMonitor.enabled=true"]));
     let manifests = plain.split("---\n# Source: outbox-relay/templates/").skip(1);
     for (name, manifest) in manifests.map(|part| part.split_once('\n').unwrap()) {
         let place = if name == "job.yaml" { "kubernetes/migrate" } else { "kubernetes" };
-        // Helm 4 ends each with an empty line, Helm 3 does not.
+        // Helm 4 ends each manifest with an empty line, but Helm 3 does not.
         golden::check(deploy(place).join(name), &format!("{}\n", manifest.trim_end()));
     }
 
     let config = "config=../kubernetes/outbox.toml";
-    let full = said(&mut helm(&["template", "orders", ".", "--set-file", config, "--set", ALL_VALUES]));
+    let full = stdout_of(&mut helm(&["template", "orders", ".", "--set-file", config, "--set", ALL_VALUES]));
     let kept = full.lines().find_map(|line| line.strip_prefix("  outbox.toml: ")).unwrap();
     assert_eq!(serde_json::from_str::<String>(kept).unwrap(), text("kubernetes/outbox.toml"));
     let (_, mounted) = full.split_once("configMap: { name: ").unwrap();
@@ -52,13 +52,13 @@ fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
     assert!(mounted.starts_with("orders-") && full.contains(&format!("  name: {mounted}\n")), "{full}");
 
     let directory = tempfile::tempdir().unwrap();
-    let kustomized = |place: &str| said(Command::new(&kubectl).arg("kustomize").arg(deploy(place)));
+    let kustomized = |place: &str| stdout_of(Command::new(&kubectl).arg("kustomize").arg(deploy(place)));
     let rendered = [("chart", full), ("relays", kustomized("kubernetes")), ("job", kustomized("kubernetes/migrate"))];
     for (name, manifests) in &rendered {
         assert!(manifests.contains("\n  outbox.toml: "), "{name} lacks the configuration: {manifests}");
         fs::write(directory.path().join(name), manifests).unwrap();
     }
-    let warnings = said(
+    let warnings = stdout_of(
         Command::new("python3")
             .args(["-m", "kubernetes_validate", "--strict", "--quiet"])
             .args(VERSIONS)
@@ -66,7 +66,7 @@ fn the_chart_renders_the_plain_manifests_and_kubernetes_knows_every_field() {
             .env("PYTHONPATH", schemas)
             .current_dir(directory.path()),
     );
-    // The Prometheus operator's own kind.
+    // `PodMonitor` is a custom resource of the Prometheus operator and has no built-in schema.
     assert!(warnings.lines().all(|line| line.contains("schema for kind PodMonitor")), "{warnings}");
 
     let misspelled = run(&mut helm(&["template", "orders", ".", "--set", "replica=3"])).unwrap_err();

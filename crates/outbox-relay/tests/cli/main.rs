@@ -1,14 +1,14 @@
-//! The binary as its users see it: arguments, files, variables, output and exit codes.
+//! Black-box tests of the binary: arguments, files, environment variables, output and exit codes.
 
-#![allow(clippy::unwrap_used, reason = "tests; the lint spares only functions marked as such")]
+#![allow(clippy::unwrap_used, reason = "the lint exempts only `#[test]` functions, not their helpers")]
 
 mod api;
 mod api_client;
-mod api_hostile;
+mod api_invalid_requests;
 #[cfg(all(unix, feature = "sqs"))]
 mod aws_credentials;
 mod binary;
-mod changes;
+mod bulk_changes;
 mod commands;
 mod config_mistakes;
 #[cfg(feature = "webhook")]
@@ -28,7 +28,7 @@ mod roles;
 mod run;
 mod running;
 mod scheduled;
-mod times;
+mod time_formats;
 mod usage;
 mod wal;
 #[cfg(feature = "webhook")]

@@ -1,4 +1,4 @@
-//! `run` as a process: probes, signals, delivery to stdout.
+//! The `run` command as a process: probes, signals and delivery to stdout.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -11,22 +11,22 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use outbox_testkit::services::process::wait_until;
 
 use crate::binary::{command, relay};
-use crate::running::{PATIENCE, Running, lines};
+use crate::running::{Running, TIMEOUT, lines};
 
-/// Status and body of a probe.
+/// Requests a probe endpoint and returns the status and body.
 fn get(address: &str, path: &str) -> (u16, serde_json::Value) {
     let mut stream = TcpStream::connect(address).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     write!(stream, "GET {path} HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     (status, serde_json::from_str(body).unwrap_or_default())
 }
 
 #[test]
-fn it_delivers_answers_probes_and_stops_in_order() {
+fn run_delivers_events_serves_probes_and_stops_gracefully() {
     let Some(db) = test_database_or_skip("cli_run") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -39,7 +39,7 @@ fn it_delivers_answers_probes_and_stops_in_order() {
     db.psql(sql).unwrap();
     let mut delivered = BTreeMap::<String, Vec<i64>>::new();
     for _ in 1..=100 {
-        let line = running.stdout.recv_timeout(PATIENCE).unwrap();
+        let line = running.stdout.recv_timeout(TIMEOUT).unwrap();
         let line: serde_json::Value = serde_json::from_str(&line).unwrap();
         let aggregate = line["aggregate_id"].as_str().unwrap().to_owned();
         delivered.entry(aggregate).or_default().push(line["payload"]["n"].as_i64().unwrap());
@@ -49,33 +49,33 @@ fn it_delivers_answers_probes_and_stops_in_order() {
         assert_eq!(*numbers, (1..=100).filter(|n| n % 3 == rest).collect::<Vec<_>>());
     }
     assert_eq!(delivered.len(), 3);
-    assert!(wait_until(PATIENCE, || get(&address, "/readyz").0 == 200));
+    assert!(wait_until(TIMEOUT, || get(&address, "/readyz").0 == 200));
     let (_, ready) = get(&address, "/readyz");
     let route = serde_json::json!({ "route": "default", "ready": true, "owner": true, "buckets": 64 });
     assert_eq!(ready, serde_json::json!({ "ready": true, "routes": [route] }));
     assert_eq!(get(&address, "/livez").0, 200);
     assert_eq!(get(&address, "/metricz").0, 404);
-    assert!(wait_until(PATIENCE, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
+    assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
     let status = relay(directory.path(), &["status", "--output", "json"], &env, "").json();
     assert_eq!((&status["owners"][0]["route"], &status["owners"][0]["buckets"]), (&"default".into(), &64.into()));
 
     running.signal("-TERM");
     assert_eq!(running.exit_code(), Some(0));
-    assert!(running.stdout.recv_timeout(PATIENCE).is_err(), "a copy without a crash");
-    // Given back, so that the next relay need not wait for the lease.
+    assert!(running.stdout.recv_timeout(TIMEOUT).is_err(), "an event was duplicated without a crash");
+    // The buckets are released, so the next relay does not have to wait for the lease to expire.
     let owned = db.psql("SELECT count(owner) FROM outbox.buckets").unwrap();
     assert_eq!(owned, "0");
 }
 
 #[test]
-fn it_starts_without_a_database_and_says_so() {
+fn run_starts_without_a_database_and_reports_not_ready() {
     let directory = tempfile::tempdir().unwrap();
     let url = "postgres://relay:geheim@127.0.0.1:1/app";
     let env = [("OUTBOX__DATABASE__URL", url), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let mut running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let reason = || get(&address, "/readyz").1["routes"][0]["reason"].as_str().unwrap_or_default().to_owned();
-    assert!(wait_until(PATIENCE, || reason().starts_with("database: ")), "{}", reason());
+    assert!(wait_until(TIMEOUT, || reason().starts_with("database: ")), "{}", reason());
     assert_eq!((get(&address, "/readyz").0, get(&address, "/livez").0), (503, 200));
     assert!(!reason().contains("geheim"));
     running.signal("-INT");
@@ -84,7 +84,7 @@ fn it_starts_without_a_database_and_says_so() {
 }
 
 #[test]
-fn debug_tells_of_each_batch_and_trace_of_each_event() {
+fn debug_logs_each_batch_and_trace_logs_each_event() {
     let Some(db) = test_database_or_skip("cli_log_levels") else { return };
     for (level, batches, each) in [("info", false, false), ("debug", true, false), ("trace", true, true)] {
         let directory = tempfile::tempdir().unwrap();
@@ -96,31 +96,31 @@ fn debug_tells_of_each_batch_and_trace_of_each_event() {
         let sql = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                    VALUES ('order', 'a1', 'placed', '{\"card\": \"geheim\"}')";
         db.psql(sql).unwrap();
-        running.stdout.recv_timeout(PATIENCE).unwrap();
-        assert!(wait_until(PATIENCE, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
+        running.stdout.recv_timeout(TIMEOUT).unwrap();
+        assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
         running.signal("-TERM");
         let log: Vec<String> = running.stderr.iter().collect();
-        let tells = |text: &str| log.iter().any(|line| line.contains(text));
-        assert_eq!(tells(r#""message":"published""#), batches, "{level}: {log:#?}");
-        assert_eq!(tells(r#""message":"read""#), batches, "{level}: {log:#?}");
-        assert_eq!(tells(r#""outcome":"confirmed""#), each, "{level}: {log:#?}");
-        assert!(!tells("geheim"), "{level}: {log:#?}");
+        let is_logged = |text: &str| log.iter().any(|line| line.contains(text));
+        assert_eq!(is_logged(r#""message":"published""#), batches, "{level}: {log:#?}");
+        assert_eq!(is_logged(r#""message":"read""#), batches, "{level}: {log:#?}");
+        assert_eq!(is_logged(r#""outcome":"confirmed""#), each, "{level}: {log:#?}");
+        assert!(!is_logged("geheim"), "{level}: {log:#?}");
     }
 }
 
-/// Connections that say nothing, or begin a request and stop, are as many as the listener holds and more.
+/// Opens more idle and half-written connections than the listener's limit.
 #[test]
-fn silent_connections_do_not_hold_up_the_probes() {
+fn idle_connections_do_not_block_probes() {
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let mut silent: Vec<TcpStream> = Vec::new();
     // Probes must be answered before the newest silent connections time out. A stalled attempt is repeated.
-    let overtaken = wait_until(PATIENCE, || {
+    let overtaken = wait_until(TIMEOUT, || {
         silent = (0..200).map(|_| TcpStream::connect(&address).unwrap()).collect();
         for stream in silent.iter_mut().step_by(2) {
-            // It may have been closed already.
+            // The server may already have evicted this connection.
             let _ = stream.write_all(b"GET /livez HTTP/1.1\r\nHost: ");
         }
         for _ in 0..20 {
@@ -134,8 +134,8 @@ fn silent_connections_do_not_hold_up_the_probes() {
     assert!(overtaken, "probes wait for silent connections to time out");
     for mut stream in silent {
         stream.set_nonblocking(false).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
-        // Its end, or a reset when it had sent something.
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        // Expect EOF, or a reset if the client had sent data.
         let ended = stream.read(&mut [0; 1]);
         assert!(
             ended.as_ref().map_or_else(|error| error.kind() == std::io::ErrorKind::ConnectionReset, |read| *read == 0),
@@ -145,7 +145,7 @@ fn silent_connections_do_not_hold_up_the_probes() {
 }
 
 #[test]
-fn a_taken_port_stops_the_start() {
+fn port_in_use_fails_startup() {
     let directory = tempfile::tempdir().unwrap();
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
@@ -160,7 +160,7 @@ fn a_taken_port_stops_the_start() {
     assert!(done.stderr.contains(&expected) && done.stderr.contains("choose another port"), "{}", done.stderr);
 }
 
-/// With SIGHUP as a terminal's shell has it, or ignored.
+/// Starts the relay through `env`, whose option `how` sets SIGHUP to its default action or to ignored.
 #[cfg(target_os = "linux")]
 fn start_with_hangup(how: &str, directory: &std::path::Path, env: &[(&str, &str)]) -> Running {
     let mut run = Command::new("/usr/bin/env");
@@ -173,7 +173,7 @@ fn start_with_hangup(how: &str, directory: &std::path::Path, env: &[(&str, &str)
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
+fn sighup_stops_gracefully_unless_ignored() {
     let Some(db) = test_database_or_skip("cli_hangup") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -181,8 +181,8 @@ fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
     let owned = || db.psql("SELECT count(owner) FROM outbox.buckets").unwrap();
 
     let mut running = start_with_hangup("--default-signal=HUP", directory.path(), &env);
-    assert!(wait_until(PATIENCE, || owned() == "64"));
-    // Nobody reads any more what it says, and the shell tells as well.
+    assert!(wait_until(TIMEOUT, || owned() == "64"));
+    // Simulate a closed terminal: the output has no reader, and both the terminal and the shell send SIGHUP.
     (running.stdout, running.stderr) = (channel().1, channel().1);
     running.signal("-HUP");
     running.signal("-HUP");
@@ -190,10 +190,10 @@ fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
     assert_eq!(owned(), "0");
 
     let mut running = start_with_hangup("--ignore-signal=HUP", directory.path(), &env);
-    assert!(wait_until(PATIENCE, || owned() == "64"));
+    assert!(wait_until(TIMEOUT, || owned() == "64"));
     running.signal("-HUP");
     db.psql("SELECT outbox.enqueue('order', '1', 'placed', '{}')").unwrap();
-    running.stdout.recv_timeout(PATIENCE).unwrap();
+    running.stdout.recv_timeout(TIMEOUT).unwrap();
     running.signal("-TERM");
     assert_eq!(running.exit_code(), Some(0));
     let asked = running.stderr.iter().find(|line| line.contains("waiting for broker acknowledgements")).unwrap();
@@ -201,12 +201,12 @@ fn a_closed_terminal_is_an_orderly_stop_unless_nohup_stands_before_it() {
 }
 
 #[test]
-fn a_second_signal_exits_at_once() {
+fn second_signal_exits_immediately() {
     let Some(db) = test_database_or_skip("cli_second_signal") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
-    // Nobody reads stdout: the pipe fills, the publisher hangs, and an orderly stop has to wait for it.
+    // Stdout is not read, so the pipe fills up, the publisher blocks and a graceful shutdown has to wait for it.
     let args = ["run", "--set", "admin.listen=off"];
     let mut child = command(directory.path(), &args, &env).spawn().unwrap();
     let stderr = lines(child.stderr.take().unwrap());
@@ -218,12 +218,12 @@ fn a_second_signal_exits_at_once() {
     db.psql(&sql).unwrap();
     let mut stdout = child.stdout.take().unwrap();
     let mut first = [0; 1];
-    stdout.read_exact(&mut first).unwrap(); // it is writing
+    stdout.read_exact(&mut first).unwrap(); // wait until the relay is writing
     let mut running = Running { child, stdout: channel().1, stderr };
     running.signal("-TERM");
     let asked = running.stderr.iter().find(|line| line.contains("waiting for broker acknowledgements"));
     assert!(asked.is_some());
-    assert!(wait_until(PATIENCE, || {
+    assert!(wait_until(TIMEOUT, || {
         running.signal("-TERM");
         running.child.try_wait().unwrap().is_some()
     }));
@@ -231,9 +231,9 @@ fn a_second_signal_exits_at_once() {
     assert!(running.stderr.iter().any(|line| line.contains("exiting immediately")));
 }
 
-/// A run that was killed, or had no more room, leaves a piece of a line: the next one's first event must not become part of it.
+/// A crash or a full disk can leave a partial line. The next run must not append its first event to that line.
 #[test]
-fn in_a_file_each_run_begins_on_a_line_of_its_own() {
+fn output_after_a_partial_line_starts_on_a_new_line() {
     let Some(db) = test_database_or_skip("cli_torn_file") else { return };
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -247,7 +247,7 @@ fn in_a_file_each_run_begins_on_a_line_of_its_own() {
         let stderr = lines(child.stderr.take().unwrap());
         let mut running = Running { child, stdout: channel().1, stderr };
         db.psql("SELECT outbox.enqueue('order', '1', 'placed', '{}')").unwrap();
-        assert!(wait_until(PATIENCE, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
+        assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
         running.signal("-TERM");
         assert_eq!(running.exit_code(), Some(0));
         let text = fs::read_to_string(&path).unwrap();
@@ -257,7 +257,7 @@ fn in_a_file_each_run_begins_on_a_line_of_its_own() {
 }
 
 #[test]
-fn a_closed_stdout_is_refused_before_an_event_is_lost() {
+fn closed_stdout_fails_startup() {
     let directory = tempfile::tempdir().unwrap();
     let script = format!("exec {} run >&-", env!("CARGO_BIN_EXE_outbox-relay"));
     let output = Command::new("sh")

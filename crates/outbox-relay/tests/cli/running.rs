@@ -1,4 +1,4 @@
-//! `run` as a process that tests talk to.
+//! Starts `outbox-relay run` as a child process and captures its output.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::Path;
@@ -10,9 +10,9 @@ use outbox_testkit::services::process::wait_until;
 
 use crate::binary::command;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A running relay whose output lines arrive as they are written. Dropped, it is killed.
+/// A running relay process whose output is streamed line by line. The process is killed on drop.
 pub(crate) struct Running {
     pub(crate) child: Child,
     pub(crate) stdout: Receiver<String>,
@@ -36,9 +36,9 @@ impl Running {
         Self { child, stdout, stderr }
     }
 
-    /// The first log line with this field, as JSON.
+    /// Waits for the next JSON log line that has this field.
     pub(crate) fn log_with(&self, field: &str) -> serde_json::Value {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let line = self.stderr.recv_timeout(deadline - Instant::now()).unwrap();
             let line: serde_json::Value = serde_json::from_str(&line).unwrap();
@@ -54,14 +54,14 @@ impl Running {
     }
 
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
-        assert!(wait_until(PATIENCE, || self.child.try_wait().unwrap().is_some()), "the relay did not exit");
+        assert!(wait_until(TIMEOUT, || self.child.try_wait().unwrap().is_some()), "the relay did not exit");
         self.child.wait().unwrap().code()
     }
 }
 
 impl Drop for Running {
     fn drop(&mut self) {
-        let _ = self.child.kill(); // it may have ended
+        let _ = self.child.kill(); // it may already have exited
         let _ = self.child.wait();
     }
 }

@@ -1,4 +1,4 @@
-//! Stuck aggregates with more behind them than memory may hold.
+//! Backlogs that exceed the in-memory queue, including those behind stuck aggregates.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -9,17 +9,17 @@ use outbox_relay::Ordering;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
 
-// A blocked key must not starve the others, nor cost more the deeper it is.
+// A stuck aggregate must not starve the others, and its cost must not grow with its backlog.
 #[tokio::test(start_paused = true)]
-async fn a_deep_stuck_aggregate_starves_nobody() {
+async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
     const DEEP: usize = 5_000;
     let store = MemoryStore::new();
-    let mended = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&mended);
+    let recovered = Arc::new(AtomicBool::new(false));
+    let is_recovered = Arc::clone(&recovered);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| {
-        let broken = event.aggregate_id == "a" && !fails.load(Relaxed);
+        let broken = event.aggregate_id == "a" && !is_recovered.load(Relaxed);
         if broken { Scripted::fail(ErrorKind::Failed) } else { Scripted::Confirm }
     }));
     insert(&store, ["a"].repeat(DEEP));
@@ -38,26 +38,26 @@ async fn a_deep_stuck_aggregate_starves_nobody() {
     assert!(inserted.elapsed() < 2 * poll, "z waited {:?}", inserted.elapsed());
     let (gauges, spilled) = (running.health.gauges(), &running.health.counters().spilled);
     assert!(gauges.waiting.load(Relaxed) <= 64 && gauges.spilled_aggregates.load(Relaxed) == 1);
-    assert!(spilled.load(Relaxed) < 5_500, "a stuck aggregate is not read over and over: {spilled:?}");
+    assert!(spilled.load(Relaxed) < 5_500, "a stuck aggregate must not be reread repeatedly: {spilled:?}");
 
     let (reads, healed) = (store.calls(Call::Read), Instant::now());
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, DEEP + 2_001);
     let reads = store.calls(Call::Read) - reads;
     let polls = u64::try_from(healed.elapsed().as_millis() / 40).unwrap();
-    assert!(reads <= polls + 250, "48 events a read: {reads} reads, {polls} of them polls");
+    assert!(reads <= polls + 250, "expected 48 events per read: {reads} reads, {polls} of them polls");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn waiting_events_keep_to_their_budget() {
+async fn waiting_events_stay_within_the_queue_limit() {
     for ordering in [Ordering::Aggregate, Ordering::None] {
         let store = MemoryStore::new();
-        let mended = Arc::new(AtomicBool::new(false));
-        let fails = Arc::clone(&mended);
+        let recovered = Arc::new(AtomicBool::new(false));
+        let is_recovered = Arc::clone(&recovered);
         let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| {
-            if fails.load(Relaxed) { Scripted::Confirm } else { Scripted::fail(ErrorKind::Failed) }
+            if is_recovered.load(Relaxed) { Scripted::Confirm } else { Scripted::fail(ErrorKind::Failed) }
         }));
         insert(&store, (0..400).map(|n| n % 50));
         let mut config = config();
@@ -73,7 +73,7 @@ async fn waiting_events_keep_to_their_budget() {
         assert!(running.health.counters().spilled.load(Relaxed) >= 300);
         let reads = store.calls(Call::Read);
         assert!(reads < 5_000, "{reads} reads in 30 s");
-        mended.store(true, Relaxed);
+        recovered.store(true, Relaxed);
         settled(&store).await;
         publisher.view(|view| {
             assert_eq!((view.delivered().len(), view.copies()), (400, 0));
@@ -86,12 +86,12 @@ async fn waiting_events_keep_to_their_budget() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_paused_topic_with_a_backlog_is_not_read_over_and_over() {
+async fn paused_topic_backlog_is_not_reread_repeatedly() {
     let store = MemoryStore::new();
-    let mended = Arc::new(AtomicBool::new(false));
-    let fails = Arc::clone(&mended);
+    let recovered = Arc::new(AtomicBool::new(false));
+    let is_recovered = Arc::clone(&recovered);
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| {
-        if event.aggregate_type == "order" || fails.load(Relaxed) {
+        if event.aggregate_type == "order" || is_recovered.load(Relaxed) {
             return Scripted::Confirm;
         }
         Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("invoice"))
@@ -112,7 +112,7 @@ async fn a_paused_topic_with_a_backlog_is_not_read_over_and_over() {
     let again = running.health.counters().spilled.load(Relaxed) - spilled;
     assert_eq!(again, 0, "events of the paused topic were read again");
     assert!(running.health.gauges().waiting.load(Relaxed) <= 101);
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     let healed = Instant::now();
     settled(&store).await;
     assert!(healed.elapsed() < 5 * SECOND, "took {:?}", healed.elapsed());
@@ -120,10 +120,9 @@ async fn a_paused_topic_with_a_backlog_is_not_read_over_and_over() {
     running.stop().await;
 }
 
-/// The whole backlog of a paused topic is looked at once a minute at most, however it is divided among aggregates, and
-/// also where it is more than a batch.
+/// A paused topic's backlog is rescanned at most once per minute, even if it spans many aggregates and exceeds a batch.
 #[tokio::test(start_paused = true)]
-async fn a_topic_that_stays_paused_for_long_is_read_rarely() {
+async fn long_paused_topic_is_rescanned_at_most_once_per_minute() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| {
         Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("order"))

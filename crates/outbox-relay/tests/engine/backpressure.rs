@@ -6,7 +6,9 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use outbox_core::{ErrorKind, NewEvent, Payload, PublishError};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 
-use crate::rig::{SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{
+    SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, run, settled,
+};
 
 #[tokio::test(start_paused = true)]
 async fn full_topic_backs_off_without_delaying_other_topics() {
@@ -29,7 +31,7 @@ async fn full_topic_backs_off_without_delaying_other_topics() {
     insert(&store, 0..500);
     elapse(SECOND).await;
     assert_eq!(publisher.delivered().len(), 500);
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     publisher.set_script(|_, _| Scripted::Confirm);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, 600);
@@ -37,7 +39,7 @@ async fn full_topic_backs_off_without_delaying_other_topics() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn new_event_is_probed_before_those_that_were_refused() {
+async fn new_event_is_probed_before_previously_refused_ones() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_topic(|_| "url".to_owned()).with_script(|event, _| {
         match &*event.aggregate_id {

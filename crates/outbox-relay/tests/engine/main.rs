@@ -1,33 +1,33 @@
-//! The engine over a store and a publisher in memory, under paused time: every wait is virtual.
+//! Engine tests with an in-memory store and publisher. Time is paused, so every wait is virtual.
 
 mod ambiguous;
 mod backlog;
 mod backpressure;
 mod blocking;
+mod broker_outages;
+mod crash_recovery;
 mod crashes;
+mod crashing_events;
 mod database;
-mod deaths;
 mod delivery;
+mod fixture;
 mod flapping;
 mod history;
 mod idle;
-mod killers;
 mod liveness;
-mod locked;
-mod log_lines;
+mod logging;
 mod metrics;
-mod observing;
+mod observers;
 mod ordered_batches;
 mod ownership;
 mod pauses;
-mod poison;
+mod publisher_faults;
 mod readiness;
-mod refused;
+mod rebalancing;
+mod rejected_writes;
 mod retries;
-mod rig;
 mod routes;
-mod shares;
-mod silent;
-mod slowdowns;
-mod stopping;
+mod row_locks;
+mod shutdown;
 mod unconfirmed;
+mod unresponsive_topics;

@@ -6,7 +6,7 @@ use outbox_core::ErrorKind;
 use outbox_relay::OnDead;
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 
-use crate::rig::{MILLI, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
 
 fn batching(max_run: usize) -> MemoryPublisher {
     MemoryPublisher::new().with_ordered_batches(max_run).with_latency(10 * MILLI)
@@ -40,7 +40,7 @@ async fn deferred_events_cost_no_attempt_or_delay() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn nothing_passes_a_blocked_event_in_a_batch() {
+async fn blocked_event_is_not_overtaken_within_a_batch() {
     let script = |event: &outbox_core::Envelope, _| match event.id {
         5 => Scripted::fail(ErrorKind::Rejected),
         _ => Scripted::Confirm,

@@ -1,4 +1,4 @@
-//! Observers hear what became of each event once, and can't hold up the relay.
+//! Observers receive each event outcome once and cannot block the relay.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, settled};
+use crate::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, settled};
 
 struct Running {
     observer: Observer,
@@ -26,20 +26,20 @@ fn start(config: RouteConfig, store: &MemoryStore, publisher: &Arc<MemoryPublish
 }
 
 impl Running {
-    /// Stops the relay, and tells what was not read yet.
+    /// Stops the relay and returns the unread notifications.
     async fn stop(mut self) -> Vec<Observed> {
         self.shutdown.cancel();
-        self.task.await.expect("run does not panic").expect("run ends well");
-        let mut news = Vec::new();
+        self.task.await.expect("run does not panic").expect("the run succeeds");
+        let mut notifications = Vec::new();
         while let Some(event) = self.observer.next().await {
-            news.push(event);
+            notifications.push(event);
         }
-        news
+        notifications
     }
 }
 
-/// One word for each of the news.
-fn word(event: &Observed) -> String {
+/// Summarizes a notification as a short string.
+fn summary(event: &Observed) -> String {
     match &event.became {
         Became::Published => "published".to_owned(),
         Became::Retrying(failure) => format!("{} {}", failure.kind, failure.attempts),
@@ -50,27 +50,27 @@ fn word(event: &Observed) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_outcome_is_told_once_and_in_order() {
+async fn each_outcome_is_observed_once_and_in_order() {
     for (on_dead, end) in [(OnDead::Continue, "dead"), (OnDead::Block, "blocked")] {
         let store = MemoryStore::new();
         let publisher = MemoryPublisher::new().with_script(|event, nth| match event.aggregate_id.as_str() {
             "rejected" => Scripted::fail(ErrorKind::Rejected),
             "failing" => Scripted::fail(ErrorKind::Failed),
             "late" if nth == 1 => Scripted::fail(ErrorKind::Failed),
-            // An outage is no news of an event.
+            // Outages are not reported to observers.
             "away" if nth < 3 => Scripted::fail(ErrorKind::Unavailable),
             _ => Scripted::Confirm,
         });
         insert(&store, ["plain", "rejected", "failing", "late", "away"]);
-        store.insert_defective(&event("odd"), "its headers are no object");
+        store.insert_defective(&event("odd"), "headers are not an object");
         let mut config = config();
         (config.max_attempts, config.on_dead) = (3, on_dead);
         let running = start(config, &store, &Arc::new(publisher));
         elapse(60 * SECOND).await; // longer than all retries
-        let mut told = BTreeMap::<String, Vec<String>>::new();
+        let mut observed = BTreeMap::<String, Vec<String>>::new();
         for event in running.stop().await {
             assert_eq!((&*event.route, &*event.aggregate_type, &*event.event_type), (ROUTE, "order", "order.placed"));
-            told.entry(event.aggregate_id.clone()).or_default().push(word(&event));
+            observed.entry(event.aggregate_id.clone()).or_default().push(summary(&event));
         }
         let expected = [
             ("away", vec!["published".to_owned()]),
@@ -80,12 +80,12 @@ async fn each_outcome_is_told_once_and_in_order() {
             ("plain", vec!["published".to_owned()]),
             ("rejected", vec![format!("{end}: rejected 0")]),
         ];
-        assert_eq!(told, expected.map(|(aggregate, words)| (aggregate.to_owned(), words)).into());
+        assert_eq!(observed, expected.map(|(aggregate, words)| (aggregate.to_owned(), words)).into());
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_is_never_read_holds_up_nothing_and_still_hears_of_a_dead_letter() {
+async fn unread_observer_does_not_block_and_still_receives_a_dead_letter() {
     const EVENTS: usize = 20_000;
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_script(|event, _| match event.aggregate_id.as_str() {
@@ -98,21 +98,21 @@ async fn an_observer_that_is_never_read_holds_up_nothing_and_still_hears_of_a_de
     insert(&store, ["rejected"]);
     settled(&store).await;
     let missed = usize::try_from(running.observer.missed()).unwrap();
-    let news = running.stop().await;
+    let notifications = running.stop().await;
     assert!(missed > EVENTS / 2, "{missed}");
-    assert_eq!(news.len() + missed, EVENTS + 1);
-    assert_eq!(news.last().map(word).as_deref(), Some("dead: rejected 0"));
+    assert_eq!(notifications.len() + missed, EVENTS + 1);
+    assert_eq!(notifications.last().map(summary).as_deref(), Some("dead: rejected 0"));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_observer_that_panics_takes_nothing_with_it() {
+async fn panicking_observer_does_not_affect_the_relay() {
     let store = MemoryStore::new();
     insert(&store, 0..100);
     let publisher = Arc::new(MemoryPublisher::new());
     let Running { mut observer, shutdown, task } = start(config(), &store, &publisher);
     let reader = tokio::spawn(async move {
         let first = observer.next().await;
-        panic!("planted, over {first:?}");
+        panic!("scripted panic on {first:?}");
     });
     assert!(reader.await.unwrap_err().is_panic());
     insert(&store, 0..100);
@@ -123,20 +123,20 @@ async fn an_observer_that_panics_takes_nothing_with_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn what_is_sent_again_after_a_crash_is_told_again() {
+async fn event_resent_after_a_crash_is_observed_again() {
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new());
     let inserted = insert(&store, ["a"]);
     store.script(Call::Settle, Fault::Delay(60 * SECOND));
-    let mut told = Vec::new();
+    let mut observed = Vec::new();
     let mut first = start(config(), &store, &publisher);
-    told.extend(first.observer.next().await);
+    observed.extend(first.observer.next().await);
     first.task.abort();
     assert!(first.task.await.unwrap_err().is_cancelled());
     assert_eq!(first.observer.next().await, None, "the relay has ended");
     let second = start(config(), &store, &publisher);
     settled(&store).await;
-    told.extend(second.stop().await);
-    let told: Vec<_> = told.iter().map(|event| (event.event_id, word(event))).collect();
-    assert_eq!(told, vec![(inserted[0].event_id, "published".to_owned()); 2]);
+    observed.extend(second.stop().await);
+    let observed: Vec<_> = observed.iter().map(|event| (event.event_id, summary(event))).collect();
+    assert_eq!(observed, vec![(inserted[0].event_id, "published".to_owned()); 2]);
 }

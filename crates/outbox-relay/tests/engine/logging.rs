@@ -1,4 +1,4 @@
-//! How many lines the route writes: an outage or a flood of failures must not fill the log.
+//! Log volume: an outage or a burst of failures must not flood the log.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
@@ -13,11 +13,11 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::rig::{SECOND, config, elapse, insert, is_full, run};
+use crate::fixture::{SECOND, config, elapse, insert, is_full, run};
 
-/// Keeps the messages of this thread's lines.
+/// A subscriber that collects this thread's log messages.
 #[derive(Debug, Default, Clone)]
-struct Lines(Arc<Mutex<Vec<String>>>);
+struct LogCapture(Arc<Mutex<Vec<String>>>);
 
 struct Message(String);
 
@@ -33,7 +33,7 @@ impl Visit for Message {
 
 static SPANS: AtomicUsize = AtomicUsize::new(1);
 
-impl Subscriber for Lines {
+impl Subscriber for LogCapture {
     fn enabled(&self, metadata: &Metadata<'_>) -> bool {
         *metadata.level() <= Level::INFO
     }
@@ -49,7 +49,7 @@ impl Subscriber for Lines {
     fn event(&self, event: &Event<'_>) {
         let mut message = Message(String::new());
         event.record(&mut message);
-        self.0.lock().expect("no panic under it").push(message.0);
+        self.0.lock().expect("the mutex is not poisoned").push(message.0);
     }
 
     fn enter(&self, _: &Id) {}
@@ -57,7 +57,7 @@ impl Subscriber for Lines {
     fn exit(&self, _: &Id) {}
 }
 
-impl Lines {
+impl LogCapture {
     fn begin() -> (Self, DefaultGuard) {
         let lines = Self::default();
         let guard = tracing::subscriber::set_default(lines.clone());
@@ -65,69 +65,69 @@ impl Lines {
     }
 
     fn take(&self) -> Vec<String> {
-        std::mem::take(&mut self.0.lock().expect("no panic under it"))
+        std::mem::take(&mut self.0.lock().expect("the mutex is not poisoned"))
     }
 }
 
-/// Of an outage the routes tell; that scheduled events can't be promoted is told when it is that alone.
+/// Routes already log database outages, so promotion failures are logged only when nothing else is failing.
 #[tokio::test(start_paused = true)]
-async fn scheduled_events_that_cannot_be_promoted_are_a_few_lines_a_minute() {
-    let (lines, _guard) = Lines::begin();
+async fn promotion_failures_are_logged_a_few_times_per_minute() {
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let mut config = config();
     config.poll_interval = SECOND;
     let relay = Relay::builder(Arc::new(store.clone())).route(config, Arc::new(MemoryPublisher::new()));
     let (relay, shutdown) = (relay.build().expect("a valid config"), CancellationToken::new());
     let running = tokio::spawn(relay.run(shutdown.clone().cancelled_owned()));
-    let told = async |about: &str| {
+    let logged = async |about: &str| {
         elapse(60 * SECOND).await;
         lines.take().iter().filter(|line| line.contains(about)).count()
     };
-    assert_eq!(told("scheduled").await, 0);
+    assert_eq!(logged("scheduled").await, 0);
     store.set_down(StoreErrorKind::Unavailable);
-    assert_eq!(told("scheduled").await, 0);
+    assert_eq!(logged("scheduled").await, 0);
     store.set_up();
-    assert_eq!((told("the database has recovered").await, told("scheduled").await), (1, 0));
+    assert_eq!((logged("the database has recovered").await, logged("scheduled").await), (1, 0));
     (0..12).for_each(|_| store.script(Call::Promote, Fault::Refuse(StoreErrorKind::Unprepared)));
-    assert!((2..=4).contains(&told("the table `scheduled` is").await));
-    assert_eq!(told("the table `scheduled` has recovered").await, 1);
+    assert!((2..=4).contains(&logged("the table `scheduled` is").await));
+    assert_eq!(logged("the table `scheduled` has recovered").await, 1);
     shutdown.cancel();
-    running.await.expect("run does not panic").expect("run ends well");
+    running.await.expect("run does not panic").expect("the run succeeds");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_full_queue_is_a_few_lines_a_minute() {
-    let (lines, _guard) = Lines::begin();
+async fn full_broker_queue_is_logged_a_few_times_per_minute() {
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Throttled)));
     let running = run(config(), &store, &publisher);
     running.status(|status| status.not_ready().is_none()).await;
-    assert!(lines.take().iter().any(|line| line.contains("owns the route")), "lines are seen");
+    assert!(lines.take().iter().any(|line| line.contains("owns the route")), "the subscriber captures messages");
     insert(&store, 0..50);
     elapse(60 * SECOND).await;
-    let told = lines.take();
-    assert!((1..=6).contains(&told.len()), "{told:?}");
+    let logged = lines.take();
+    assert!((1..=6).contains(&logged.len()), "{logged:?}");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_flood_of_dead_letters_is_counted() {
-    let (lines, _guard) = Lines::begin();
+async fn dead_letter_log_messages_are_rate_limited() {
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     let running = run(config(), &store, &publisher);
     insert(&store, 0..5_000);
     store.wait_until(|view| view.dead_letters().len() == 5_000).await;
     elapse(30 * SECOND).await;
-    let told = lines.take();
-    let of = |text: &str| told.iter().filter(|line| line.contains(text)).count();
-    assert_eq!((of("dead-lettering it"), of("suppressed log messages")), (20, 1), "{told:?}");
+    let logged = lines.take();
+    let of = |text: &str| logged.iter().filter(|line| line.contains(text)).count();
+    assert_eq!((of("dead-lettering it"), of("suppressed log messages")), (20, 1), "{logged:?}");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn very_many_paused_topics_are_counted() {
-    let (lines, _guard) = Lines::begin();
+async fn paused_topic_log_messages_are_rate_limited() {
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let publisher = MemoryPublisher::new().with_topic(|event| event.aggregate_id.clone()).with_script(|event, _| {
         let missing = PublishError::new(ErrorKind::Misconfigured, "no exchange");
@@ -138,16 +138,16 @@ async fn very_many_paused_topics_are_counted() {
     let topics = if is_full() { 2_000 } else { 200 };
     insert(&store, 0..topics);
     elapse(60 * SECOND).await;
-    let told = lines.take();
-    let paused = told.iter().filter(|line| line.contains("topic paused")).count();
+    let logged = lines.take();
+    let paused = logged.iter().filter(|line| line.contains("topic paused")).count();
     assert!((1..=60).contains(&paused), "{paused} lines");
-    assert!(told.len() < 70, "{} lines", told.len());
+    assert!(logged.len() < 70, "{} lines", logged.len());
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn overdue_read_fails_readiness_and_logs_its_whole_duration() {
-    let (lines, _guard) = Lines::begin();
+    let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let running = run(config(), &store, &Arc::new(MemoryPublisher::new()));
     elapse(SECOND).await;

@@ -1,4 +1,4 @@
-//! Topics of which the publisher hears nothing, while the destination answers otherwise.
+//! Topics that never acknowledge events while the rest of the destination works.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -11,15 +11,16 @@ use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::rig::{
-    MILLI, SECOND, assert_nothing_charged, assert_once_in_order, config, elapse, insert, is_full, run, settled,
+use crate::fixture::{
+    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, is_full, run,
+    settled,
 };
 
-/// One of several queues says nothing, and the broker answers otherwise.
+/// One of several queues sends no acknowledgements, while the broker otherwise responds.
 #[tokio::test(start_paused = true)]
-async fn a_topic_that_is_silent_holds_up_no_other_and_charges_nobody() {
-    let (store, mended) = (MemoryStore::new(), Arc::new(AtomicBool::new(false)));
-    let works = Arc::clone(&mended);
+async fn unresponsive_topic_delays_no_other_and_uses_no_attempts() {
+    let (store, recovered) = (MemoryStore::new(), Arc::new(AtomicBool::new(false)));
+    let works = Arc::clone(&recovered);
     let silent = || Scripted::Fail(PublishError::new(ErrorKind::Unconfirmed, "no confirm").with_topic("silent"));
     let publisher = MemoryPublisher::new().with_topic(|event| event.aggregate_id.clone());
     let publisher = Arc::new(publisher.with_script(move |event, _| match &*event.aggregate_id {
@@ -32,32 +33,32 @@ async fn a_topic_that_is_silent_holds_up_no_other_and_charges_nobody() {
     for n in 0..rounds {
         insert(&store, [n]);
         elapse(20 * SECOND).await;
-        assert_eq!(store.view(|view| view.pending()), 3, "the other one is delivered");
+        assert_eq!(store.view(|view| view.pending()), 3, "the other topic's event is delivered");
     }
-    assert_nothing_charged(&store);
+    assert_no_retries_or_dead_letters(&store);
     assert_eq!(running.health.counters().outages.load(Relaxed), 0);
-    mended.store(true, Relaxed);
+    recovered.store(true, Relaxed);
     settled(&store).await;
     publisher
         .view(|view| assert_eq!((view.delivered().len(), view.copies(), view.inversions()), (rounds + 3, 0, vec![])));
     running.stop().await;
 }
 
-/// The longest wait for a confirm.
-const PATIENCE: Duration = Duration::from_secs(12);
+/// The publisher's acknowledgement timeout.
+const ACK_TIMEOUT: Duration = Duration::from_secs(12);
 
-/// Each aggregate has a topic of its own. A call that has an event of a silent one ends when nobody waits for its confirm any
-/// more; the others have arrived long before.
+/// A publisher with one topic per aggregate. A call that includes an unresponsive topic delivers its other events at
+/// once, but returns only after the acknowledgement timeout.
 #[derive(Debug)]
-struct Waiting {
+struct PartlyUnresponsive {
     inner: MemoryPublisher,
-    /// Aggregates that begin with an `a` are silent.
+    /// Whether topics that start with `a` are unresponsive.
     is_a_silent: AtomicBool,
-    /// So are those that begin with a `b`.
+    /// Whether topics that start with `b` are unresponsive.
     is_b_silent: AtomicBool,
 }
 
-impl Waiting {
+impl PartlyUnresponsive {
     fn new(inner: MemoryPublisher) -> Self {
         let inner = inner.with_topic(|event| event.aggregate_id.clone()).with_latency(MILLI);
         Self { inner, is_a_silent: AtomicBool::new(true), is_b_silent: AtomicBool::new(true) }
@@ -73,7 +74,7 @@ impl Waiting {
 }
 
 #[async_trait]
-impl Publisher for Waiting {
+impl Publisher for PartlyUnresponsive {
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
     }
@@ -83,16 +84,16 @@ impl Publisher for Waiting {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let (silent, heard): (Vec<usize>, Vec<usize>) =
+        let (silent, responsive): (Vec<usize>, Vec<usize>) =
             (0..events.len()).partition(|index| self.is_silent(&events[*index]));
-        let sent: Vec<Envelope> = heard.iter().map(|index| events[*index].clone()).collect();
-        let answers = self.inner.publish(&sent).await.into_outcomes(sent.len());
+        let sent: Vec<Envelope> = responsive.iter().map(|index| events[*index].clone()).collect();
+        let outcomes = self.inner.publish(&sent).await.into_outcomes(sent.len());
         let mut report = PublishReport::unfilled(events.len());
-        for (index, answer) in heard.into_iter().zip(answers) {
-            report.set(index, answer);
+        for (index, outcome) in responsive.into_iter().zip(outcomes) {
+            report.set(index, outcome);
         }
         if !silent.is_empty() {
-            elapse(PATIENCE).await;
+            elapse(ACK_TIMEOUT).await;
         }
         for index in silent {
             let error = PublishError::new(ErrorKind::Unconfirmed, "no confirm").with_topic(&events[index].aggregate_id);
@@ -111,16 +112,16 @@ impl Publisher for Waiting {
 }
 
 #[tokio::test(start_paused = true)]
-async fn topics_that_work_again_do_not_wait_for_those_that_are_silent() {
+async fn recovered_topics_do_not_wait_for_unresponsive_ones() {
     let store = MemoryStore::new();
-    let publisher = Arc::new(Waiting::new(MemoryPublisher::new()));
+    let publisher = Arc::new(PartlyUnresponsive::new(MemoryPublisher::new()));
     insert(&store, (0..400).map(|n| format!("{}{n}", if n % 2 == 0 { 'a' } else { 'b' })));
     let running = run(config(), &store, &publisher);
     elapse(100 * SECOND).await;
     publisher.is_a_silent.store(false, Relaxed);
-    let mended = Instant::now();
+    let recovered = Instant::now();
     store.wait_until(|view| view.pending() == 200).await;
-    assert!(mended.elapsed() < 60 * SECOND, "took {:?}", mended.elapsed());
+    assert!(recovered.elapsed() < 60 * SECOND, "took {:?}", recovered.elapsed());
     publisher.is_b_silent.store(false, Relaxed);
     settled(&store).await;
     assert_once_in_order(&store, &publisher.inner, 400);
@@ -128,13 +129,13 @@ async fn topics_that_work_again_do_not_wait_for_those_that_are_silent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_event_that_must_go_alone_gets_its_turn_beside_silent_topics() {
+async fn isolated_event_is_not_starved_by_unresponsive_topics() {
     let store = MemoryStore::new();
     let inner = MemoryPublisher::new().with_script(|event, nth| match &*event.aggregate_id {
         "unlucky" if nth <= 2 => Scripted::fail(ErrorKind::Unconfirmed),
         _ => Scripted::Confirm,
     });
-    let publisher = Arc::new(Waiting::new(inner));
+    let publisher = Arc::new(PartlyUnresponsive::new(inner));
     let running = run(config(), &store, &publisher);
     for n in 0..40 {
         insert(&store, [format!("a{n}")]);
@@ -146,7 +147,7 @@ async fn an_event_that_must_go_alone_gets_its_turn_beside_silent_topics() {
         insert(&store, others..others + 100);
         others += 100;
         elapse(100 * MILLI).await;
-        assert!(begun.elapsed() < 60 * SECOND, "it still waits, behind {others} others");
+        assert!(begun.elapsed() < 60 * SECOND, "the isolated event is still waiting after {others} other events");
     }
     publisher.is_a_silent.store(false, Relaxed);
     settled(&store).await;

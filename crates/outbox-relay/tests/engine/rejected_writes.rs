@@ -1,4 +1,4 @@
-//! A store that refuses one row, or answers for fewer than it was asked about.
+//! A store that rejects writes to individual rows or returns too few results.
 
 use std::sync::Arc;
 use std::sync::Mutex;
@@ -16,42 +16,50 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::rig::{MILLI, SECOND, config, elapse, event, insert};
+use crate::fixture::{MILLI, SECOND, config, elapse, event, insert};
 
-/// Says of each write-back whether the table takes it.
-type Takes = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;
+/// A predicate that decides whether the store accepts a write-back.
+type AcceptsWrite = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;
 
-/// The memory store behind a table that refuses what the test names, whole statements at a time.
-struct Picky {
+/// Wraps the memory store and fails every statement that touches a row chosen by the test.
+struct RejectingStore {
     store: MemoryStore,
-    takes: Mutex<Takes>,
+    accepts: Mutex<AcceptsWrite>,
     /// A row that can't be deleted.
-    keeps: Mutex<Option<i64>>,
+    undeletable: Mutex<Option<i64>>,
     deletions: AtomicUsize,
     statements: Mutex<Vec<Vec<i64>>>,
-    /// Answers are cut to this many.
-    answers: usize,
-    /// So many calls meet nothing but scheduled events that the table refuses.
-    refusing: AtomicUsize,
+    /// Results are truncated to this length.
+    max_results: usize,
+    /// The number of upcoming `promote` calls that find only rejected scheduled events.
+    rejected_promotions: AtomicUsize,
 }
 
-impl std::fmt::Debug for Picky {
+impl std::fmt::Debug for RejectingStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Picky").finish_non_exhaustive()
+        f.debug_struct("RejectingStore").finish_non_exhaustive()
     }
 }
 
-impl Picky {
-    fn new(store: &MemoryStore, takes: impl Fn(&WriteBack) -> bool + Send + Sync + 'static) -> Self {
-        let takes = Mutex::new(Box::new(takes) as Takes);
-        let (keeps, deletions, statements) = (Mutex::default(), AtomicUsize::new(0), Mutex::default());
-        let refusing = AtomicUsize::new(0);
-        Self { store: store.clone(), takes, keeps, deletions, statements, answers: usize::MAX, refusing }
+impl RejectingStore {
+    fn new(store: &MemoryStore, accepts: impl Fn(&WriteBack) -> bool + Send + Sync + 'static) -> Self {
+        let accepts = Mutex::new(Box::new(accepts) as AcceptsWrite);
+        let (undeletable, deletions, statements) = (Mutex::default(), AtomicUsize::new(0), Mutex::default());
+        let rejected_promotions = AtomicUsize::new(0);
+        Self {
+            store: store.clone(),
+            accepts,
+            undeletable,
+            deletions,
+            statements,
+            max_results: usize::MAX,
+            rejected_promotions,
+        }
     }
 }
 
 #[async_trait]
-impl Store for Picky {
+impl Store for RejectingStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.store.acquire(route, lease).await
     }
@@ -82,16 +90,16 @@ impl Store for Picky {
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
         self.deletions.fetch_add(1, Relaxed);
-        let keeps = *self.keeps.lock().expect("no panic under it");
-        if keeps.is_some_and(|id| confirmed.iter().any(|event| event.id == id)) {
+        let undeletable = *self.undeletable.lock().expect("the mutex is not poisoned");
+        if undeletable.is_some_and(|id| confirmed.iter().any(|event| event.id == id)) {
             return Err(StoreError::new(StoreErrorKind::Failed, "a foreign key refers to it"));
         }
         self.store.settle(route, confirmed).await
     }
 
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
-        if self.refusing.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok() {
-            let refusal = Some(StoreError::new(StoreErrorKind::Failed, "a check of somebody's own"));
+        if self.rejected_promotions.fetch_update(Relaxed, Relaxed, |calls| calls.checked_sub(1)).is_ok() {
+            let refusal = Some(StoreError::new(StoreErrorKind::Failed, "a custom check constraint"));
             return Ok(Promotion { events: 0, more: true, refusal });
         }
         self.store.promote(route).await
@@ -102,12 +110,15 @@ impl Store for Picky {
         ownership: &Ownership,
         changes: &[WriteBack],
     ) -> Result<Vec<WriteBackStatus>, StoreError> {
-        self.statements.lock().expect("no panic under it").push(changes.iter().map(|change| change.id).collect());
-        if !changes.iter().all(|change| (self.takes.lock().expect("no panic under it"))(change)) {
+        self.statements
+            .lock()
+            .expect("the mutex is not poisoned")
+            .push(changes.iter().map(|change| change.id).collect());
+        if !changes.iter().all(|change| (self.accepts.lock().expect("the mutex is not poisoned"))(change)) {
             return Err(StoreError::new(StoreErrorKind::Failed, "the table refuses it"));
         }
         let mut statuses = self.store.write_back(ownership, changes).await?;
-        statuses.truncate(self.answers);
+        statuses.truncate(self.max_results);
         Ok(statuses)
     }
 
@@ -117,35 +128,37 @@ impl Store for Picky {
 
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
         let mut states = self.store.retry_states(route, waiting).await?;
-        states.truncate(self.answers);
+        states.truncate(self.max_results);
         Ok(states)
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_that_cannot_be_written_waits_alone() {
+async fn rejected_write_back_delays_only_its_event() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |change| change.id != 300));
+    let rejecting = Arc::new(RejectingStore::new(&store, |change| change.id != 300));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, 1..=500);
-    let route = Route::new(config(), Arc::<Picky>::clone(&picky), Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route =
+        Route::new(config(), Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+            .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.dead_letters().len() == 499).await;
     elapse(SECOND).await;
-    assert_eq!(health.status().not_ready(), None, "one row is no outage");
+    assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
     assert_eq!(health.gauges().refused_write_backs.load(Relaxed), 1);
-    let statements = picky.statements.lock().unwrap().len();
+    let statements = rejecting.statements.lock().unwrap().len();
     assert!(statements < 60, "{statements} statements for one bad row of 500");
 
-    // It does not hold up what comes later, and is tried again ever more rarely.
+    // The rejected row does not delay later events and is retried with a growing backoff.
     insert(&store, ["later"]);
     store.wait_until(|view| view.dead_letters().len() == 500).await;
-    let before = picky.statements.lock().unwrap().len();
+    let before = rejecting.statements.lock().unwrap().len();
     elapse(600 * SECOND).await;
-    let tries = picky.statements.lock().unwrap().len() - before;
+    let tries = rejecting.statements.lock().unwrap().len() - before;
     assert!((5..60).contains(&tries), "{tries} tries in ten minutes");
-    *picky.takes.lock().unwrap() = Box::new(|_| true);
+    *rejecting.accepts.lock().unwrap() = Box::new(|_| true);
     store.wait_until(|view| view.dead_letters().len() == 501).await;
     assert_eq!(store.view(|view| view.pending()), 0);
     shutdown.cancel();
@@ -153,26 +166,27 @@ async fn a_row_that_cannot_be_written_waits_alone() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_row_that_cannot_be_deleted_holds_up_no_other() {
+async fn undeletable_row_does_not_delay_other_events() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |_| true));
-    *picky.keeps.lock().unwrap() = Some(300);
+    let rejecting = Arc::new(RejectingStore::new(&store, |_| true));
+    *rejecting.undeletable.lock().unwrap() = Some(300);
     let publisher = Arc::new(MemoryPublisher::new());
     insert(&store, 1..=500);
     let mut config = config();
     config.window = 100;
-    let route = Route::new(config, Arc::<Picky>::clone(&picky), Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+        .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 1).await;
-    assert_eq!(health.status().not_ready(), None, "one row is no outage");
+    assert_eq!(health.status().not_ready(), None, "one rejected row is not an outage");
     insert(&store, 501..=700);
     store.wait_until(|view| view.pending() == 1).await;
     elapse(SECOND).await;
-    let before = picky.deletions.load(Relaxed);
+    let before = rejecting.deletions.load(Relaxed);
     elapse(60 * SECOND).await;
-    assert!(picky.deletions.load(Relaxed) - before <= 61, "it is tried once a second");
-    *picky.keeps.lock().unwrap() = None;
+    assert!(rejecting.deletions.load(Relaxed) - before <= 61, "the deletion is retried once per second");
+    *rejecting.undeletable.lock().unwrap() = None;
     store.wait_until(|view| view.pending() == 0).await;
     publisher.view(|view| assert_eq!((view.delivered().len(), view.copies()), (700, 0)));
     shutdown.cancel();
@@ -180,16 +194,16 @@ async fn a_row_that_cannot_be_deleted_holds_up_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_reason_that_cannot_be_written_gives_way_to_a_plain_one() {
+async fn rejected_error_text_is_replaced_with_a_plain_one() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |change| !change.error.contains("as the test says")));
+    let rejecting = Arc::new(RejectingStore::new(&store, |change| !change.error.contains("as the test says")));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| match (event.id, nth) {
         (1, _) => Scripted::fail(ErrorKind::Rejected),
         (2, 1) => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
     }));
     insert(&store, ["a", "b", "c"]);
-    let route = Route::new(config(), picky, Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route = Route::new(config(), rejecting, Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
     let shutdown = CancellationToken::new();
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 0).await;
@@ -204,12 +218,12 @@ async fn a_reason_that_cannot_be_written_gives_way_to_a_plain_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_stop_does_not_wait_for_a_row_that_cannot_be_written() {
+async fn shutdown_does_not_wait_for_a_rejected_write_back() {
     let store = MemoryStore::new();
-    let picky = Arc::new(Picky::new(&store, |_| false));
+    let rejecting = Arc::new(RejectingStore::new(&store, |_| false));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, ["a"]);
-    let route = Route::new(config(), Arc::<Picky>::clone(&picky), publisher).unwrap();
+    let route = Route::new(config(), Arc::<RejectingStore>::clone(&rejecting), publisher).unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
@@ -221,13 +235,13 @@ async fn a_stop_does_not_wait_for_a_row_that_cannot_be_written() {
     assert_eq!(store.view(|view| view.pending()), 1, "the next relay sends it");
 }
 
-// An answer that is too short must not drop events from memory: they would never be sent again.
+// A truncated result must not drop events from memory, because they would never be sent again.
 #[tokio::test(start_paused = true)]
-async fn a_store_that_answers_for_fewer_events_loses_none() {
+async fn truncated_store_results_lose_no_events() {
     let store = MemoryStore::new();
-    let mut picky = Picky::new(&store, |_| true);
-    picky.answers = 1;
-    let picky = Arc::new(picky);
+    let mut rejecting = RejectingStore::new(&store, |_| true);
+    rejecting.max_results = 1;
+    let rejecting = Arc::new(rejecting);
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
         1 => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
@@ -235,30 +249,31 @@ async fn a_store_that_answers_for_fewer_events_loses_none() {
     insert(&store, 0..10);
     let mut config = config();
     (config.retry_initial, config.retry_max) = (10 * SECOND, 10 * SECOND);
-    let route = Route::new(config, Arc::<Picky>::clone(&picky), Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+        .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     elapse(5 * SECOND).await;
-    let told = health.status().not_ready().unwrap_or_default();
-    assert!(told.contains("1 results for"), "retry states that are too few are told: {told}");
+    let reason = health.status().not_ready().unwrap_or_default();
+    assert!(reason.contains("1 results for"), "the missing results are reported: {reason}");
     store.wait_until(|view| view.pending() == 0).await;
     assert_eq!(publisher.view(|view| (view.delivered().len(), view.copies())), (10, 0));
-    assert!(picky.statements.lock().unwrap().iter().any(|ids| ids.len() > 1));
+    assert!(rejecting.statements.lock().unwrap().iter().any(|ids| ids.len() > 1));
     shutdown.cancel();
     task.await.unwrap().unwrap();
 }
 
-/// Each call passes by a hundred of them.
+/// Each `promote` call skips 100 rejected events.
 #[tokio::test(start_paused = true)]
-async fn scheduled_events_behind_thousands_that_are_refused_take_seconds() {
+async fn scheduled_event_behind_thousands_of_rejected_ones_is_promoted_in_seconds() {
     let store = MemoryStore::new();
-    let mut picky = Picky::new(&store, |_| true);
-    *picky.refusing.get_mut() = 20;
-    let picky = Arc::new(picky);
+    let mut rejecting = RejectingStore::new(&store, |_| true);
+    *rejecting.rejected_promotions.get_mut() = 20;
+    let rejecting = Arc::new(rejecting);
     store.schedule(&event("a"), SECOND);
-    // A relay closes its publishers when it ends.
+    // Each relay needs its own publisher, because it closes the publisher when it stops.
     let relay = || {
-        let (store, publisher) = (Arc::<Picky>::clone(&picky), Arc::new(MemoryPublisher::new()));
+        let (store, publisher) = (Arc::<RejectingStore>::clone(&rejecting), Arc::new(MemoryPublisher::new()));
         let relay = Relay::builder(store).route(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
         (relay, publisher)
     };
@@ -270,8 +285,8 @@ async fn scheduled_events_behind_thousands_that_are_refused_take_seconds() {
     shutdown.cancel();
     task.await.unwrap().unwrap();
 
-    // A run until idle waits for none of them.
-    picky.refusing.store(20, Relaxed);
+    // `run_until_idle` skips the rejected events without waiting between calls.
+    rejecting.rejected_promotions.store(20, Relaxed);
     store.schedule(&event("b"), MILLI);
     elapse(MILLI).await;
     let begun = Instant::now();
