@@ -10,8 +10,8 @@ use outbox_core::{
 };
 use tokio::time::Instant;
 
+use super::connection::Connection;
 use super::faults::Call;
-use super::store::Relay;
 use super::tables::{Row, Tables, bucket};
 
 /// Ids that one page of a sweep looks at.
@@ -46,7 +46,7 @@ impl Wanted {
 
 #[derive(Debug)]
 pub(super) struct MemoryLane {
-    relay: Arc<Relay>,
+    connection: Arc<Connection>,
     epoch: u64,
     wanted: Wanted,
     /// Whose events are returned.
@@ -70,9 +70,9 @@ struct Found {
 }
 
 impl MemoryLane {
-    pub(super) fn new(relay: Arc<Relay>, epoch: u64, wanted: Wanted, buckets: Buckets) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, epoch: u64, wanted: Wanted, buckets: Buckets) -> Self {
         let (known, dropped) = (HashSet::new(), HashSet::new());
-        Self { relay, epoch, wanted, buckets, cursor: 0, low: 0, notes: VecDeque::new(), known, dropped }
+        Self { connection, epoch, wanted, buckets, cursor: 0, low: 0, notes: VecDeque::new(), known, dropped }
     }
 
     fn takes(&self, row: &Row) -> bool {
@@ -173,13 +173,13 @@ impl Lane for MemoryLane {
             self.known.remove(id);
             self.dropped.insert(*id);
         }
-        let relay = Arc::clone(&self.relay);
+        let connection = Arc::clone(&self.connection);
         if let ReadScope::Keys { .. } = request.scope {
             let work = |tables: &mut Tables, now| {
                 self.check_epoch(tables)?;
                 Ok(self.of_keys(tables, &request, now))
             };
-            let batch = relay.call(Call::Read, work).await??;
+            let batch = connection.call(Call::Read, work).await??;
             self.learn(&batch.events);
             return Ok(batch);
         }
@@ -187,7 +187,7 @@ impl Lane for MemoryLane {
             self.check_epoch(tables)?;
             Ok(self.forward(tables, &request, now))
         };
-        let found = relay.call(Call::Read, work).await??;
+        let found = connection.call(Call::Read, work).await??;
         (self.cursor, self.low, self.notes) = (found.cursor, found.low, found.notes);
         self.learn(&found.batch.events);
         let passed = self.low.min(self.cursor);
@@ -198,7 +198,7 @@ impl Lane for MemoryLane {
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
         // Above `low` an unknown id is no defect yet: the look-back of the next read finds it.
         let through = self.low.min(self.cursor);
-        let relay = Arc::clone(&self.relay);
+        let connection = Arc::clone(&self.connection);
         let work = |tables: &mut Tables, _| {
             self.check_epoch(tables)?;
             if after >= through {
@@ -211,7 +211,7 @@ impl Lane for MemoryLane {
             let more = ids.next().is_some();
             Ok(SweepPage { unknown: unknown.collect(), next: page.last().filter(|_| more).map(|(id, _)| **id) })
         };
-        relay.call(Call::Sweep, work).await?
+        connection.call(Call::Sweep, work).await?
     }
 
     fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {

@@ -5,6 +5,8 @@
 //! [`MemoryPublisher::wait_until`], [`Hold::reached`]).
 
 mod arrivals;
+mod connection;
+mod database;
 mod faults;
 mod hold;
 mod lane;

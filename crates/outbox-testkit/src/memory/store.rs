@@ -1,8 +1,6 @@
 //! `Store` in memory: relays, transactions, and the view that tests look through.
 
-use std::collections::HashSet;
-use std::fmt;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
@@ -10,14 +8,14 @@ use outbox_core::{
     Acquisition, Buckets, Condition, Confirmed, Event, EventId, Lane, Ownership, Promotion, Renewal, RetryState,
     Routes, Selection, Store, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
 };
-use tokio::sync::watch;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-use super::faults::{Call, Fault, Plan};
+use super::connection::Connection;
+use super::database::Database;
+use super::faults::{Call, Fault};
 use super::hold::PATIENCE;
 use super::lane::{MemoryLane, Wanted};
-use super::lock;
 use super::tables::{Inserted, RetryRow, Tables};
 use super::transaction::MemoryTransaction;
 use super::view::StoreView;
@@ -29,107 +27,34 @@ use super::view::StoreView;
 /// the relay.
 #[derive(Debug, Clone)]
 pub struct MemoryStore {
-    relay: Arc<Relay>,
-}
-
-/// One relay's connection.
-pub(super) struct Relay {
-    owner: Uuid,
-    shared: Arc<Shared>,
-    plan: Mutex<Plan>,
-}
-
-/// Shows the relay, not the tables: a panic message must stay readable.
-impl fmt::Debug for Relay {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Relay").field("owner", &self.owner).field("plan", &lock(&self.plan)).finish_non_exhaustive()
-    }
-}
-
-#[derive(Debug)]
-pub(super) struct Shared {
-    tables: Mutex<Tables>,
-    clock: Mutex<Duration>,
-    paused: Mutex<HashSet<String>>,
-    born: (Instant, SystemTime),
-    changed: watch::Sender<()>,
-}
-
-impl Shared {
-    fn now(&self) -> Instant {
-        Instant::now() + *lock(&self.clock)
-    }
-
-    fn system_time(&self) -> SystemTime {
-        self.system_time_at(self.now())
-    }
-
-    fn system_time_at(&self, now: Instant) -> SystemTime {
-        let (instant, time) = self.born;
-        time + now.saturating_duration_since(instant)
-    }
-
-    /// Runs a statement and tells all who wait for a change.
-    pub(super) fn statement<T>(&self, work: impl FnOnce(&mut Tables, Instant) -> T) -> T {
-        let now = self.now();
-        let result = work(&mut lock(&self.tables), now);
-        self.changed.send_replace(());
-        result
-    }
-}
-
-impl Relay {
-    pub(super) fn calls(&self, call: Call) -> u64 {
-        lock(&self.plan).calls(call)
-    }
-
-    /// One call of the contract: counted, with the fault whose turn it is.
-    pub(super) async fn call<T>(
-        &self,
-        call: Call,
-        work: impl FnOnce(&mut Tables, Instant) -> T,
-    ) -> Result<T, StoreError> {
-        let fault = lock(&self.plan).next(call);
-        self.shared.changed.send_replace(());
-        fault.before().await?;
-        let result = self.shared.statement(work);
-        fault.after().await?;
-        Ok(result)
-    }
+    connection: Arc<Connection>,
 }
 
 impl MemoryStore {
     /// An empty outbox and its first relay.
     #[must_use]
     pub fn new() -> Self {
-        let shared = Shared {
-            tables: Mutex::new(Tables::default()),
-            clock: Mutex::new(Duration::ZERO),
-            paused: Mutex::default(),
-            born: (Instant::now(), SystemTime::now()),
-            changed: watch::Sender::new(()),
-        };
-        Self { relay: Arc::new(Self::relay_over(Arc::new(shared))) }
+        Self::connect(Arc::new(Database::new()))
     }
 
-    fn relay_over(shared: Arc<Shared>) -> Relay {
-        Relay { owner: Uuid::now_v7(), shared, plan: Mutex::new(Plan::default()) }
+    fn connect(database: Arc<Database>) -> Self {
+        Self { connection: Arc::new(Connection::new(database)) }
     }
 
     /// A second relay over the same tables, with faults and counts of its own.
     #[must_use]
     pub fn another_relay(&self) -> Self {
-        Self { relay: Arc::new(Self::relay_over(Arc::clone(&self.relay.shared))) }
+        Self::connect(Arc::clone(&self.connection.database))
     }
 
     /// This relay's id, as in [`Ownership::owner`].
     #[must_use]
     pub fn owner_id(&self) -> Uuid {
-        self.relay.owner
+        self.connection.owner
     }
 
     fn statement<T>(&self, work: impl FnOnce(&mut Tables, Instant) -> T) -> T {
-        self.relay.shared.statement(work)
+        self.connection.database.statement(work)
     }
 
     /// Writes an event and commits.
@@ -179,7 +104,7 @@ impl MemoryStore {
     /// # Panics
     /// When the event is not valid.
     pub fn schedule(&self, event: &dyn Event, delay: Duration) -> EventId {
-        self.schedule_at(event, self.relay.shared.system_time() + delay)
+        self.schedule_at(event, self.connection.database.system_time() + delay)
     }
 
     /// Schedules an event for a time, which may be in the past.
@@ -194,40 +119,34 @@ impl MemoryStore {
     /// Opens a transaction that rolls back on drop.
     #[must_use]
     pub fn begin(&self) -> MemoryTransaction {
-        let created_at = self.relay.shared.system_time();
-        let shared = Arc::clone(&self.relay.shared);
-        MemoryTransaction { shared, holder: None, rows: Vec::new(), locked: Vec::new(), created_at }
+        let created_at = self.connection.database.system_time();
+        let database = Arc::clone(&self.connection.database);
+        MemoryTransaction { database, holder: None, rows: Vec::new(), locked: Vec::new(), created_at }
     }
 
     /// Queues a fault for this relay's next unscripted call of this kind.
     pub fn script(&self, call: Call, fault: Fault) {
-        lock(&self.relay.plan).push(call, fault);
+        self.connection.script(call, fault);
     }
 
     /// Refuses every call of this relay until [`set_up`](Self::set_up). Producers are unaffected.
     pub fn set_down(&self, kind: StoreErrorKind) {
-        lock(&self.relay.plan).down = Some(kind);
+        self.connection.set_outage(Some(kind));
     }
 
     /// Ends an outage.
     pub fn set_up(&self) {
-        lock(&self.relay.plan).down = None;
+        self.connection.set_outage(None);
     }
 
     /// Advances the database clock for all relays without advancing tokio's, so leases expire and retries become due.
     pub fn skip_time(&self, by: Duration) {
-        *lock(&self.relay.shared.clock) += by;
-        self.relay.shared.changed.send_replace(());
+        self.connection.database.skip_time(by);
     }
 
     /// Pauses or resumes a route on all relays, as an operator would.
     pub fn set_paused(&self, route: &str, paused: bool) {
-        let mut routes = lock(&self.relay.shared.paused);
-        if paused {
-            routes.insert(route.to_owned());
-        } else {
-            routes.remove(route);
-        }
+        self.connection.database.set_paused(route, paused);
     }
 
     /// Ages every relay of the route enough to count towards shares.
@@ -279,14 +198,12 @@ impl MemoryStore {
     /// How often this relay has made this call, refused ones included.
     #[must_use]
     pub fn calls(&self, call: Call) -> u64 {
-        self.relay.calls(call)
+        self.connection.calls(call)
     }
 
     /// Inspects the committed state. The closure runs under the store's lock: it must not call the store.
     pub fn view<T>(&self, look: impl FnOnce(&StoreView<'_>) -> T) -> T {
-        let now = self.relay.shared.now();
-        let tables = lock(&self.relay.shared.tables);
-        look(&StoreView { tables: &tables, relay: &self.relay, now })
+        self.connection.database.query(|tables, now| look(&StoreView { tables, connection: &self.connection, now }))
     }
 
     /// Waits until the predicate holds, rechecking after each call and change.
@@ -294,7 +211,7 @@ impl MemoryStore {
     /// # Panics
     /// After [`PATIENCE`], with the state.
     pub async fn wait_until(&self, wanted: impl Fn(&StoreView<'_>) -> bool) {
-        let mut changed = self.relay.shared.changed.subscribe();
+        let mut changed = self.connection.database.subscribe();
         let seen = async {
             while !self.view(&wanted) {
                 // An error would mean that the sender is gone, which `self` keeps alive.
@@ -315,49 +232,49 @@ impl Default for MemoryStore {
 #[async_trait]
 impl Store for MemoryStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
-        let owner = self.relay.owner;
-        self.relay.call(Call::Acquire, |tables, now| tables.owners.acquire(route, owner, lease, now)).await
+        let owner = self.connection.owner;
+        self.connection.call(Call::Acquire, |tables, now| tables.owners.acquire(route, owner, lease, now)).await
     }
 
     fn is_paused(&self, route: &str) -> bool {
-        lock(&self.relay.shared.paused).contains(route)
+        self.connection.database.is_paused(route)
     }
 
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError> {
-        self.relay.call(Call::TakeMore, |tables, now| tables.owners.take_more(ownership, now)).await
+        self.connection.call(Call::TakeMore, |tables, now| tables.owners.take_more(ownership, now)).await
     }
 
     async fn renew(&self, ownership: &Ownership, _: &Condition) -> Result<Renewal, StoreError> {
-        self.relay.call(Call::Renew, |tables, now| tables.owners.renew(ownership, now)).await
+        self.connection.call(Call::Renew, |tables, now| tables.owners.renew(ownership, now)).await
     }
 
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
-        self.relay.call(Call::GiveBack, |tables, _| tables.owners.give_back(ownership, buckets)).await
+        self.connection.call(Call::GiveBack, |tables, _| tables.owners.give_back(ownership, buckets)).await
     }
 
     async fn release(&self, ownership: &Ownership) -> Result<(), StoreError> {
-        self.relay.call(Call::Release, |tables, _| tables.owners.release(ownership)).await
+        self.connection.call(Call::Release, |tables, _| tables.owners.release(ownership)).await
     }
 
     async fn open_lane(&self, ownership: &Ownership) -> Result<Box<dyn Lane>, StoreError> {
-        let epoch = self.relay.call(Call::OpenLane, |tables, _| tables.epoch).await?;
+        let epoch = self.connection.call(Call::OpenLane, |tables, _| tables.epoch).await?;
         let wanted = Wanted::Selected(ownership.selection.clone());
-        Ok(Box::new(MemoryLane::new(Arc::clone(&self.relay), epoch, wanted, ownership.buckets())))
+        Ok(Box::new(MemoryLane::new(Arc::clone(&self.connection), epoch, wanted, ownership.buckets())))
     }
 
     async fn open_unrouted_lane(&self, routes: &Routes) -> Result<Box<dyn Lane>, StoreError> {
-        let epoch = self.relay.call(Call::OpenLane, |tables, _| tables.epoch).await?;
+        let epoch = self.connection.call(Call::OpenLane, |tables, _| tables.epoch).await?;
         let wanted = Wanted::LeftOver(routes.clone());
-        Ok(Box::new(MemoryLane::new(Arc::clone(&self.relay), epoch, wanted, Buckets::ALL)))
+        Ok(Box::new(MemoryLane::new(Arc::clone(&self.connection), epoch, wanted, Buckets::ALL)))
     }
 
     async fn settle(&self, _route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.relay.call(Call::Settle, |tables, _| tables.settle(confirmed)).await
+        self.connection.call(Call::Settle, |tables, _| tables.settle(confirmed)).await
     }
 
     async fn promote(&self, _route: &str) -> Result<Promotion, StoreError> {
-        let shared = &self.relay.shared;
-        self.relay.call(Call::Promote, |tables, now| tables.promote(shared.system_time_at(now))).await
+        let database = &self.connection.database;
+        self.connection.call(Call::Promote, |tables, now| tables.promote(database.system_time_at(now))).await
     }
 
     async fn write_back(
@@ -367,21 +284,21 @@ impl Store for MemoryStore {
     ) -> Result<Vec<WriteBackStatus>, StoreError> {
         let work =
             |tables: &mut Tables, now| changes.iter().map(|change| tables.write_back(ownership, change, now)).collect();
-        self.relay.call(Call::WriteBack, work).await
+        self.connection.call(Call::WriteBack, work).await
     }
 
     async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
-        self.relay.call(Call::ForgetDeaths, |tables, _| tables.owners.forget_deaths(ownership, buckets)).await
+        self.connection.call(Call::ForgetDeaths, |tables, _| tables.owners.forget_deaths(ownership, buckets)).await
     }
 
     async fn retry_states(&self, _route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
         let work = |tables: &mut Tables, now| {
             waiting.iter().map(|(id, event_id)| tables.retry_state(*id, *event_id, now)).collect()
         };
-        self.relay.call(Call::RetryStates, work).await
+        self.connection.call(Call::RetryStates, work).await
     }
 
     async fn settle_without_history(&self, _route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.relay.call(Call::SettleWithoutHistory, |tables, _| tables.settle(confirmed)).await
+        self.connection.call(Call::SettleWithoutHistory, |tables, _| tables.settle(confirmed)).await
     }
 }

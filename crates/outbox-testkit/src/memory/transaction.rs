@@ -5,13 +5,13 @@ use std::time::SystemTime;
 
 use outbox_core::Event;
 
-use super::store::Shared;
+use super::database::Database;
 use super::tables::{Inserted, Row};
 
 /// An open transaction, usually a producer's. Inserts allocate IDs immediately and become visible on commit.
 #[derive(Debug)]
 pub struct MemoryTransaction {
-    pub(super) shared: Arc<Shared>,
+    pub(super) database: Arc<Database>,
     pub(super) holder: Option<u64>,
     pub(super) rows: Vec<Row>,
     pub(super) locked: Vec<i64>,
@@ -29,7 +29,7 @@ impl MemoryTransaction {
 
     pub(super) fn insert_row(&mut self, event: &dyn Event, defect: Option<String>) -> Inserted {
         let (holder, created_at) = (&mut self.holder, self.created_at);
-        let row = self.shared.statement(|tables, _| {
+        let row = self.database.statement(|tables, _| {
             // The lock is taken before the id.
             let holder = *holder.get_or_insert_with(|| tables.new_holder());
             tables.holders.insert(holder);
@@ -47,7 +47,7 @@ impl MemoryTransaction {
     /// # Panics
     /// If the event does not exist or another transaction has locked it.
     pub fn lock(&mut self, id: i64) {
-        let is_ours = self.shared.statement(|tables, _| tables.rows.contains_key(&id) && tables.locked.insert(id));
+        let is_ours = self.database.statement(|tables, _| tables.rows.contains_key(&id) && tables.locked.insert(id));
         assert!(is_ours, "there is no event {id}, or it is locked");
         self.locked.push(id);
     }
@@ -66,10 +66,10 @@ impl MemoryTransaction {
     fn end(&mut self, rows: Vec<Row>) {
         let locked = std::mem::take(&mut self.locked);
         if !locked.is_empty() {
-            self.shared.statement(|tables, _| tables.locked.retain(|id| !locked.contains(id)));
+            self.database.statement(|tables, _| tables.locked.retain(|id| !locked.contains(id)));
         }
         if let Some(holder) = self.holder.take() {
-            self.shared.statement(|tables, _| {
+            self.database.statement(|tables, _| {
                 for row in rows {
                     tables.publish_row(row);
                 }

@@ -7,14 +7,14 @@ use outbox_core::Buckets;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::connection::Connection;
 use super::faults::Call;
-use super::store::Relay;
 use super::tables::{DeadLetter, Inserted, RetryRow, Tables};
 
 /// The committed state of a [`MemoryStore`](super::MemoryStore) at one moment.
 pub struct StoreView<'a> {
     pub(super) tables: &'a Tables,
-    pub(super) relay: &'a Relay,
+    pub(super) connection: &'a Connection,
     pub(super) now: Instant,
 }
 
@@ -102,7 +102,7 @@ impl StoreView<'_> {
     /// How often this relay has made this call.
     #[must_use]
     pub fn calls(&self, call: Call) -> u64 {
-        self.relay.calls(call)
+        self.connection.calls(call)
     }
 
     /// The database's clock.
@@ -122,7 +122,7 @@ impl fmt::Debug for StoreView<'_> {
             .field("retries", &self.tables.retries.len())
             .field("dead_letters", &self.tables.dead.len())
             .field("open_writers", &self.tables.holders.len())
-            .field("relay", self.relay)
+            .field("relay", self.connection)
             .finish_non_exhaustive()
     }
 }
