@@ -11,7 +11,7 @@ use rcgen::{
 };
 use uuid::Uuid;
 
-/// rcgen cannot write version 1. Made with `openssl x509 -req` of OpenSSL 3.0, without extensions.
+/// Generated with `openssl x509 -req` (OpenSSL 3.0) without extensions, because rcgen cannot write X.509 version 1.
 const VERSION_1_CERTIFICATE: &str = "\
 -----BEGIN CERTIFICATE-----
 MIIBJDCBywIUZa7qO43qciqc7LItctddDHma8pMwCgYIKoZIzj0EAwIwFDESMBAG
@@ -24,7 +24,7 @@ IWniWoANnPY=
 -----END CERTIFICATE-----
 ";
 
-/// Used only by test servers.
+/// The private key of the version 1 certificate. Used only by test servers.
 const VERSION_1_KEY: &str = "\
 -----BEGIN PRIVATE KEY-----
 MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEHBG0wawIBAQQgboDxq7CjRPPeB6mv
@@ -53,7 +53,7 @@ pub enum Validity {
 pub struct Identity {
     /// The leaf certificate, without the CA certificate.
     pub cert_pem: String,
-    /// Its private key.
+    /// The certificate's private key.
     pub key_pem: String,
 }
 
@@ -62,16 +62,16 @@ impl Authority {
     ///
     /// # Panics
     /// If certificate generation fails, which is a bug in this module.
-    #[expect(clippy::new_without_default, reason = "each one is different")]
+    #[expect(clippy::new_without_default, reason = "each call generates a new key")]
     #[must_use]
     pub fn new() -> Self {
         let mut params = params(Validity::Valid);
-        // Two of one name would be taken for one with two keys: a bad signature instead of an unknown authority.
+        // The name must be unique: if two CAs shared one, clients would report a bad signature, not an unknown issuer.
         params.distinguished_name.push(DnType::CommonName, format!("authority {}", Uuid::now_v7()));
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().expect("a key");
-        let pem = params.self_signed(&key).expect("a certificate of the authority").pem();
+        let key = KeyPair::generate().expect("key generation failed");
+        let pem = params.self_signed(&key).expect("signing the CA certificate failed").pem();
         Self { issuer: Issuer::new(params, key), pem }
     }
 
@@ -92,7 +92,7 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, host);
         params.subject_alt_names = vec![match host.parse::<IpAddr>() {
             Ok(address) => rcgen::SanType::IpAddress(address),
-            Err(_) => rcgen::SanType::DnsName(host.try_into().expect("a name in ASCII")),
+            Err(_) => rcgen::SanType::DnsName(host.try_into().expect("the host name must be ASCII")),
         }];
         self.sign(params)
     }
@@ -112,8 +112,8 @@ impl Authority {
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         params.use_authority_key_identifier_extension = true;
-        let key = KeyPair::generate().expect("a key");
-        let cert = params.signed_by(&key, &self.issuer).expect("a certificate");
+        let key = KeyPair::generate().expect("key generation failed");
+        let cert = params.signed_by(&key, &self.issuer).expect("signing the certificate failed");
         Identity { cert_pem: cert.pem(), key_pem: key.serialize_pem() }
     }
 }
@@ -130,13 +130,13 @@ impl Identity {
     /// # Panics
     /// If the files cannot be written or the server does not restart.
     pub fn install(&self, server: &mut Postgres) {
-        let data = PathBuf::from(server.psql("SHOW data_directory").expect("the data directory").trim());
-        server.psql("ALTER SYSTEM SET ssl = on").expect("TLS is enabled");
-        // Reuse a file that each start recreates, because it has the owner and mode that the server demands of a key.
-        fs::rename(data.join("postmaster.opts"), data.join("server.key")).expect("a key file");
-        fs::write(data.join("server.key"), &self.key_pem).expect("the key is written");
-        fs::write(data.join("server.crt"), &self.cert_pem).expect("the certificate is written");
-        server.restart(Mode::Fast).expect("the server restarts");
+        let data = PathBuf::from(server.psql("SHOW data_directory").expect("reading data_directory failed").trim());
+        server.psql("ALTER SYSTEM SET ssl = on").expect("enabling TLS failed");
+        // `postmaster.opts` has the owner and mode that the server requires for a key, and is recreated on each start.
+        fs::rename(data.join("postmaster.opts"), data.join("server.key")).expect("creating server.key failed");
+        fs::write(data.join("server.key"), &self.key_pem).expect("writing the key failed");
+        fs::write(data.join("server.crt"), &self.cert_pem).expect("writing the certificate failed");
+        server.restart(Mode::Fast).expect("restarting the server failed");
     }
 }
 
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_is_pem_and_no_two_are_alike() {
+    fn generated_certificates_are_unique_and_pem_encoded() {
         let authority = Authority::new();
         let identity = authority.issue("localhost", Validity::Valid);
         assert!(authority.pem().starts_with("-----BEGIN CERTIFICATE-----"));

@@ -18,7 +18,7 @@ impl InstalledProvider {
     #[must_use]
     pub fn install() -> Self {
         let provider = CryptoProvider { secure_random: &Counting, ..ring::default_provider() };
-        assert!(provider.install_default().is_ok(), "somebody has installed a crypto provider for the whole process");
+        assert!(provider.install_default().is_ok(), "a process-wide crypto provider is already installed");
         Self(())
     }
 

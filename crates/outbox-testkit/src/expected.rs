@@ -7,7 +7,7 @@
 //!
 //! # let placed = NewEvent::new("order", "7", "order.placed", Payload::raw_json(r#"{"order": 7, "total_cents": 4200}"#));
 //! # let placed = Envelope::new(1, EventId::from_uuid(uuid::Uuid::nil()), placed);
-//! // What `Outbox::enqueued` returns, or `MemoryPublisher::delivered`.
+//! // In a real test, the events come from `Outbox::enqueued` or `MemoryPublisher::delivered`.
 //! let events: Vec<Envelope> = vec![placed];
 //! Expected::event("order.placed").about("order", 7).with_fields(json!({"total_cents": 4200})).is_among(&events);
 //! Expected::event("order.cancelled").is_not_among(&events);
@@ -21,10 +21,10 @@ use serde_json::Value;
 
 use crate::memory::Delivered;
 
-/// The most events that a failure shows.
+/// The maximum number of events listed in a failure message.
 const MAX_SHOWN: usize = 50;
 
-/// The most characters of a payload that a failure shows.
+/// The maximum number of payload characters in a failure message.
 const MAX_PAYLOAD: usize = 300;
 
 /// An event type that [`Expected`] can match.
@@ -45,7 +45,7 @@ pub struct Observation<'a> {
     pub event_type: &'a str,
     /// The payload.
     pub body: &'a Bytes,
-    /// The event's own headers.
+    /// The headers set by the producer.
     pub headers: &'a Headers,
 }
 
@@ -63,7 +63,7 @@ impl Observed for Delivered {
     }
 }
 
-/// As in a failure: with the payload, which belongs to a test.
+/// Formats the event for a failure message. The payload is included because it is test data.
 impl fmt::Display for Observation<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { aggregate_type, aggregate_id, event_type, body, headers } = self;
@@ -155,7 +155,7 @@ impl Expected {
 
     fn missing<E: Observed>(&self, events: &[E]) -> String {
         let mut text = format!("expected {self}; ");
-        // Writing to a string can't fail.
+        // Writing to a `String` cannot fail.
         let _ = match events.len() {
             0 => write!(text, "found no events"),
             1 => write!(text, "found 1 event:"),
@@ -169,7 +169,7 @@ impl Expected {
         text
     }
 
-    /// The first thing that is not as expected.
+    /// Describes the first mismatch, or returns `None` if the event matches.
     fn differs(&self, event: &Observation<'_>) -> Option<String> {
         if event.event_type != self.event_type {
             return Some("event type differs".to_owned());
@@ -201,7 +201,7 @@ impl Expected {
     }
 }
 
-/// Where the first field is that is not as wanted.
+/// Returns the dotted path of the first expected field that differs or is missing.
 fn other_field(wanted: &Value, found: &Value, path: &str) -> Option<String> {
     match (wanted, found) {
         (Value::Object(wanted), Value::Object(found)) => wanted.iter().find_map(|(name, value)| {
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_said_must_hold_and_the_rest_may_be_anything() {
+    fn only_specified_fields_are_matched() {
         let json = r#"{"total": 1.5, "lines": [1, 2], "to": {"city": "Łódź", "zip": "90"}}"#;
         let placed = event("placed", 7, Payload::raw_json(json));
         let check = |expected: Expected, difference: Option<&str>| {
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_shows_what_was_there_instead() {
+    fn failure_message_lists_actual_events() {
         let events = [
             event("order.placed", 7, Payload::raw_json(r#"{"total":1}"#)),
             event("order.scanned", 8, Payload::bytes(vec![0xff], "image/png")),

@@ -46,7 +46,7 @@ pub fn events() -> Vec<(&'static str, Envelope)> {
                     ("TraceState", "vendor=1"),
                     ("tenant", "blue"),
                     ("note", "ü, 100%"),
-                    // None of these may be taken for what the format says.
+                    // These must not override or be mistaken for the format's own headers.
                     ("Content-Type", "forged/type"),
                     ("Event-Id", "forged"),
                     ("ID", "forged"),
@@ -73,11 +73,11 @@ pub fn events() -> Vec<(&'static str, Envelope)> {
 pub fn section(title: &str, parts: &[(String, String)], body: &[u8]) -> String {
     let mut text = format!("=== {title}\n");
     for (name, value) in parts {
-        // Escaped: one part is one line, whatever it holds. Writing to a String can't fail.
+        // Escaping keeps each part on one line. Writing to a `String` cannot fail.
         let _ = writeln!(text, "{name}: {}", value.escape_debug());
     }
     let body = String::from_utf8(body.to_vec()).unwrap_or_else(|_| format!("(hexadecimal) {body:02x?}"));
-    let body = body.replace('\r', "\\r"); // version control may change the line ends of a text
+    let body = body.replace('\r', "\\r"); // version control may convert line endings
     let _ = writeln!(text, "\n{body}\n");
     text
 }
@@ -91,10 +91,14 @@ pub fn check(path: impl AsRef<Path>, actual: &str) {
     let path = path.as_ref();
     let new = path.with_extension("new");
     if fs::read_to_string(path).is_ok_and(|golden| golden == actual) {
-        // Left from an earlier run; absent as a rule.
+        // Remove the output of an earlier failed run, if any.
         let _ = fs::remove_file(new);
         return;
     }
-    fs::write(&new, actual).unwrap_or_else(|error| panic!("{} can't be written: {error}", new.display()));
-    panic!("{} differs from {}: rename it when the change is wanted", path.display(), new.display());
+    fs::write(&new, actual).unwrap_or_else(|error| panic!("cannot write {}: {error}", new.display()));
+    panic!(
+        "{} differs from {}: to accept the change, replace the first file with the second",
+        path.display(),
+        new.display()
+    );
 }

@@ -9,11 +9,11 @@ use std::fmt;
 
 use outbox_core::EventId;
 
-/// How many examples of each fault a verdict holds: enough to start looking, few enough to read.
+/// The maximum number of examples that a [`Verdict`] keeps for each kind of violation.
 pub const MAX_EXAMPLES: usize = 5;
 
-/// The producers' commits and rollbacks. Order within an aggregate is given by *places*: numbers that increase with
-/// each commit, such as the version of the aggregate's locked row. Gaps are allowed.
+/// The producers' commits and rollbacks. Order within an aggregate is given by a position that increases with each
+/// commit, such as the version of the aggregate's locked row. Gaps are allowed.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     committed: HashMap<EventId, Step>,
@@ -54,7 +54,7 @@ pub struct Verdict {
 }
 
 impl History {
-    /// Records a committed event and its place in its aggregate.
+    /// Records a committed event and its position within its aggregate.
     pub fn committed(&mut self, event: EventId, aggregate: &str, place: i64) {
         let next = self.aggregates.len();
         let aggregate = *self.aggregates.entry(aggregate.to_owned()).or_insert(next);
@@ -80,7 +80,7 @@ impl History {
         let mut verdict =
             Verdict { committed: self.committed.len(), contradictory: self.contradictory.len(), ..Verdict::default() };
         let mut seen = HashSet::with_capacity(self.committed.len());
-        // The latest place that has arrived, by aggregate.
+        // The highest position delivered so far for each aggregate.
         let mut latest: Vec<Option<i64>> = vec![None; self.aggregates.len()];
         for event in arrivals {
             let first = seen.insert(event);
@@ -126,8 +126,8 @@ impl Verdict {
         self.lost == 0 && self.invented == 0 && self.order_violations == 0 && self.contradictory == 0
     }
 
-    /// Like [`holds`](Self::holds), with a limit on duplicates. Expect none without faults, and one window for each
-    /// relay that lost acknowledgements.
+    /// Like [`holds`](Self::holds), with a limit on duplicates. Expect none without faults, and up to one in-flight
+    /// window of duplicates for each relay that lost acknowledgements.
     #[must_use]
     pub const fn holds_with(&self, max_copies: usize) -> bool {
         self.holds() && self.duplicates <= max_copies
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn arrivals_are_counted_by_what_is_wrong_with_them() {
+    fn verdict_counts_lost_phantom_duplicate_and_reordered_events() {
         // (lost, invented, duplicates, order violations)
         let check = |arrivals: &[u128], expected: (usize, usize, usize, usize)| {
             let verdict = history().judge(arrivals.iter().map(|&event| id(event)));
@@ -199,15 +199,15 @@ mod tests {
         check(&[4, 1, 5, 2, 3], (0, 0, 0, 0)); // aggregates are independent
         check(&[], (5, 0, 0, 0));
         check(&[1, 2, 4, 5], (1, 0, 0, 0));
-        check(&[1, 2, 3, 4, 5, 9, 9, 7], (0, 2, 0, 0)); // rolled back, and never heard of; once each
-        check(&[1, 2, 1, 3, 3, 4, 5], (0, 0, 2, 0)); // copies have no order
+        check(&[1, 2, 3, 4, 5, 9, 9, 7], (0, 2, 0, 0)); // one rolled-back and one unknown event, each counted once
+        check(&[1, 2, 1, 3, 3, 4, 5], (0, 0, 2, 0)); // duplicates are not order violations
         check(&[2, 1, 3, 4, 5], (0, 0, 0, 1));
-        check(&[3, 1, 2, 5, 4], (0, 0, 0, 3)); // each that was overtaken
+        check(&[3, 1, 2, 5, 4], (0, 0, 0, 3)); // every late event counts as a violation
         check(&[2, 3, 1, 1, 9], (2, 1, 1, 1));
     }
 
     #[test]
-    fn an_order_is_judged_by_places_and_not_by_the_order_of_telling() {
+    fn order_is_checked_by_position_not_recording_order() {
         let mut history = History::default();
         history.committed(id(1), "a", 2);
         history.committed(id(2), "a", 1);
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_contradicts_itself_never_holds() {
+    fn contradictory_history_fails_the_check() {
         let check = |tell: fn(&mut History)| {
             let mut history = history();
             tell(&mut history);
@@ -232,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_few_and_name_what_is_wrong() {
+    fn verdict_lists_bounded_examples_of_each_violation() {
         let mut history = History::default();
         for event in 0..100 {
             history.committed(id(event), "a", i64::try_from(event).unwrap());

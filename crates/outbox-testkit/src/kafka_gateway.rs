@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 /// A TCP forwarder to one broker. It stops accepting connections when dropped.
 #[derive(Debug)]
 pub struct Gateway {
-    /// Where it listens, as `host:port`.
+    /// The listen address, as `host:port`.
     pub address: String,
     rewriter: Arc<Rewriter>,
     accepting: JoinHandle<()>,

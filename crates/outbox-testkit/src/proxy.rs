@@ -6,9 +6,9 @@
 //!
 //! let proxy = FaultProxy::start("127.0.0.1:5672").await?;
 //! // … connect the client to `proxy.addr()` …
-//! proxy.set_mode(Mode::CutReplies); // the server works, its answers never arrive
+//! proxy.set_mode(Mode::CutReplies); // requests reach the server, but responses are dropped
 //! proxy.set_mode(Mode::Pass);
-//! proxy.cut(); // whoever is connected now sees a reset
+//! proxy.cut(); // resets all open connections
 //! # Ok(()) }
 //! ```
 
@@ -22,10 +22,10 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-/// One read from a socket: large enough for throughput, small enough that a mode change is seen between two.
+/// The read buffer size: large enough for throughput, and small enough that mode changes take effect promptly.
 const CHUNK: usize = 16 * 1024;
 
-/// Connections that wait to be accepted; what tokio's own listeners have.
+/// The listen backlog, the same as for Tokio's own listeners.
 const BACKLOG: u32 = 1024;
 
 /// How the proxy treats connections. A change also applies to open connections.
@@ -61,10 +61,10 @@ pub struct FaultProxy {
     cuts: watch::Sender<u64>,
     replies_held: watch::Sender<bool>,
     accepted: watch::Receiver<u64>,
-    /// Whether the port takes connections.
+    /// Whether the port is accepting connections.
     open: watch::Receiver<bool>,
     tasks: JoinSet<()>,
-    /// Bound and never listened on: it keeps the port ours while nobody listens.
+    /// A bound socket that never listens. It reserves the port while the listener is closed.
     _port: TcpSocket,
 }
 
@@ -74,7 +74,7 @@ impl FaultProxy {
     ///
     /// # Errors
     /// Fails if no port can be bound.
-    #[allow(clippy::unused_async, reason = "it starts a task: an async function is called within a runtime")]
+    #[allow(clippy::unused_async, reason = "it spawns a task, and `async` ensures that a runtime is running")]
     pub async fn start(upstream: impl Into<String>) -> io::Result<Self> {
         let upstream = watch::Sender::new(upstream.into());
         let port = bind(SocketAddr::from(([127, 0, 0, 1], 0)))?;
@@ -87,7 +87,7 @@ impl FaultProxy {
         let (opened, open) = watch::channel(true);
         let mut tasks = JoinSet::new();
         let door = Door { addr, listener: Some(listener), opened };
-        // Subscribed here: what is set before the task has begun counts too.
+        // Subscribe before spawning, so that the task also sees changes made before it first runs.
         tasks.spawn(accept(
             door,
             upstream.subscribe(),
@@ -105,10 +105,10 @@ impl FaultProxy {
         self.addr
     }
 
-    /// A server's URL with its host and port replaced by the proxy's.
+    /// Returns `url` with its host and port replaced by the proxy's.
     ///
     /// # Panics
-    /// When `url` has no `scheme://authority`.
+    /// If `url` has no `scheme://authority`.
     #[must_use]
     pub fn url_for(&self, url: &str) -> String {
         let Some((scheme, rest)) = url.split_once("://") else { panic!("not a URL: no `://`") };
@@ -133,7 +133,7 @@ impl FaultProxy {
     pub async fn apply(&self, mode: Mode) {
         self.set_mode(mode);
         let mut open = self.open.clone();
-        // The sender lives in the accept loop, which ends with `self` only.
+        // The accept loop owns the sender and runs until `self` is dropped, so an error is not expected.
         if open.wait_for(|open| *open == (mode != Mode::Closed)).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -164,7 +164,7 @@ impl FaultProxy {
     /// Waits until at least `count` connections in total have been accepted, for example to detect a reconnect.
     pub async fn wait_accepted(&self, count: u64) {
         let mut accepted = self.accepted.clone();
-        // The sender lives in the accept loop, which ends with `self` only.
+        // The accept loop owns the sender and runs until `self` is dropped, so an error is not expected.
         if accepted.wait_for(|seen| *seen >= count).await.is_err() {
             std::future::pending::<()>().await;
         }
@@ -176,7 +176,7 @@ impl FaultProxy {
     }
 }
 
-/// Where clients come in.
+/// The listening socket, which can be closed and reopened on the same address.
 struct Door {
     addr: SocketAddr,
     /// Absent while the port is closed.
@@ -185,13 +185,13 @@ struct Door {
 }
 
 impl Door {
-    /// Opens or closes the port as the mode says.
+    /// Closes the listener in [`Mode::Closed`] and reopens it in any other mode.
     fn follow(&mut self, mode: Mode) {
         if mode == Mode::Closed {
             self.listener = None;
         } else if self.listener.is_none() {
             let opened = listen(self.addr);
-            self.listener = Some(opened.unwrap_or_else(|error| panic!("{} can't be listened on: {error}", self.addr)));
+            self.listener = Some(opened.unwrap_or_else(|error| panic!("cannot listen on {}: {error}", self.addr)));
         }
         self.opened.send_replace(self.listener.is_some());
     }
@@ -204,7 +204,7 @@ impl Door {
     }
 }
 
-/// A socket at an address that others of ours may share.
+/// Binds with `SO_REUSEPORT`, so that the listener and the socket that reserves the port can share an address.
 fn bind(addr: SocketAddr) -> io::Result<TcpSocket> {
     let socket = TcpSocket::new_v4()?;
     socket.set_reuseport(true)?;
@@ -228,7 +228,7 @@ async fn accept(
     loop {
         let accepted = tokio::select! {
             biased;
-            // The other end goes with this task only.
+            // `changed` fails only once the proxy is dropped, which also aborts this task.
             _ = modes.changed() => {
                 door.follow(*modes.borrow_and_update());
                 continue;
@@ -236,7 +236,7 @@ async fn accept(
             accepted = door.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
-        // An accept error is about one connection (it was reset before we took it): go on with the next.
+        // An accept error affects only one connection, which was reset while it was queued.
         let Ok(client) = accepted else { continue };
         count.send_modify(|seen| *seen += 1);
         if matches!(*modes.borrow(), Mode::Refuse | Mode::Closed) {
@@ -248,7 +248,7 @@ async fn accept(
     }
 }
 
-/// One connection, until both ends have closed it politely, or something resets it.
+/// Proxies one connection until both sides close it gracefully or it is reset.
 async fn serve(
     mut client: TcpStream,
     upstream: String,
@@ -257,7 +257,7 @@ async fn serve(
     replies_held: watch::Receiver<bool>,
 ) {
     let Ok(mut server) = TcpStream::connect(upstream).await else { return reset(&client) };
-    // Otherwise a small part of an answer waits up to 40 ms for the other end to acknowledge the one before.
+    // Disable Nagle's algorithm; otherwise a small write can wait up to 40 ms for a delayed ACK.
     if client.set_nodelay(true).and(server.set_nodelay(true)).is_err() {
         return reset(&client);
     }
@@ -279,9 +279,9 @@ async fn serve(
     }
 }
 
-/// Makes dropping the socket send a reset instead of a polite end.
+/// Makes the socket send RST instead of FIN when it is dropped.
 fn reset(socket: &TcpStream) {
-    // It fails only on a socket that is gone already, which is what the caller wants.
+    // This fails only if the connection is already closed, so the error can be ignored.
     let _ = socket.set_zero_linger();
 }
 
@@ -291,7 +291,7 @@ enum Direction {
     Reply,
 }
 
-/// Hands one direction through as the mode says. `Ok` at its polite end, an error when the connection must be reset.
+/// Forwards one direction according to the mode. Returns `Ok` at EOF, or an error if the connection must be reset.
 async fn pump(
     mut from: ReadHalf<'_>,
     mut to: WriteHalf<'_>,

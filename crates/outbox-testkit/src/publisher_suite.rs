@@ -40,7 +40,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 /// How long [`PublisherHarness::impatient`] may take to time out, including connecting.
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
-/// How far away a slow broker is, in each direction: another continent. Opening a connection takes a dozen ways.
+/// The one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way trips.
 const FAR: Duration = Duration::from_millis(100);
 
 /// Provides a fresh destination for one check. A panic in these methods is a harness failure, not a publisher failure.
@@ -55,17 +55,17 @@ pub trait PublisherHarness: Send + Sync {
         0
     }
 
-    /// A new publisher to the destination, which takes all events of [`AGGREGATE_TYPE`] and [`EVENT_TYPE`].
+    /// Creates a publisher for the destination, which must accept all events of [`AGGREGATE_TYPE`] and [`EVENT_TYPE`].
     async fn publisher(&self) -> Arc<dyn Publisher>;
 
     /// Like [`publisher`](Self::publisher), with timeouts well within [`IMPATIENCE`].
     async fn impatient(&self) -> Arc<dyn Publisher>;
 
-    /// A publisher to a destination that does not exist. `None`: not claimed.
+    /// Creates a publisher for a nonexistent destination. `None` reports the dependent checks as *not claimed*.
     async fn lost(&self) -> Option<Arc<dyn Publisher>>;
 
-    /// A publisher whose broker applies backpressure to events of [`FULL_EVENT_TYPE`]. If the publisher has several topics,
-    /// [`EVENT_TYPE`] goes to a healthy one. The default, `None`, skips the check.
+    /// A publisher whose broker applies backpressure to events of [`FULL_EVENT_TYPE`]. If the publisher has several
+    /// topics, [`EVENT_TYPE`] goes to a healthy one. The default, `None`, skips the check.
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
         None
     }
@@ -111,11 +111,11 @@ pub enum Fault {
 /// A message consumed from the broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrived {
-    /// The event ID as consumers read it.
+    /// The event ID, as a consumer reads it from the message.
     pub event_id: String,
-    /// All headers, the event's own and those of the wire format.
+    /// All headers, both those set by the producer and those added by the message format.
     pub headers: BTreeMap<String, String>,
-    /// The body.
+    /// The message body.
     pub body: Bytes,
 }
 
@@ -183,7 +183,7 @@ macro_rules! publisher_suite {
     };
 }
 
-/// An event with a body that tells its number.
+/// Creates an event with `number` as its row ID and in its payload.
 fn event(aggregate_id: &str, number: i64) -> Envelope {
     Envelope::new(
         number,
@@ -193,16 +193,16 @@ fn event(aggregate_id: &str, number: i64) -> Envelope {
     .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_micros(1_709_251_199_999_999))
 }
 
-/// Events of as many aggregates.
+/// Creates `count` events, each for a different aggregate.
 fn events(count: i64) -> Vec<Envelope> {
     (1..=count).map(|number| event(&format!("aggregate-{number}"), number)).collect()
 }
 
-/// Gives an event a payload that makes it as large as this, by what the broker counts.
+/// Replaces the payload so that the event's size, including the broker's overhead, is exactly `bytes`.
 fn fill(harness: &dyn PublisherHarness, event: &mut Envelope, bytes: usize) {
     event.payload = Payload::bytes("x", "text/plain");
     let beside = harness.overhead(event);
-    let payload = bytes.checked_sub(beside).expect("the largest event has room for a payload");
+    let payload = bytes.checked_sub(beside).expect("the size limit must exceed the overhead");
     event.payload = Payload::bytes(vec![b'x'; payload], "text/plain");
 }
 
@@ -219,22 +219,22 @@ fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
     arrived.iter().map(|message| message.event_id.clone()).collect()
 }
 
-/// Publishes within [`PATIENCE`].
+/// Publishes a batch, and panics if the call takes longer than [`PATIENCE`].
 async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
     publish_within(PATIENCE, publisher, events).await
 }
 
 async fn publish_within(limit: Duration, publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
     let report = tokio::time::timeout(limit, publisher.publish(events)).await;
-    let report = report.unwrap_or_else(|_| panic!("publish took longer than {limit:?}: a wait is not bounded"));
-    assert_eq!(report.len(), events.len(), "one slot for each event");
+    let report = report.unwrap_or_else(|_| panic!("publish took longer than {limit:?}: a timeout is missing"));
+    assert_eq!(report.len(), events.len(), "the report must have one outcome per event");
     report.into_outcomes(events.len())
 }
 
-/// Publishes and expects success for each.
+/// Publishes a batch and asserts that every event is acknowledged.
 async fn publish_all(publisher: &dyn Publisher, events: &[Envelope]) {
     for (index, outcome) in publish(publisher, events).await.into_iter().enumerate() {
-        assert_eq!(outcome.expect("the broker is well"), Receipt::confirmed(), "event {index}");
+        assert_eq!(outcome.expect("publishing to a healthy broker failed"), Receipt::confirmed(), "event {index}");
     }
 }
 
@@ -250,7 +250,7 @@ fn assert_all(outcomes: &[Outcome], kind: ErrorKind) {
     }
 }
 
-/// Publishes an event again and again until it is confirmed, as a relay does, and expects that within [`PATIENCE`].
+/// Retries an event until it is acknowledged, as a relay does. Panics after [`PATIENCE`].
 async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
     let batch = std::slice::from_ref(event);
     let again = async {
@@ -258,15 +258,15 @@ async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
             let outcome = publish(publisher, batch).await.remove(0);
             match outcome {
                 Ok(_) => return,
-                Err(error) => assert!(is_passing(&error), "neither success nor a passing trouble: {}", error.report()),
+                Err(error) => assert!(is_passing(&error), "expected a transient error: {}", error.report()),
             }
-            // A relay probes before it sends again; here it also keeps the loop from spinning.
+            // A relay runs a health check before it retries. Here the check also keeps the loop from spinning.
             let _ = publisher.check().await;
             tokio::task::yield_now().await;
         }
     };
     let in_time = tokio::time::timeout(PATIENCE, again).await;
-    assert!(in_time.is_ok(), "not confirmed within {PATIENCE:?} after the fault was mended");
+    assert!(in_time.is_ok(), "not confirmed within {PATIENCE:?} after the fault was cleared");
 }
 
 fn is_passing(error: &PublishError) -> bool {

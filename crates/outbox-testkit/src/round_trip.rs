@@ -11,10 +11,10 @@ use proptest::sample::select;
 use proptest::test_runner::{Config, TestRunner};
 use uuid::Uuid;
 
-/// Events, and foreign messages, for each format.
+/// The number of random events or messages generated for each format.
 const CASES: u32 = 300;
 
-/// Names that some format or protocol gives a meaning to.
+/// Header names that have a special meaning in a message format or protocol.
 const KNOWN_NAMES: [&str; 22] = [
     "event-id",
     "event-type",
@@ -40,7 +40,7 @@ const KNOWN_NAMES: [&str; 22] = [
     "traceparent",
 ];
 
-/// Values that lead a reader further than random bytes do.
+/// Header values that reach deeper into the decoder than random bytes do.
 const KNOWN_VALUES: [&str; 12] = [
     "1.0",
     "0190a6e4-0000-7000-8000-000000000001",
@@ -56,7 +56,7 @@ const KNOWN_VALUES: [&str; 12] = [
     "%4",
 ];
 
-/// Beginnings of bodies, the same.
+/// Complete and truncated bodies that reach deeper into the decoder than random bytes do.
 const KNOWN_BODIES: [&str; 7] = [
     "",
     "{",
@@ -69,7 +69,7 @@ const KNOWN_BODIES: [&str; 7] = [
 
 fn character() -> impl Strategy<Value = char> {
     prop_oneof![4 => proptest::char::range('!', '~'), 1 => select(vec![' ', '%', '"', '\n', '\u{7f}']), 2 => any::<char>()]
-        .prop_filter("PostgreSQL stores no U+0000", |c| *c != '\0')
+        .prop_filter("PostgreSQL cannot store U+0000", |c| *c != '\0')
 }
 
 fn text(characters: std::ops::Range<usize>) -> impl Strategy<Value = String> {
@@ -77,7 +77,7 @@ fn text(characters: std::ops::Range<usize>) -> impl Strategy<Value = String> {
 }
 
 fn name() -> impl Strategy<Value = String> {
-    text(1..20).prop_filter("refused at the insert", |name| !name.trim().is_empty())
+    text(1..20).prop_filter("blank names are rejected on insert", |name| !name.trim().is_empty())
 }
 
 fn payload() -> impl Strategy<Value = Payload> {
@@ -85,7 +85,7 @@ fn payload() -> impl Strategy<Value = Payload> {
     let content_types = content_types.map(|content_type| content_type.map(str::to_owned)).to_vec();
     let bytes = (proptest::collection::vec(any::<u8>(), 0..50), select(content_types));
     prop_oneof![
-        text(0..50).prop_map(|text| Payload::json(&text).expect("a text is JSON")),
+        text(0..50).prop_map(|text| Payload::json(&text).expect("a string serializes to JSON")),
         select(vec!["null", "{\"a\": 1.10,\n\"a\":100000000000000000000}"]).prop_map(Payload::raw_json),
         text(1..50).prop_map(|text| Payload::bytes(text, "text/plain")),
         bytes.prop_map(|(data, content_type)| Payload::Bytes { data: data.into(), content_type }),
@@ -99,7 +99,7 @@ fn headers() -> impl Strategy<Value = Headers> {
 }
 
 fn event() -> impl Strategy<Value = Envelope> {
-    // All that PostgreSQL stores, and more often what CloudEvents can tell.
+    // Cover PostgreSQL's timestamp range, weighted towards the years that CloudEvents can represent.
     let micros = prop_oneof![
         1 => -210_866_803_200_000_000..i64::MAX,
         4 => -62_167_219_200_000_000..253_402_300_800_000_000_i64,
@@ -119,12 +119,13 @@ fn formats() -> impl Iterator<Item = Format> {
     FORMATS.iter().filter_map(|name| name.parse().ok()).filter(|format| *format != Format::Debezium)
 }
 
-/// What CloudEvents allows in no attribute: there it arrives encoded, and can't be told from a text that was so.
+/// Whether CloudEvents forbids this character in attributes. Such characters arrive percent-encoded, which a consumer
+/// cannot distinguish from text that contained the escape sequence.
 fn is_forbidden(c: char) -> bool {
     c.is_control() || matches!(c, '\u{fdd0}'..='\u{fdef}') || u32::from(c) & 0xfffe == 0xfffe
 }
 
-/// JSON may be written in another way with the same meaning, where a protocol lacks a character.
+/// Compares payloads by bytes or as JSON values, because an adapter may escape characters that its protocol forbids.
 fn is_same(sent: &Payload, received: &Bytes) -> bool {
     let json = |bytes: &[u8]| serde_json::from_slice::<serde_json::Value>(bytes).ok();
     sent.data() == received
@@ -135,7 +136,7 @@ fn is_same(sent: &Payload, received: &Bytes) -> bool {
 /// returns `None` if the adapter rejects it.
 ///
 /// # Panics
-/// With the smallest failing event.
+/// If an event changes. The message shows the minimal failing event.
 pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Received, Unreadable>>) {
     for format in formats() {
         let mut runner = TestRunner::new(config());
@@ -162,7 +163,7 @@ pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Recei
             Ok(())
         });
         checked.unwrap_or_else(|error| panic!("{}: {error}", format.as_str()));
-        assert!(*passed.get_mut() > CASES / 2, "{}: only {} events were written", format.as_str(), passed.get());
+        assert!(*passed.get_mut() > CASES / 2, "{}: only {} events were encoded", format.as_str(), passed.get());
     }
 }
 
@@ -192,7 +193,7 @@ pub fn foreign_messages_do_no_harm(read: impl Fn(&Format, Vec<(String, Vec<u8>)>
     }
 }
 
-/// Failures are not kept in a file: the smallest one is printed, and belongs into a table of the adapter's own tests.
+/// Disables regression files. The minimal failing case is printed instead; add it to the adapter's own tests.
 fn config() -> Config {
     Config { cases: CASES, failure_persistence: None, ..Config::default() }
 }

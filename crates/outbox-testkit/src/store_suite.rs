@@ -40,31 +40,31 @@ pub trait StoreHarness: Send + Sync {
     /// Opens a transaction that locks the event and its retry row, if any, against deletes and updates until it ends.
     async fn lock(&self, id: i64) -> Box<dyn OpenTransaction>;
 
-    /// Ages every relay of the route enough to count towards shares.
+    /// Makes every relay of the route count towards bucket shares, as if it had been running long enough.
     async fn age_relays(&self, route: &str);
 
     /// Expires every lease on the route, by the database clock.
     async fn end_leases(&self, route: &str);
 
-    /// The committed events, in id order.
+    /// Returns the committed events in row ID order.
     async fn remaining(&self) -> Vec<StoredEvent>;
 
-    /// The retry rows, in id order.
+    /// Returns the retry rows in row ID order.
     async fn retries(&self) -> Vec<StoredRetry>;
 
-    /// The dead letters, oldest first.
+    /// Returns the dead letters, oldest first.
     async fn dead_letters(&self) -> Vec<StoredDeadLetter>;
 
-    /// As an operator: unblocks the event and resets its attempts and crashes.
+    /// Unblocks the event and resets its attempts and crashes, as an operator would.
     async fn unblock(&self, id: i64);
 
-    /// As an operator: makes this waiting event due now.
+    /// Makes a waiting event due now, as an operator would.
     async fn make_due(&self, id: i64);
 
-    /// As an operator: removes the retry row of this event.
+    /// Deletes the event's retry row, as an operator would.
     async fn clear_retry(&self, id: i64);
 
-    /// As an operator: removes this event and nothing else; its retry row may stay behind.
+    /// Deletes only the event's row, as an operator would. Its retry row may remain.
     async fn delete_event(&self, id: i64);
 
     /// Commits an event with an explicit, unused row ID, bypassing the sequence, which producers cannot do. Returns its
@@ -75,17 +75,17 @@ pub trait StoreHarness: Send + Sync {
 /// A transaction concurrent with the relays, usually a producer's. Rolls back on drop.
 #[async_trait]
 pub trait OpenTransaction: Send {
-    /// Writes an event, whose id is taken now, without committing.
+    /// Inserts an event without committing. Its row ID is allocated immediately.
     async fn insert(&mut self, event: NewEvent) -> EventId;
 
-    /// Commits; what was written is visible when it returns.
+    /// Commits the transaction. Its events are visible when this returns.
     async fn commit(self: Box<Self>);
 
-    /// Rolls back.
+    /// Rolls back the transaction.
     async fn rollback(self: Box<Self>);
 }
 
-/// A committed event, as the table has it.
+/// The IDs of a committed event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StoredEvent {
     /// The row ID.
@@ -105,7 +105,7 @@ pub struct StoredRetry {
     pub crashes: u32,
     /// The event is blocked until an operator acts.
     pub blocked: bool,
-    /// Name of the last error's kind.
+    /// The name of the last error's kind.
     pub kind: String,
     /// The last error.
     pub error: String,
@@ -120,7 +120,7 @@ pub struct StoredDeadLetter {
     pub payload: Payload,
     /// The number of attempts used.
     pub attempts: u32,
-    /// Name of the error's kind.
+    /// The name of the error's kind.
     pub kind: String,
     /// The error message.
     pub reason: String,
@@ -233,7 +233,7 @@ macro_rules! store_suite {
 }
 
 const ROUTE: &str = "suite";
-/// Longer than any check: a lease ends only when the harness says so.
+/// Longer than any check runs, so that leases expire only through [`StoreHarness::end_leases`].
 const LEASE: Duration = Duration::from_secs(600);
 
 fn event(aggregate_id: &str, number: usize) -> NewEvent {
@@ -252,7 +252,7 @@ fn forward(max_events: usize) -> ReadRequest {
 }
 
 async fn own(store: &dyn Store) -> Ownership {
-    try_own(store).await.expect("the route is free, and yet it was not given")
+    try_own(store).await.expect("a free route must be acquirable")
 }
 
 async fn try_own(store: &dyn Store) -> Option<Ownership> {
@@ -274,7 +274,7 @@ async fn read(lane: &mut dyn Lane, request: ReadRequest) -> ReadBatch {
     batch
 }
 
-/// Reads until nothing more is there.
+/// Reads forward until a batch is complete.
 async fn read_all(lane: &mut dyn Lane) -> Vec<Claimed> {
     let mut events = Vec::new();
     for _ in 0..1000 {
@@ -284,7 +284,7 @@ async fn read_all(lane: &mut dyn Lane) -> Vec<Claimed> {
             return events;
         }
     }
-    panic!("1000 reads and still more to come: {} events", events.len());
+    panic!("no complete batch after 1000 reads and {} events", events.len());
 }
 
 fn identities(events: &[Claimed]) -> Vec<EventId> {
@@ -301,7 +301,7 @@ async fn settle(store: &dyn Store, events: &[Claimed]) {
     store.settle(ROUTE, &confirmed).await.expect("settle failed");
 }
 
-/// A relay that owns the route, with a lane.
+/// Creates a relay, acquires the route and opens a lane.
 async fn reader(harness: &dyn StoreHarness) -> (Arc<dyn Store>, Ownership, Box<dyn Lane>) {
     let store = harness.relay().await;
     let ownership = own(&*store).await;

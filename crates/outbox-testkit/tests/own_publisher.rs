@@ -1,6 +1,6 @@
-//! The example of `docs/implementing-a-publisher.md`: a publisher of one's own, and the suite that judges it.
+//! The example for `docs/implementing-a-publisher.md`: a custom publisher and its conformance test harness.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures panic on failure, like the tests")]
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -16,14 +16,14 @@ use bytes::Bytes;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, rfc3339_micros};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 
-/// The largest body; checked before anything is written.
+/// The maximum payload size, checked before anything is written.
 const MAX_EVENT_BYTES: usize = 1 << 20;
 
-/// How long a call may wait for the disk.
+/// The timeout for writing and syncing one batch.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Appends events to one file: a record is a line of headers, the body, and a line break. Short on purpose: after a
-/// full disk it would have to cut off the record that broke off.
+/// Appends events to a file. Each record is a line of headers, the body and a newline. To keep the example short, it
+/// does not truncate a partial record after the disk fills up, as a production publisher would have to.
 #[derive(Debug, Clone)]
 struct JournalPublisher {
     path: PathBuf,
@@ -56,23 +56,23 @@ impl Publisher for JournalPublisher {
             }
         }
         if indices.is_empty() {
-            return report; // no I/O for nothing
+            return report; // an empty batch performs no I/O
         }
         let outcome = match self.check().await {
-            Err(error) => Err(error), // nothing was sent: the check's kind holds
+            Err(error) => Err(error), // nothing was sent, so the health check's error kind applies
             Ok(()) => {
                 let path = self.path.clone();
                 let write = tokio::task::spawn_blocking(move || {
                     let mut file = OpenOptions::new().append(true).open(path)?;
                     file.write_all(&records)?;
-                    file.sync_data() // the confirmation: not before it is durable
+                    file.sync_data() // acknowledge only once the records are durable
                 });
-                // From here on a part may be on the disk, so every other end is `Unconfirmed`.
+                // Some records may already be on disk, so every failure from here on is `Unconfirmed`.
                 match tokio::time::timeout(PATIENCE, write).await {
                     Ok(Ok(Ok(()))) => Ok(Receipt::confirmed()),
-                    Ok(Ok(Err(error))) => Err(unconfirmed("the journal can't be written").with_source(error)),
-                    Ok(Err(panicked)) => Err(unconfirmed("the writer ended early").with_source(panicked)),
-                    Err(_) => Err(unconfirmed("the disk did not answer in time")),
+                    Ok(Ok(Err(error))) => Err(unconfirmed("cannot write to the journal").with_source(error)),
+                    Ok(Err(panicked)) => Err(unconfirmed("the writer task panicked").with_source(panicked)),
+                    Err(_) => Err(unconfirmed("the write timed out")),
                 }
             }
         };
@@ -87,10 +87,10 @@ impl Publisher for JournalPublisher {
             return Err(PublishError::new(ErrorKind::Unavailable, "the publisher is closed"));
         }
         let (path, refused) =
-            (self.path.clone(), |kind, error| PublishError::new(kind, "the journal").with_source(error));
+            (self.path.clone(), |kind, error| PublishError::new(kind, "cannot open the journal").with_source(error));
         match tokio::task::spawn_blocking(move || OpenOptions::new().append(true).open(path)).await {
             Ok(Ok(_)) => Ok(()),
-            // Missing or forbidden is for an operator to mend; everything else passes by itself.
+            // An operator must fix a missing file or wrong permissions. Other errors are treated as transient.
             Ok(Err(error)) if matches!(error.kind(), IoKind::NotFound | IoKind::PermissionDenied) => {
                 Err(refused(ErrorKind::Misconfigured, error))
             }
@@ -100,7 +100,7 @@ impl Publisher for JournalPublisher {
     }
 
     async fn close(&self) {
-        self.closed.store(true, SeqCst); // each call syncs what it confirms, so nothing is left to flush
+        self.closed.store(true, SeqCst); // every call syncs before it returns, so there is nothing to flush
     }
 }
 
@@ -108,7 +108,7 @@ fn unconfirmed(detail: &str) -> PublishError {
     PublishError::new(ErrorKind::Unconfirmed, detail)
 }
 
-/// Pure: what can't be sent is found here, before any I/O.
+/// Appends the event's record to `records`. Invalid events are rejected here, before any I/O.
 fn encode(event: &Envelope, records: &mut Vec<u8>) -> Result<(), PublishError> {
     let rejected = |detail: String| PublishError::new(ErrorKind::Rejected, detail);
     let body = event.payload.data();
@@ -125,10 +125,11 @@ fn encode(event: &Envelope, records: &mut Vec<u8>) -> Result<(), PublishError> {
         ("length", body.len().to_string()),
     ];
     let is_system = |name: &str| system.iter().any(|(own, _)| own.eq_ignore_ascii_case(name));
-    let own = event.headers.iter().filter(|(name, _)| !is_system(name)); // system names win
+    let own = event.headers.iter().filter(|(name, _)| !is_system(name)); // system headers take precedence
     let mut headers: BTreeMap<&str, &str> = own.map(|(name, value)| (name.as_str(), value.as_str())).collect();
     headers.extend(system.iter().map(|(name, value)| (*name, value.as_str())));
-    let line = serde_json::to_vec(&headers).map_err(|error| rejected("the headers".to_owned()).with_source(error))?;
+    let line =
+        serde_json::to_vec(&headers).map_err(|error| rejected("invalid headers".to_owned()).with_source(error))?;
     for part in [line.as_slice(), b"\n", body, b"\n"] {
         records.extend_from_slice(part);
     }
@@ -168,7 +169,7 @@ impl PublisherHarness for Journal {
         let (mut rest, mut arrived) = (journal.as_slice(), Vec::new());
         while let Some(end) = rest.iter().position(|&byte| byte == b'\n') {
             let headers: BTreeMap<String, String> = serde_json::from_slice(&rest[..end]).unwrap();
-            // A record that is being written has no line break at its end yet.
+            // Stop at a partially written record, which lacks its final newline.
             let Some((body, after)) = rest[end + 1..].split_at_checked(headers["length"].parse().unwrap()) else {
                 break;
             };
@@ -181,7 +182,7 @@ impl PublisherHarness for Journal {
     }
 
     async fn set_fault(&self, _fault: Fault) -> bool {
-        false // not claimed; with a broker, put an `outbox_testkit::proxy::FaultProxy` in front of it
+        false // unsupported; for a network broker, use `outbox_testkit::proxy::FaultProxy`
     }
 
     fn secrets(&self) -> Vec<String> {

@@ -1,4 +1,4 @@
-//! The fault proxy in front of an echoing server.
+//! Tests of the fault proxy against an echo server.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -9,13 +9,13 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-/// Long for anything on loopback; only a broken proxy waits that long.
+/// A generous timeout for loopback I/O, reached only if the proxy is broken.
 const LIMIT: Duration = Duration::from_secs(10);
 
-/// Long enough that an answer on loopback would have come.
+/// How long to wait before concluding that no response is coming.
 const SILENCE: Duration = Duration::from_millis(150);
 
-/// Answers each chunk with itself and reports it.
+/// Starts an echo server. Returns its address and a channel that yields each chunk it receives.
 async fn echo() -> io::Result<(String, mpsc::UnboundedReceiver<Vec<u8>>)> {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await?;
     let addr = listener.local_addr()?.to_string();
@@ -45,21 +45,21 @@ async fn ask(client: &mut TcpStream, text: &[u8]) -> io::Result<()> {
     Ok(())
 }
 
-/// The next read ends with a reset, not with a polite end.
+/// Asserts that the connection is reset rather than closed gracefully.
 async fn assert_reset(client: &mut TcpStream) {
     let mut rest = Vec::new();
-    let ended = timeout(LIMIT, client.read_to_end(&mut rest)).await.expect("the connection lives on");
-    let error = ended.expect_err("a polite end instead of a reset");
+    let ended = timeout(LIMIT, client.read_to_end(&mut rest)).await.expect("the connection is still open");
+    let error = ended.expect_err("expected a reset, got EOF");
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 async fn assert_silent(client: &mut TcpStream) {
     let mut byte = [0];
-    assert!(timeout(SILENCE, client.read(&mut byte)).await.is_err(), "something came through");
+    assert!(timeout(SILENCE, client.read(&mut byte)).await.is_err(), "expected no response");
 }
 
 #[tokio::test]
-async fn pass_hands_megabytes_through_in_both_directions_and_the_end_too() {
+async fn pass_mode_forwards_large_streams_and_eof() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -76,7 +76,7 @@ async fn pass_hands_megabytes_through_in_both_directions_and_the_end_too() {
 }
 
 #[tokio::test]
-async fn refuse_resets_the_living_and_the_new() {
+async fn refuse_mode_resets_open_and_new_connections() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut old = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -94,7 +94,7 @@ async fn refuse_resets_the_living_and_the_new() {
 }
 
 #[tokio::test]
-async fn closed_resets_the_living_and_nobody_listens() {
+async fn closed_mode_resets_connections_and_closes_the_port() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     for _ in 0..3 {
@@ -111,7 +111,7 @@ async fn closed_resets_the_living_and_nobody_listens() {
 }
 
 #[tokio::test]
-async fn reset_after_hands_exactly_its_bytes_through() {
+async fn reset_after_forwards_no_more_than_its_byte_limit() {
     let (addr, mut reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -120,7 +120,7 @@ async fn reset_after_hands_exactly_its_bytes_through() {
     proxy.set_mode(Mode::ResetAfter(4));
     client.write_all(b"abcdefgh").await.unwrap();
     assert_reset(&mut client).await;
-    // The reset may destroy what the server has not read yet, never add to it.
+    // The reset may discard data that the server has not read yet, but the server never receives more than the limit.
     if let Ok(Some(seen)) = timeout(SILENCE, reports.recv()).await {
         assert_eq!(seen, b"abcd");
     }
@@ -128,7 +128,7 @@ async fn reset_after_hands_exactly_its_bytes_through() {
 }
 
 #[tokio::test]
-async fn reset_after_nothing_resets_a_silent_connection() {
+async fn reset_after_zero_bytes_resets_idle_connection() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -138,7 +138,7 @@ async fn reset_after_nothing_resets_a_silent_connection() {
 }
 
 #[tokio::test]
-async fn a_black_hole_swallows_both_ways_and_gives_back() {
+async fn blackhole_mode_buffers_traffic_until_cleared() {
     let (addr, mut reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -158,7 +158,7 @@ async fn a_black_hole_swallows_both_ways_and_gives_back() {
 }
 
 #[tokio::test]
-async fn cut_replies_lets_the_request_arrive_and_loses_the_answer() {
+async fn cut_replies_mode_forwards_requests_and_drops_responses() {
     let (addr, mut reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -190,7 +190,7 @@ async fn held_replies_arrive_in_order_after_release() {
 }
 
 #[tokio::test]
-async fn latency_delays_request_and_answer() {
+async fn latency_mode_delays_both_directions() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -201,7 +201,7 @@ async fn latency_delays_request_and_answer() {
 }
 
 #[tokio::test]
-async fn cut_resets_the_living_only() {
+async fn cut_resets_open_connections_but_accepts_new_ones() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
@@ -214,7 +214,7 @@ async fn cut_resets_the_living_only() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_away_is_a_reset_and_stopping_ends_all() {
+async fn unreachable_upstream_resets_client_and_stop_closes_port() {
     let gone = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let addr = gone.local_addr().unwrap().to_string();
     drop(gone);
@@ -227,7 +227,7 @@ async fn a_server_that_is_away_is_a_reset_and_stopping_ends_all() {
 }
 
 #[tokio::test]
-async fn a_url_keeps_all_but_host_and_port() {
+async fn url_for_replaces_only_host_and_port() {
     let proxy = FaultProxy::start("127.0.0.1:1").await.unwrap();
     let at = proxy.addr();
     assert_eq!(proxy.url_for("amqp://u:p@h:1/%2f?x=1"), format!("amqp://u:p@{at}/%2f?x=1"));
@@ -235,7 +235,7 @@ async fn a_url_keeps_all_but_host_and_port() {
 }
 
 #[tokio::test]
-async fn another_upstream_is_for_new_connections() {
+async fn set_upstream_affects_only_new_connections() {
     let ((first, mut at_first), (second, mut at_second)) = (echo().await.unwrap(), echo().await.unwrap());
     let proxy = FaultProxy::start(first).await.unwrap();
     let mut old = TcpStream::connect(proxy.addr()).await.unwrap();

@@ -1,4 +1,4 @@
-//! What a memory publisher has seen, and the view that tests look through.
+//! The deliveries and counters of a memory publisher, and the read-only view that tests assert on.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,11 +18,11 @@ pub struct Delivered {
     pub aggregate_id: String,
     /// The event type.
     pub event_type: String,
-    /// The topic that it went to.
+    /// The topic that the event was published to.
     pub topic: String,
-    /// The body.
+    /// The payload.
     pub body: Bytes,
-    /// The event's own headers.
+    /// The headers set by the producer.
     pub headers: Headers,
 }
 
@@ -48,7 +48,7 @@ impl State {
     }
 }
 
-/// The state of a [`MemoryPublisher`](super::MemoryPublisher) at one moment.
+/// A read-only view of a [`MemoryPublisher`](super::MemoryPublisher)'s state.
 #[derive(Debug)]
 pub struct PublisherView<'a> {
     pub(super) state: &'a State,
@@ -61,7 +61,8 @@ impl PublisherView<'_> {
         &self.state.delivered
     }
 
-    /// First deliveries that followed a later event of their aggregate, as pairs of (overtaking, overtaken).
+    /// Order violations: events first delivered after a later event of their aggregate. Each pair holds the row IDs of
+    /// the later and the earlier event.
     #[must_use]
     pub fn inversions(&self) -> Vec<(i64, i64)> {
         let (mut seen, mut highest) = (HashSet::new(), HashMap::<_, i64>::new());
@@ -88,13 +89,13 @@ impl PublisherView<'_> {
         self.state.times.get(&event).copied().unwrap_or(0)
     }
 
-    /// Events in publish calls that have not returned.
+    /// The number of events in publish calls that have not returned.
     #[must_use]
     pub const fn in_flight(&self) -> usize {
         self.state.events_in_flight
     }
 
-    /// The largest value that [`in_flight`](Self::in_flight) has had.
+    /// The peak value of [`in_flight`](Self::in_flight).
     #[must_use]
     pub const fn most_in_flight(&self) -> usize {
         self.state.most_in_flight
@@ -106,13 +107,13 @@ impl PublisherView<'_> {
         self.state.overlaps
     }
 
-    /// How often `publish` was called with events.
+    /// The number of `publish` calls with a non-empty batch.
     #[must_use]
     pub const fn publishes(&self) -> u64 {
         self.state.publishes
     }
 
-    /// How often `check` was called.
+    /// The number of `check` calls.
     #[must_use]
     pub const fn checks(&self) -> u64 {
         self.state.checks

@@ -1,4 +1,4 @@
-//! What a test tells the memory store to do wrong, and how often it was called.
+//! Fault injection and call counts for the memory store.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use outbox_core::{StoreError, StoreErrorKind};
 
 use super::Hold;
 
-/// A method of `Store` or `Lane`: one statement of a real database each.
+/// A method of `Store` or `Lane`. Each corresponds to one statement on a real database.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Call {
     /// `Store::acquire`.
@@ -53,7 +53,7 @@ pub enum Fault {
     HoldBefore(Hold),
     /// The call commits, or a read takes its snapshot, and then waits before returning.
     HoldAfter(Hold),
-    /// The call is delayed on tokio's clock before executing.
+    /// The call is delayed on Tokio's clock before executing.
     Delay(Duration),
     /// The call panics before executing, which ends the calling task.
     Panic,
@@ -83,7 +83,7 @@ impl Fault {
     }
 }
 
-/// The faults to come and the calls so far of one relay's connection.
+/// The queued faults and call counts of one relay's connection.
 #[derive(Debug, Default)]
 pub(super) struct Plan {
     queues: BTreeMap<Call, VecDeque<Fault>>,
@@ -100,7 +100,7 @@ impl Plan {
         self.calls.get(&call).copied().unwrap_or(0)
     }
 
-    /// Counts a call and says what happens to it. A scripted fault waits for its turn while the database is down.
+    /// Counts a call and returns the fault to inject. Scripted faults stay queued during an outage.
     pub(super) fn next(&mut self, call: Call) -> Fault {
         *self.calls.entry(call).or_default() += 1;
         match self.down {

@@ -1,11 +1,11 @@
-//! Stops a call at a point until the test lets it go on.
+//! A barrier that suspends calls until the test releases them.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// The timeout, on tokio's clock, after which waits on the memory store and publisher panic. Long enough for any retry
+/// The timeout, on Tokio's clock, after which waits on the memory store and publisher panic. Long enough for any retry
 /// schedule under paused time.
 pub const PATIENCE: Duration = Duration::from_secs(3600);
 
@@ -60,9 +60,9 @@ impl Hold {
     pub async fn reached_times(&self, times: usize) {
         let mut receiver = self.state.subscribe();
         let reached = receiver.wait_for(|state| state.arrivals >= times);
-        // The sender lives in `self`, so the channel can't close; what is left is the time-out.
+        // `self` owns the sender, so the channel cannot close and only the timeout can fail.
         let in_time = tokio::time::timeout(PATIENCE, reached).await.is_ok();
-        assert!(in_time, "no call came to the hold: {self:?}");
+        assert!(in_time, "timed out waiting for a call to reach the hold: {self:?}");
     }
 
     /// Releases all waiting and future calls.
@@ -70,11 +70,11 @@ impl Hold {
         self.state.send_modify(|state| state.released = true);
     }
 
-    /// Comes to the barrier and waits for its release.
+    /// Registers an arrival at the barrier and waits until it is released.
     pub(super) async fn pass(&self) {
         let mut receiver = self.state.subscribe();
         self.state.send_modify(|state| state.arrivals += 1);
-        // An error would mean that the sender is gone, which `self` keeps alive.
+        // This cannot fail, because `self` keeps the sender alive.
         let _ = receiver.wait_for(|state| state.released).await;
     }
 }

@@ -1,4 +1,5 @@
-//! The read with its look-back, and the proof of `low` by the holders of the table's lock.
+//! The in-memory `Lane`. Like the PostgreSQL reader, it derives a low watermark from the holders of the table lock and
+//! rescans above the watermark for late commits.
 
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::ops::Bound::{Excluded, Included};
@@ -14,23 +15,23 @@ use super::connection::Connection;
 use super::faults::Call;
 use super::tables::{Row, Tables, bucket};
 
-/// Ids that one page of a sweep looks at.
+/// The maximum number of rows scanned by one page of a sweep.
 const SWEEP_PAGE: usize = 10_000;
 
-/// The sequence's value and who held the lock after it was taken: every id up to the value belongs to one of these
-/// holders or is visible (or gone) to every later snapshot.
+/// A sample of the sequence and then of the table lock's holders. Every ID up to `last_id` either belongs to one of
+/// the holders or is already committed or rolled back.
 #[derive(Debug)]
 struct Note {
     last_id: i64,
     holders: BTreeSet<u64>,
 }
 
-/// Which events a lane is for.
+/// Selects the events that a lane returns.
 #[derive(Debug)]
 pub(super) enum Wanted {
-    /// Those of a route.
+    /// The events of one route.
     Selected(Selection),
-    /// Those that none of these routes takes.
+    /// The events that match none of these routes.
     LeftOver(Routes),
 }
 
@@ -49,19 +50,19 @@ pub(super) struct MemoryLane {
     connection: Arc<Connection>,
     epoch: u64,
     wanted: Wanted,
-    /// Whose events are returned.
+    /// Only events in these buckets are returned.
     buckets: Buckets,
-    /// Forward reads have looked at all ids up to here.
+    /// Forward reads have scanned all IDs up to this one.
     cursor: i64,
-    /// At or below it no unseen event can appear.
+    /// The low watermark: no new event can appear at or below this ID.
     low: i64,
     notes: VecDeque<Note>,
     known: HashSet<i64>,
-    /// What the relay had no room for: forward reads pass over it while they could come across it.
+    /// Events that the relay evicted from memory. Forward reads skip them while they are within the scanned range.
     dropped: HashSet<i64>,
 }
 
-/// What a read found, not yet taken over into the lane: a read that is dropped has changed nothing.
+/// The result of a forward read. It is applied to the lane only on success, so a cancelled read has no effect.
 struct Found {
     batch: ReadBatch,
     cursor: i64,
@@ -88,7 +89,7 @@ impl MemoryLane {
 
     fn forward(&self, tables: &mut Tables, request: &ReadRequest, now: Instant) -> Found {
         let note = Note { last_id: tables.last_id(), holders: tables.holders.clone() };
-        // Look-back and new ids are one range: the lowest unknown ids of one snapshot.
+        // The look-back and the new IDs form one range, so a read returns the lowest unknown IDs of one snapshot.
         let from = self.low.min(self.cursor);
         let mut looked_at = 0;
         let rows = tables.rows.range((Excluded(from), Included(i64::MAX))).map(|(_, row)| row);
@@ -99,11 +100,11 @@ impl MemoryLane {
 
         let last_read = batch.events.last().map_or(self.cursor, |event| event.envelope.id);
         let highest = if batch.complete { tables.rows.last_key_value().map_or(0, |(id, _)| *id) } else { last_read };
-        // A look-back that a limit cut short has proved nothing beyond the last row that it read.
+        // If a limit truncated the look-back, the watermark must not advance past the last row read.
         let proved = if !batch.complete && last_read < self.cursor { last_read } else { i64::MAX };
 
-        // This list ends earlier notes none of whose holders it shows any more: what they had to say was visible to
-        // the read just made.
+        // Once all holders in an earlier sample have ended, their rows were visible to this read, so the watermark can
+        // advance to that sample's ID.
         let (mut low, mut notes) = (self.low, VecDeque::new());
         for earlier in &self.notes {
             if earlier.holders.is_disjoint(&note.holders) {
@@ -132,7 +133,7 @@ impl MemoryLane {
         batch
     }
 
-    /// The first unknown rows within the limits.
+    /// Collects the first matching, unknown rows, up to the request's row and byte limits.
     fn take<'a>(
         &self,
         tables: &Tables,
@@ -196,7 +197,7 @@ impl Lane for MemoryLane {
     }
 
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
-        // Above `low` an unknown id is no defect yet: the look-back of the next read finds it.
+        // An unknown ID above the watermark has not been missed: the next read's look-back finds it.
         let through = self.low.min(self.cursor);
         let connection = Arc::clone(&self.connection);
         let work = |tables: &mut Tables, _| {

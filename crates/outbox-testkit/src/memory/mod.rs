@@ -1,6 +1,6 @@
 //! An in-memory store and publisher for engine tests under paused time.
 //!
-//! Both use tokio's clock, follow the `outbox-core` contracts and support fault injection: a call can be refused, fail
+//! Both use Tokio's clock, follow the `outbox-core` contracts and support fault injection: a call can be refused, fail
 //! after committing, be held or be delayed. Tests await conditions instead of sleeping ([`MemoryStore::wait_until`],
 //! [`MemoryPublisher::wait_until`], [`Hold::reached`]).
 
@@ -30,7 +30,7 @@ pub use view::StoreView;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// A test that panics while it looks at the state must not make the relay's own calls panic too.
+/// Locks a mutex, ignoring poisoning: a failed assertion inside a view must not make the relay's calls panic too.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,4 +1,4 @@
-//! Who shares a route, and who owns which of its buckets. Each method is one atomic statement.
+//! Route membership, leases and bucket ownership. Each method is one atomic statement.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,20 +7,20 @@ use outbox_core::{Acquisition, Buckets, Ownership, Renewal, Routes, Selection, S
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// The tables `relays` and `buckets`.
+/// The in-memory equivalent of the `relays` and `buckets` tables.
 #[derive(Debug, Default)]
 pub(super) struct Owners {
     routes: BTreeMap<String, Route>,
-    /// Grows with each relay that joins: who comes before whom.
+    /// Incremented on each join, to order relays by seniority.
     joined: u64,
 }
 
 #[derive(Debug, Default)]
 struct Route {
     members: BTreeMap<Uuid, Member>,
-    /// Who took a bucket last, `None` once it was given back, and its token.
+    /// Each bucket's latest owner, or `None` after a release, and its fencing token.
     buckets: BTreeMap<u16, (Option<Uuid>, i64)>,
-    /// Owners in a row that ended without giving the bucket back, where there were any.
+    /// For each bucket, the number of consecutive owners that stopped without releasing it. Absent if zero.
     deaths: BTreeMap<u16, u32>,
 }
 
@@ -29,14 +29,14 @@ struct Member {
     lease_end: Instant,
     joined: u64,
     began: Instant,
-    /// Until then it counts among those that share the route; `None` while it is new.
+    /// The relay counts towards shares until this time. `None` while it is too new to count.
     shares_until: Option<Instant>,
-    /// All routes of this relay.
+    /// The relay's complete route configuration.
     routes: Routes,
 }
 
 impl Route {
-    /// Members whose lease has ended are gone, and what they own is free.
+    /// Removes members whose lease has expired, which frees their buckets.
     fn expire(&mut self, now: Instant) {
         self.members.retain(|_, member| member.lease_end > now);
     }
@@ -70,8 +70,8 @@ impl Route {
         self.buckets.iter().filter(is_free).map(|(bucket, _)| *bucket)
     }
 
-    /// A relay that was a member begins anew. In the real store each run has an id of its own, and what the run before
-    /// owned is free when its lease has ended; here it is free at once.
+    /// Frees the buckets of a relay that rejoins, and counts an unclean exit for each. With PostgreSQL, each run has a
+    /// new ID and the previous run's buckets become free when its lease expires; here they are freed immediately.
     fn bury(&mut self, owner: Uuid) {
         for (bucket, row) in self.buckets.iter_mut().filter(|(_, row)| row.0 == Some(owner)) {
             row.0 = None;
@@ -81,7 +81,7 @@ impl Route {
 
     fn take(&mut self, mut ownership: Ownership, now: Instant) -> Acquisition {
         let missing = self.standing(&ownership, now).share.saturating_sub(ownership.tokens.len());
-        // Buckets from a lost response come first, even beyond the share.
+        // Buckets acquired by a call whose response was lost are taken first, even if they exceed the share.
         let (mut taken, unowned): (Vec<u16>, Vec<u16>) =
             self.free(&ownership, now).partition(|bucket| self.buckets[bucket].0 == Some(ownership.owner));
         taken.extend(unowned.iter().take(missing.saturating_sub(taken.len())));
@@ -102,7 +102,7 @@ impl Route {
 }
 
 impl Owners {
-    /// Who owns how many buckets of the route under a lease that has not ended.
+    /// Counts the route's buckets owned by each relay with an unexpired lease.
     pub(super) fn shares(&self, route: &str, now: Instant) -> BTreeMap<Uuid, usize> {
         let mut shares = BTreeMap::new();
         let Some(route) = self.routes.get(route) else { return shares };
@@ -114,7 +114,7 @@ impl Owners {
         shares
     }
 
-    /// The routes of relays at work that are not these.
+    /// Returns the route configuration of a live bucket owner, if it differs from `routes`.
     fn others_at_work(&mut self, routes: &Routes, now: Instant) -> Option<Routes> {
         for route in self.routes.values_mut() {
             route.expire(now);
@@ -126,7 +126,7 @@ impl Owners {
         owners.into_iter().find(|other| *other != routes).cloned()
     }
 
-    /// A relay that is a member already begins anew.
+    /// Joins the route and takes free buckets. If the relay is already a member, it is treated as restarted.
     pub(super) fn acquire(&mut self, selection: &Selection, owner: Uuid, lease: Duration, now: Instant) -> Acquisition {
         if let Some(in_force) = self.others_at_work(selection.routes(), now) {
             return Acquisition::OtherRoutes { in_force: Some(in_force) };
@@ -155,7 +155,7 @@ impl Owners {
         }
     }
 
-    /// The route of which this is a member, as it knows itself: one that has begun anew since is another.
+    /// Returns the route if the relay is still a member and has not reacquired any of these buckets with a newer token.
     fn member(&mut self, ownership: &Ownership) -> Option<&mut Route> {
         let route = self.routes.get_mut(ownership.route())?;
         let taken_anew = |(bucket, token): (&u16, &i64)| {
@@ -206,7 +206,7 @@ impl Owners {
         }
     }
 
-    /// The most owners in a row of one of the route's buckets that ended without giving it back.
+    /// The highest count of consecutive unclean exits among the route's buckets.
     pub(super) fn deaths(&self, route: &str) -> u32 {
         self.routes.get(route).and_then(|route| route.deaths.values().copied().max()).unwrap_or(0)
     }
@@ -223,7 +223,7 @@ impl Owners {
         }
     }
 
-    /// Whether this ownership's token of the bucket is the last one.
+    /// Whether `ownership` holds the bucket's latest fencing token.
     pub(super) fn is_current(&self, ownership: &Ownership, bucket: u16) -> bool {
         let last = self.routes.get(ownership.route()).and_then(|route| route.buckets.get(&bucket));
         last.map(|(_, token)| token) == ownership.tokens.get(&bucket)

@@ -1,4 +1,4 @@
-//! `Publisher` in memory: records what arrives, and answers as the test says.
+//! The in-memory `Publisher`, which records deliveries and returns scripted outcomes.
 
 use std::borrow::Cow;
 use std::collections::{HashMap, HashSet};
@@ -29,7 +29,7 @@ type Topic = Box<dyn Fn(&Envelope) -> String + Send + Sync>;
 /// use outbox_core::ErrorKind;
 /// use outbox_testkit::memory::{MemoryPublisher, Scripted};
 ///
-/// // The first try of each event of aggregate 7 fails.
+/// // The first attempt to publish each event of aggregate 7 fails.
 /// let publisher = MemoryPublisher::new().with_script(|event, nth_time| match nth_time {
 ///     1 if event.aggregate_id == "7" => Scripted::fail(ErrorKind::Failed),
 ///     _ => Scripted::Confirm,
@@ -42,7 +42,7 @@ pub struct MemoryPublisher {
     topic: Option<Topic>,
     latency: Duration,
     answer_timeout: Option<Duration>,
-    /// The events of one aggregate that an ordered batch stores. `None`: ordered batches are not offered.
+    /// The maximum number of events per aggregate in an ordered batch. `None` disables ordered batches.
     max_run: Option<usize>,
     script: Mutex<Script>,
     state: Mutex<State>,
@@ -72,21 +72,21 @@ impl MemoryPublisher {
         self
     }
 
-    /// Names the topic of an event. By default it is the aggregate type.
+    /// Sets the function that maps an event to its topic. The default topic is the aggregate type.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Fn(&Envelope) -> String + Send + Sync + 'static) -> Self {
         self.topic = Some(Box::new(topic));
         self
     }
 
-    /// Sets the delay between delivery and acknowledgement, on tokio's clock. Default zero.
+    /// Sets the delay between delivery and acknowledgement, on Tokio's clock. Default zero.
     #[must_use]
     pub const fn with_latency(mut self, latency: Duration) -> Self {
         self.latency = latency;
         self
     }
 
-    /// Sets how long a call waits, on tokio's clock, before outstanding events are `Unconfirmed`. Unlimited by default,
+    /// Sets how long a call waits, on Tokio's clock, before outstanding events are `Unconfirmed`. Unlimited by default,
     /// so the caller's own timeout can be tested.
     #[must_use]
     pub const fn with_answer_timeout(mut self, timeout: Duration) -> Self {
@@ -94,32 +94,32 @@ impl MemoryPublisher {
         self
     }
 
-    /// Accepts [ordered batches](Publisher::publish_in_order). Each stores up to `max_run` events of an aggregate, stops
-    /// at the first that fails, and defers the rest.
+    /// Accepts [ordered batches](Publisher::publish_in_order). Each stores up to `max_run` events of an aggregate,
+    /// stops at the first failure, and defers the rest.
     #[must_use]
     pub const fn with_ordered_batches(mut self, max_run: usize) -> Self {
         self.max_run = Some(max_run);
         self
     }
 
-    /// See [`set_script`](Self::set_script).
+    /// The builder form of [`set_script`](Self::set_script).
     #[must_use]
     pub fn with_script(self, script: impl Fn(&Envelope, usize) -> Scripted + Send + Sync + 'static) -> Self {
         self.set_script(script);
         self
     }
 
-    /// Scripts the outcome of each event. The number counts publishes of that event, starting at 1.
+    /// Scripts the outcome of each event. The second argument counts publishes of that event, starting at 1.
     pub fn set_script(&self, script: impl Fn(&Envelope, usize) -> Scripted + Send + Sync + 'static) {
         *lock(&self.script) = Arc::new(script);
     }
 
-    /// Starts an outage: every event and every check gets `Unavailable`, and nothing arrives.
+    /// Starts an outage: every publish and health check fails with `Unavailable`, and nothing is delivered.
     pub fn set_down(&self) {
         self.refuse(PublishError::new(ErrorKind::Unavailable, "the destination is down"));
     }
 
-    /// Every event and every check gets this error, and nothing arrives.
+    /// Starts an outage in which every publish and health check fails with this error.
     pub fn refuse(&self, error: PublishError) {
         lock(&self.state).down = Some(error);
         self.changed.send_replace(());
@@ -143,7 +143,7 @@ impl MemoryPublisher {
         lock(&self.state).delivered.iter().map(|event| event.id).collect()
     }
 
-    /// How often `check` was called.
+    /// The number of `check` calls.
     #[must_use]
     pub fn checks(&self) -> u64 {
         lock(&self.state).checks
@@ -165,17 +165,17 @@ impl MemoryPublisher {
     /// Waits until the predicate holds, rechecking after each change.
     ///
     /// # Panics
-    /// After [`PATIENCE`], with the state.
+    /// After [`PATIENCE`]. The message shows the current state.
     pub async fn wait_until(&self, wanted: impl Fn(&PublisherView<'_>) -> bool) {
         let mut changed = self.changed.subscribe();
         let seen = async {
             while !self.view(&wanted) {
-                // An error would mean that the sender is gone, which `self` keeps alive.
+                // This cannot fail, because `self` keeps the sender alive.
                 let _ = changed.changed().await;
             }
         };
         let in_time = tokio::time::timeout(PATIENCE, seen).await.is_ok();
-        assert!(in_time, "the publisher never came to the wanted state: {self:?}");
+        assert!(in_time, "timed out waiting for the publisher; its state is {self:?}");
     }
 
     fn deliver(&self, event: &Envelope) {
@@ -196,7 +196,7 @@ impl MemoryPublisher {
         self.changed.send_replace(());
     }
 
-    /// What becomes of one event; `None` leaves its slot empty.
+    /// Applies the script to one event. `None` leaves its outcome unset in the report.
     async fn send(&self, event: &Envelope) -> Option<Outcome> {
         let (refusal, nth_time, seen) = {
             let mut state = lock(&self.state);
@@ -242,7 +242,7 @@ impl MemoryPublisher {
                 None
             }
             Scripted::Panic => panic!("as the test says"),
-            // A hold was resolved above.
+            // `Hold` is unreachable here, because the loop above unwraps it.
             Scripted::Forget | Scripted::Hold(..) => None,
         }
     }
@@ -268,7 +268,7 @@ impl MemoryPublisher {
         report
     }
 
-    /// `max_run` is set for an ordered batch.
+    /// Sends the events in order and records their outcomes. `max_run` is set only for an ordered batch.
     async fn send_all(&self, events: &[Envelope], max_run: Option<usize>, report: &mut PublishReport) {
         let mut outcomes = Vec::with_capacity(events.len());
         let (mut stopped, mut runs) = (HashSet::new(), HashMap::<_, usize>::new());
@@ -308,7 +308,7 @@ impl Default for MemoryPublisher {
     }
 }
 
-/// Shows counts, never payloads.
+/// Prints only counters, so that payloads do not leak into test output.
 impl fmt::Debug for MemoryPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let state = lock(&self.state);

@@ -1,10 +1,10 @@
-//! What a test tells the memory publisher to do with an event.
+//! Scripted outcomes for the memory publisher.
 
 use outbox_core::{ErrorKind, PublishError};
 
 use super::Hold;
 
-/// What happens to one event that is handed to a [`MemoryPublisher`](super::MemoryPublisher).
+/// The action that a [`MemoryPublisher`](super::MemoryPublisher) takes for one event.
 #[derive(Debug, Clone)]
 pub enum Scripted {
     /// The event is delivered and confirmed.

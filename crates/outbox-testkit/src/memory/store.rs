@@ -1,4 +1,4 @@
-//! `Store` in memory: relays, transactions, and the view that tests look through.
+//! The in-memory `Store`, with methods that let tests act as producer or operator and inject faults.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -20,18 +20,18 @@ use super::tables::{Inserted, RetryRow, Tables};
 use super::transaction::MemoryTransaction;
 use super::view::StoreView;
 
-/// An outbox in memory, seen by one relay.
+/// One relay's handle to an in-memory outbox.
 ///
-/// Clones are the same relay; [`another_relay`](Self::another_relay) is a second one over the same tables. The
-/// database's clock is tokio's, plus what [`skip_time`](Self::skip_time) has added. Faults and call counts belong to
-/// the relay.
+/// Clones represent the same relay; [`another_relay`](Self::another_relay) creates a second relay on the same tables.
+/// The database clock is Tokio's clock plus the time added by [`skip_time`](Self::skip_time). Faults and call counts
+/// are per relay.
 #[derive(Debug, Clone)]
 pub struct MemoryStore {
     connection: Arc<Connection>,
 }
 
 impl MemoryStore {
-    /// An empty outbox and its first relay.
+    /// Creates an empty outbox and returns the handle of its first relay.
     #[must_use]
     pub fn new() -> Self {
         Self::connect(Arc::new(Database::new()))
@@ -41,13 +41,13 @@ impl MemoryStore {
         Self { connection: Arc::new(Connection::new(database)) }
     }
 
-    /// A second relay over the same tables, with faults and counts of its own.
+    /// Creates another relay on the same tables, with separate faults and call counts.
     #[must_use]
     pub fn another_relay(&self) -> Self {
         Self::connect(Arc::clone(&self.connection.database))
     }
 
-    /// This relay's id, as in [`Ownership::owner`].
+    /// This relay's ID, as in [`Ownership::owner`].
     #[must_use]
     pub fn owner_id(&self) -> Uuid {
         self.connection.owner
@@ -60,7 +60,7 @@ impl MemoryStore {
     /// Writes an event and commits.
     ///
     /// # Panics
-    /// When the event is not valid.
+    /// If the event is invalid.
     pub fn insert(&self, event: &dyn Event) -> Inserted {
         let mut transaction = self.begin();
         let inserted = transaction.insert(event);
@@ -71,7 +71,7 @@ impl MemoryStore {
     /// Commits an event that reads return with a [`Claimed::defect`](outbox_core::Claimed::defect).
     ///
     /// # Panics
-    /// When the event is not valid otherwise.
+    /// If the event fails validation.
     pub fn insert_defective(&self, event: &dyn Event, defect: impl Into<String>) -> Inserted {
         let mut transaction = self.begin();
         let inserted = transaction.insert_row(event, Some(defect.into()));
@@ -83,7 +83,7 @@ impl MemoryStore {
     /// the low watermark, only a sweep finds it.
     ///
     /// # Panics
-    /// When the event is not valid or the id is taken.
+    /// If the event is invalid or the ID is already in use.
     pub fn insert_with_id(&self, id: i64, event: &dyn Event) -> Inserted {
         let mut transaction = self.begin();
         let event_id = transaction.insert(event).event_id;
@@ -99,10 +99,10 @@ impl MemoryStore {
         Inserted { id, event_id }
     }
 
-    /// Writes an event that is due after this delay, and commits. Relays promote ten at a time.
+    /// Writes an event that is due after this delay, and commits. Each promotion moves at most ten events.
     ///
     /// # Panics
-    /// When the event is not valid.
+    /// If the event is invalid.
     pub fn schedule(&self, event: &dyn Event, delay: Duration) -> EventId {
         self.schedule_at(event, self.connection.database.system_time() + delay)
     }
@@ -110,7 +110,7 @@ impl MemoryStore {
     /// Schedules an event for a time, which may be in the past.
     ///
     /// # Panics
-    /// When the event is not valid.
+    /// If the event is invalid.
     pub fn schedule_at(&self, event: &dyn Event, due: SystemTime) -> EventId {
         let scheduled = self.statement(|tables, _| tables.schedule(event, due));
         scheduled.unwrap_or_else(|error| panic!("the test's event is not valid: {error}"))
@@ -139,7 +139,7 @@ impl MemoryStore {
         self.connection.set_outage(None);
     }
 
-    /// Advances the database clock for all relays without advancing tokio's, so leases expire and retries become due.
+    /// Advances the database clock for all relays without advancing Tokio's, so leases expire and retries become due.
     pub fn skip_time(&self, by: Duration) {
         self.connection.database.skip_time(by);
     }
@@ -149,7 +149,7 @@ impl MemoryStore {
         self.connection.database.set_paused(route, paused);
     }
 
-    /// Ages every relay of the route enough to count towards shares.
+    /// Makes every relay of the route count towards bucket shares, as if it had been running long enough.
     pub fn age_relays(&self, route: &str) {
         self.statement(|tables, _| tables.owners.age_relays(route));
     }
@@ -195,7 +195,7 @@ impl MemoryStore {
         self.statement(|tables, _| tables.rows.remove(&id).is_some())
     }
 
-    /// How often this relay has made this call, refused ones included.
+    /// The number of calls of this kind made by this relay, including refused ones.
     #[must_use]
     pub fn calls(&self, call: Call) -> u64 {
         self.connection.calls(call)
@@ -209,17 +209,17 @@ impl MemoryStore {
     /// Waits until the predicate holds, rechecking after each call and change.
     ///
     /// # Panics
-    /// After [`PATIENCE`], with the state.
+    /// After [`PATIENCE`]. The message shows the current state.
     pub async fn wait_until(&self, wanted: impl Fn(&StoreView<'_>) -> bool) {
         let mut changed = self.connection.database.subscribe();
         let seen = async {
             while !self.view(&wanted) {
-                // An error would mean that the sender is gone, which `self` keeps alive.
+                // This cannot fail, because `self` keeps the sender alive.
                 let _ = changed.changed().await;
             }
         };
         let in_time = tokio::time::timeout(PATIENCE, seen).await.is_ok();
-        assert!(in_time, "the store never came to the wanted state; now {}", self.view(|view| format!("{view:?}")));
+        assert!(in_time, "timed out waiting for the store; its state is {}", self.view(|view| format!("{view:?}")));
     }
 }
 

@@ -1,4 +1,4 @@
-//! The tables and their statements. Each method is one atomic statement: it runs under the store's lock.
+//! The in-memory tables. Each method runs under the store's lock, so it acts as one atomic statement.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -32,7 +32,7 @@ pub struct RetryRow {
     pub crashes: u32,
     /// The event is blocked until an operator acts.
     pub blocked: bool,
-    /// Name of the last error's kind.
+    /// The name of the last error's kind.
     pub kind: String,
     /// The last error.
     pub error: String,
@@ -47,13 +47,13 @@ pub struct DeadLetter {
     pub envelope: Envelope,
     /// The number of attempts used.
     pub attempts: u32,
-    /// Name of the error's kind.
+    /// The name of the error's kind.
     pub kind: String,
     /// The error message.
     pub reason: String,
 }
 
-/// A few, so that a test with not many events sees more than one call.
+/// The number of scheduled events promoted per call. Kept small so that tests with few events need several calls.
 const PROMOTED_AT_ONCE: u64 = 10;
 
 #[derive(Debug, Clone)]
@@ -64,7 +64,7 @@ pub(super) struct Row {
 }
 
 impl Row {
-    /// Without a place in the order.
+    /// Validates the event and builds a row without a row ID.
     fn new(event: &dyn Event, defect: Option<String>, created_at: SystemTime) -> Result<Self, InvalidEvent> {
         let envelope = Envelope::new(
             0,
@@ -84,26 +84,26 @@ impl Row {
     }
 }
 
-/// Everything that is committed, and who holds ids that are not.
+/// The committed data, and the locks held by open transactions.
 #[derive(Debug, Default)]
 pub(super) struct Tables {
     last_id: i64,
     next_holder: u64,
-    /// Transactions that hold the table's lock: from before their first id until their rows are visible.
+    /// Transactions that hold the table lock, which they do from before their first ID until their rows are visible.
     pub(super) holders: BTreeSet<u64>,
     pub(super) rows: BTreeMap<i64, Row>,
     pub(super) retries: BTreeMap<i64, RetryRow>,
-    /// Events whose rows open transactions have locked.
+    /// The IDs of rows locked by open transactions.
     pub(super) locked: BTreeSet<i64>,
-    /// By when they are due, and in the order of writing.
+    /// Scheduled events, ordered by due time and then by insertion order.
     pub(super) scheduled: BTreeMap<(SystemTime, u64), Row>,
     last_scheduled: u64,
     pub(super) dead: Vec<DeadLetter>,
     pub(super) owners: Owners,
     pub(super) settled: u64,
-    /// Rows that forward reads have looked at, whosever they were.
+    /// The number of rows scanned by forward reads, including rows of other routes.
     pub(super) looked_at: u64,
-    /// Grows when the server is replaced or its ids are reset.
+    /// Incremented when the server is replaced or the sequence is reset.
     pub(super) epoch: u64,
 }
 
@@ -127,7 +127,7 @@ impl Tables {
         Ok(self.placed(Row::new(event, defect, created_at)?))
     }
 
-    /// With the next id.
+    /// Assigns the next row ID from the sequence.
     fn placed(&mut self, mut row: Row) -> Row {
         self.last_id += 1;
         row.envelope.id = self.last_id;
@@ -142,7 +142,7 @@ impl Tables {
         Ok(event_id)
     }
 
-    /// Gives the first of those that are due their place in the order.
+    /// Moves one batch of due scheduled events into the outbox, earliest first.
     pub(super) fn promote(&mut self, now: SystemTime) -> Promotion {
         let is_due = |first: &(SystemTime, u64)| first.0 <= now;
         let mut events = 0;
@@ -159,7 +159,7 @@ impl Tables {
         self.rows.insert(row.envelope.id, row);
     }
 
-    /// TRUNCATE … RESTART IDENTITY, or a restore of an empty database.
+    /// Simulates `TRUNCATE … RESTART IDENTITY`, or a restore of an empty database.
     pub(super) fn truncate(&mut self) {
         self.rows.clear();
         self.retries.clear();
@@ -181,7 +181,7 @@ impl Tables {
         self.rows.get(&id).is_some_and(|row| row.envelope.event_id == event_id)
     }
 
-    /// Returns those that somebody has locked.
+    /// Deletes acknowledged events. Returns the IDs that were skipped because their rows are locked.
     pub(super) fn settle(&mut self, confirmed: &[Confirmed]) -> Vec<i64> {
         let mut locked = Vec::new();
         for event in confirmed {
@@ -194,7 +194,7 @@ impl Tables {
             }
             self.rows.remove(&event.id);
             self.settled += 1;
-            // A relay that forgets that it has failed before leaves this row behind, as in the real store.
+            // As in the PostgreSQL store, the retry row is left behind if the relay does not set `retried`.
             if event.retried {
                 self.retries.remove(&event.id);
             }
@@ -265,11 +265,11 @@ fn retrying(retry: &RetryRow, now: Instant) -> Retrying {
 }
 
 pub(super) fn bucket(key: u64) -> u16 {
-    // The remainder is below 64.
+    // The conversion cannot fail, because the remainder is below 64.
     u16::try_from(key % Buckets::COUNT as u64).unwrap_or(0)
 }
 
-/// FNV-1a, with a byte between the two names that UTF-8 never has: `ab`, `c` is not `a`, `bc`.
+/// Hashes both names with FNV-1a. The separator 0xff is invalid in UTF-8, so `("ab", "c")` differs from `("a", "bc")`.
 fn ordering_key(aggregate_type: &str, aggregate_id: &str) -> u64 {
     let bytes = aggregate_type.bytes().chain([0xff]).chain(aggregate_id.bytes());
     bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3))

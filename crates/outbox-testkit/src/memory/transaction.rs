@@ -1,4 +1,4 @@
-//! A transaction beside the relays.
+//! In-memory transactions that run concurrently with the relays.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -22,7 +22,7 @@ impl MemoryTransaction {
     /// Inserts an event with the next ID. It is invisible until the commit.
     ///
     /// # Panics
-    /// When the event is not valid.
+    /// If the event is invalid.
     pub fn insert(&mut self, event: &dyn Event) -> Inserted {
         self.insert_row(event, None)
     }
@@ -30,7 +30,7 @@ impl MemoryTransaction {
     pub(super) fn insert_row(&mut self, event: &dyn Event, defect: Option<String>) -> Inserted {
         let (holder, created_at) = (&mut self.holder, self.created_at);
         let row = self.database.statement(|tables, _| {
-            // The lock is taken before the id.
+            // Take the table lock before allocating the ID, as PostgreSQL does; the low watermark depends on this.
             let holder = *holder.get_or_insert_with(|| tables.new_holder());
             tables.holders.insert(holder);
             tables.make_row(event, defect, created_at)

@@ -1,4 +1,4 @@
-//! The committed state, as tests look at it.
+//! The read-only view of a memory store that tests assert on.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,26 +25,26 @@ impl StoreView<'_> {
         self.tables.rows.len()
     }
 
-    /// Their ids, in order.
+    /// The row IDs of the stored events, in ascending order.
     #[must_use]
     pub fn ids(&self) -> Vec<i64> {
         self.tables.rows.keys().copied().collect()
     }
 
-    /// Whether this event is still there.
+    /// Whether the event with this row ID is still stored.
     #[must_use]
     pub fn contains(&self, id: i64) -> bool {
         self.tables.rows.contains_key(&id)
     }
 
-    /// All events, in order.
+    /// The row and event IDs of the stored events, in row ID order.
     #[must_use]
     pub fn inserted(&self) -> Vec<Inserted> {
         let rows = self.tables.rows.values();
         rows.map(|row| Inserted { id: row.envelope.id, event_id: row.envelope.event_id }).collect()
     }
 
-    /// The retry rows, by id.
+    /// The retry rows, in row ID order.
     #[must_use]
     pub fn retries(&self) -> Vec<RetryRow> {
         self.tables.retries.values().cloned().collect()
@@ -68,7 +68,7 @@ impl StoreView<'_> {
         &self.tables.dead
     }
 
-    /// How many events were settled since the store was made.
+    /// The number of events settled since the store was created.
     #[must_use]
     pub const fn settled(&self) -> u64 {
         self.tables.settled
@@ -99,13 +99,13 @@ impl StoreView<'_> {
         self.tables.owners.deaths(route)
     }
 
-    /// How often this relay has made this call.
+    /// The number of calls of this kind made by this relay.
     #[must_use]
     pub fn calls(&self, call: Call) -> u64 {
         self.connection.calls(call)
     }
 
-    /// The database's clock.
+    /// The current time on the database clock.
     #[must_use]
     pub const fn now(&self) -> Instant {
         self.now

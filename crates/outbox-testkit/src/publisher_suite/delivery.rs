@@ -26,8 +26,8 @@ pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn Publ
     assert_eq!(sorted(arrived_ids(&arrived)), sorted(ids(&batch)));
     for sent in &batch {
         let id = sent.event_id.to_string();
-        let message = arrived.iter().find(|message| message.event_id == id).expect("it arrived, see above");
-        assert_eq!(message.body, sent.payload.data(), "the body byte for byte");
+        let message = arrived.iter().find(|message| message.event_id == id).expect("the IDs were compared above");
+        assert_eq!(message.body, sent.payload.data(), "the body must be unchanged");
         let system = [
             ("event-id", id.as_str()),
             ("event-type", &sent.event_type),
@@ -74,7 +74,7 @@ pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHar
     for event in batch.iter_mut().step_by(50) {
         event.payload = Payload::bytes(vec![b'x'; 60_000], "text/plain");
     }
-    // A call is bounded in time, so a publisher may return the unsent rest as throttled. The relay then submits it again.
+    // A call has a deadline, so a publisher may report the unsent events as throttled. The relay then retries them.
     let mut unsent = batch.clone();
     while !unsent.is_empty() {
         let outcomes = publish(&*publisher, &unsent).await;
@@ -130,7 +130,7 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
     let outcomes = publish(&*publisher, &batch).await;
     assert!(outcomes[0].is_ok() && outcomes[1].is_err() && outcomes[2].is_err(), "{outcomes:?}");
     let arrived = arrived_ids(&harness.arrived(61).await);
-    assert!(!arrived.contains(&batch[2].event_id.to_string()), "sent after an earlier one of its aggregate failed");
+    assert!(!arrived.contains(&batch[2].event_id.to_string()), "event sent after its predecessor failed");
 }
 
 /// If deduplication is declared, a repeated event ID is dropped; otherwise it is delivered. It is reported as a
@@ -139,7 +139,7 @@ pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness
     let publisher = harness.publisher().await;
     let batch = [event("one", 1)];
     publish_all(&*publisher, &batch).await;
-    let again = publish(&*publisher, &batch).await.remove(0).expect("a copy is no error");
+    let again = publish(&*publisher, &batch).await.remove(0).expect("a duplicate must not fail");
     let marker = [event("two", 2)];
     publish_all(&*publisher, &marker).await;
     let copies = if harness.claims().deduplicates { 1 } else { 2 };
@@ -160,7 +160,7 @@ pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
         calls.spawn(async move { publish_all(&*publisher, &batch).await });
     }
     while let Some(call) = calls.join_next().await {
-        call.expect("each call succeeds");
+        call.expect("a concurrent call panicked");
     }
     let sent = ids(batches.iter().flatten());
     assert_eq!(sorted(arrived_ids(&harness.arrived(sent.len()).await)), sorted(sent));

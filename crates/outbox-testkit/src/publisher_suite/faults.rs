@@ -14,14 +14,14 @@ pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness
     }
     let publisher = harness.impatient().await;
     assert_all(&publish_within(IMPATIENCE, &*publisher, &events(20)).await, ErrorKind::Unavailable);
-    let error = publisher.check().await.expect_err("the broker is away");
+    let error = publisher.check().await.expect_err("the broker is unavailable");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     harness.set_fault(Fault::None).await;
     let batch = events(1);
     publish_until_confirmed(&*publisher, &batch[0]).await;
     let mut arrived = arrived_ids(&harness.arrived(1).await);
-    arrived.dedup(); // a try that was not confirmed in time may have arrived too
-    assert_eq!(arrived, ids(&batch), "nothing was sent while the broker was away");
+    arrived.dedup(); // an attempt that timed out may also have been delivered
+    assert_eq!(arrived, ids(&batch), "nothing may be sent during the outage");
 }
 
 /// When the broker becomes unavailable, the first call may be unconfirmed. After `check` has failed, nothing more is
@@ -35,10 +35,10 @@ pub async fn a_broker_that_goes_away_is_never_a_success(harness: &dyn PublisherH
         return not_claimed("faults");
     }
     for outcome in publish_within(IMPATIENCE, &*publisher, &events(20)).await {
-        let kind = outcome.expect_err("the broker is away").kind();
+        let kind = outcome.expect_err("the broker is unavailable").kind();
         assert!(matches!(kind, ErrorKind::Unavailable | ErrorKind::Unconfirmed), "{kind}");
     }
-    publisher.check().await.expect_err("the broker is away");
+    publisher.check().await.expect_err("the broker is unavailable");
     assert_all(&publish_within(IMPATIENCE, &*publisher, &events(20)).await, ErrorKind::Unavailable);
 }
 
@@ -47,7 +47,7 @@ pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     let first = event("one", 1);
     publish_until_confirmed(&*publisher, &first).await;
-    // More than one if a try was not confirmed in time and arrived all the same.
+    // This can exceed one if an attempt timed out but was still delivered.
     let before = harness.arrived(1).await.len();
     if !harness.set_fault(Fault::CutReplies).await {
         return not_claimed("faults");
@@ -56,7 +56,7 @@ pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     assert_all(&publish_within(IMPATIENCE, &*publisher, &batch).await, ErrorKind::Unconfirmed);
     let mut arrived = arrived_ids(&harness.arrived(before + batch.len()).await);
     arrived.retain(|id| *id != first.event_id.to_string());
-    assert_eq!(sorted(arrived), sorted(ids(&batch)), "they did arrive");
+    assert_eq!(sorted(arrived), sorted(ids(&batch)), "the unconfirmed events must have been delivered");
 }
 
 /// If the broker hangs with open connections, events are reported as unconfirmed in time.
@@ -81,11 +81,15 @@ pub async fn a_slow_broker_still_confirms(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut sent = events(20);
     publish_all(&*publisher, &sent).await;
-    publisher.check().await.expect("the broker is only slow");
+    publisher.check().await.expect("latency must not fail the health check");
     let more = events(20);
     publish_all(&*publisher, &more).await;
     sent.extend(more);
-    assert_eq!(sorted(arrived_ids(&harness.arrived(sent.len()).await)), sorted(ids(&sent)), "each once");
+    assert_eq!(
+        sorted(arrived_ids(&harness.arrived(sent.len()).await)),
+        sorted(ids(&sent)),
+        "each event must arrive once"
+    );
 }
 
 /// The publisher recovers from each fault, and does not attribute earlier responses to later events.
@@ -98,7 +102,7 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
             return not_claimed("faults");
         }
         for outcome in publish_within(IMPATIENCE, &*publisher, &events(5)).await {
-            outcome.expect_err("nothing can be confirmed now");
+            outcome.expect_err("no event can be acknowledged during the fault");
         }
         harness.set_fault(Fault::None).await;
         let after = events(20);
@@ -109,11 +113,11 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
     }
     let arrived = arrived_ids(&harness.arrived(confirmed.len()).await);
     for id in ids(&confirmed) {
-        assert!(arrived.contains(&id), "confirmed, and yet it never arrived: {id}");
+        assert!(arrived.contains(&id), "acknowledged but not delivered: {id}");
     }
 }
 
-/// A fault that affects every event is never reported as proof against one, whether it is sent in a batch or alone.
+/// An outage is never reported as the definite failure of an event, whether the event is sent in a batch or alone.
 /// Earlier failures do not affect `check`. See [Blame](outbox_core::Publisher#blame).
 pub async fn an_outage_blames_no_event(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;

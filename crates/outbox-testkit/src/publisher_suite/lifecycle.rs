@@ -13,8 +13,8 @@ use super::{
 pub async fn capabilities_are_as_claimed(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     assert_eq!(publisher.capabilities(), harness.claims());
-    publisher.check().await.expect("the broker is well");
-    assert!(harness.arrived(0).await.is_empty(), "a check sends no event");
+    publisher.check().await.expect("the health check of a healthy broker failed");
+    assert!(harness.arrived(0).await.is_empty(), "a health check must not send events");
 }
 
 /// Cancelling a call, as a timeout does, does not affect later outcomes.
@@ -35,7 +35,7 @@ pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
     publish_all(&*publisher, &kept).await;
     let arrived = arrived_ids(&harness.arrived(kept.len()).await);
     for id in ids(&kept) {
-        assert!(arrived.contains(&id), "confirmed, and yet it never arrived: {id}");
+        assert!(arrived.contains(&id), "acknowledged but not delivered: {id}");
     }
 }
 
@@ -43,7 +43,7 @@ async fn is_ready_at_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool 
     std::future::poll_fn(|cx| std::task::Poll::Ready(future.as_mut().poll(cx).is_ready())).await
 }
 
-/// `close` is idempotent. Afterwards nothing is sent, and `check` gives the reason.
+/// `close` is idempotent. Afterwards nothing is sent, and `publish` and `check` return `Unavailable`.
 pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let sent = events(3);
@@ -71,12 +71,12 @@ pub async fn close_flushes(harness: &dyn PublisherHarness) {
     };
     tokio::task::yield_now().await;
     tokio::time::timeout(PATIENCE, publisher.close()).await.expect("close must be bounded");
-    let outcomes = call.await.expect("the call ends");
+    let outcomes = call.await.expect("the publish call panicked");
     let confirmed = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
     let arrived = arrived_ids(&harness.arrived(1 + confirmed).await);
     for (event, outcome) in batch.iter().zip(&outcomes) {
         match outcome {
-            Ok(_) => assert!(arrived.contains(&event.event_id.to_string()), "confirmed, and yet it never arrived"),
+            Ok(_) => assert!(arrived.contains(&event.event_id.to_string()), "acknowledged but not delivered"),
             Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.report()),
         }
     }
@@ -117,7 +117,7 @@ pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
     }
     for text in shown {
         for secret in &hidden {
-            assert!(!text.contains(secret.as_str()), "shows `{secret}`: {text}");
+            assert!(!text.contains(secret.as_str()), "output leaks `{secret}`: {text}");
         }
     }
 }

@@ -1,15 +1,15 @@
-//! What came out of a check, noted for the table in `docs/brokers/conformance.md`.
+//! Records the result of each check for the table in `docs/brokers/conformance.md`.
 
 use std::cell::RefCell;
 
 use outbox_services::note_check;
 
-/// What a check could not look at.
+/// The reason why a check, or part of it, was skipped.
 #[derive(Debug)]
 enum Remark {
-    /// Nothing of it.
+    /// The whole check was skipped.
     All(String),
-    /// Not this part; the rest was checked.
+    /// One part was skipped, and the rest ran.
     Part(String),
 }
 
@@ -39,19 +39,19 @@ fn summary(remarks: Vec<Remark>) -> (&'static str, Vec<String>) {
     (result, remarks.into_iter().map(text).collect())
 }
 
-/// A check has nothing to check here.
+/// Reports that the check was skipped because the publisher or harness lacks a capability.
 pub(super) fn not_claimed(what: &str) {
     remark(what, Remark::All);
 }
 
-/// A check can't look at a part of what it is about; the rest of it counts.
+/// Reports that part of the check was skipped. The check can still pass.
 pub(super) fn partly_not_claimed(what: &str) {
     remark(what, Remark::Part);
 }
 
 fn remark(what: &str, kind: fn(String) -> Remark) {
     println!("not claimed: {what}");
-    // Whoever calls a check as a function, outside of the macro's tests, has no table: the print is for them.
+    // The task-local is unset if a check is called without the macro. The remark is then only printed.
     let _ = REMARKS.try_with(|remarks| remarks.borrow_mut().push(kind(what.to_owned())));
 }
 
@@ -60,7 +60,7 @@ mod tests {
     use super::{Remark, summary};
 
     #[test]
-    fn a_check_that_looked_at_something_has_passed() {
+    fn partly_skipped_check_counts_as_passed() {
         let all = |text: &str| Remark::All(text.to_owned());
         let part = |text: &str| Remark::Part(text.to_owned());
         assert_eq!(summary(vec![]), ("passed", vec![]));

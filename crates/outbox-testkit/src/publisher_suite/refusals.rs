@@ -16,7 +16,7 @@ pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: 
     expected[3] = Err(ErrorKind::Rejected);
     assert_eq!(kinds(&outcomes), expected);
     let report = outcomes[3].as_ref().expect_err("rejected").report();
-    assert!(report.contains(&(max + 1).to_string()), "the reason must give the figure: {report}");
+    assert!(report.contains(&(max + 1).to_string()), "the error must state the event's size: {report}");
 
     let too_large = batch.remove(3);
     let arrived = arrived_ids(&harness.arrived(batch.len()).await);
@@ -33,13 +33,13 @@ pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarn
         assert_all(&outcomes, ErrorKind::Misconfigured);
         for (event, outcome) in batch.iter().zip(outcomes) {
             if let Some(topic) = outcome.expect_err("misconfigured").topic() {
-                assert_eq!(topic, publisher.topic(event), "the topic at fault must be the one that the relay knows");
+                assert_eq!(topic, publisher.topic(event), "the error's topic must match `Publisher::topic`");
             }
         }
     }
 }
 
-/// An event's own header cannot override a header of the message format.
+/// A header set by the producer cannot override a header of the message format.
 pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut forged = event("one", 1);
@@ -53,7 +53,7 @@ pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
     assert!(message.headers.values().all(|value| value != "forged"), "{:?}", message.headers);
 }
 
-/// Backpressure uses no attempt and names the topic, so that the relay pauses no other.
+/// Backpressure is reported as `Throttled` with the topic, so the relay uses no attempt and pauses only that topic.
 pub async fn full_topic_does_not_affect_other_topics(harness: &dyn PublisherHarness) {
     let Some(publisher) = harness.with_full_topic().await else { return not_claimed("a full topic") };
     let mut batch = events(3);
@@ -61,7 +61,7 @@ pub async fn full_topic_does_not_affect_other_topics(harness: &dyn PublisherHarn
     let outcomes = publish(&*publisher, &batch).await;
     let (error, topic) = (outcomes[1].as_ref().expect_err("the topic is full"), publisher.topic(&batch[1]));
     assert_eq!(error.kind(), ErrorKind::Throttled, "{error}");
-    // With a single topic, the topic is the destination.
+    // A publisher with a single topic has no other topic to check, and need not name it in the error.
     if topic != publisher.topic(&batch[0]) {
         assert_eq!(error.topic(), Some(&*topic), "{error}");
         assert!(outcomes[0].is_ok() && outcomes[2].is_ok(), "{outcomes:?}");

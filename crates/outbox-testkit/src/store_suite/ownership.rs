@@ -59,22 +59,22 @@ fn assert_disjoint(members: &[(Arc<dyn Store>, Ownership)]) {
     assert_eq!(owned, all.len(), "a bucket has two owners: {members:?}");
 }
 
-/// Joins the relays of the route, for whatever is free.
+/// Joins the route. The returned ownership may have no buckets.
 async fn join(store: &dyn Store) -> Ownership {
     match store.acquire(&Selection::everything(ROUTE), LEASE).await.expect("acquire failed") {
         Acquisition::Owned(ownership) => ownership,
-        other => panic!("it did not join: {other:?}"),
+        other => panic!("the relay did not join: {other:?}"),
     }
 }
 
 async fn standing(store: &dyn Store, ownership: &Ownership) -> Standing {
     match store.renew(ownership, &Condition::default()).await.expect("renew failed") {
         Renewal::Held(standing) => standing,
-        Renewal::Lost => panic!("lost: {ownership:?}"),
+        Renewal::Lost => panic!("lease lost: {ownership:?}"),
     }
 }
 
-/// As an engine does that has nothing in flight: gives back what is too much, or takes what is missing.
+/// Rebalances like an idle engine: releases buckets above the relay's share, or acquires buckets up to it.
 async fn to_share(store: &dyn Store, ownership: Ownership) -> Ownership {
     let Standing { share, .. } = standing(store, &ownership).await;
     let surplus: Buckets = ownership.buckets().iter().skip(share).collect();
@@ -98,7 +98,11 @@ pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
     let mut c = join(&*third).await;
     assert!(b.tokens.is_empty() && c.tokens.is_empty());
     harness.age_relays(ROUTE).await;
-    assert_eq!(standing(&*first, &a).await, Standing { relays: 3, share: 22, free: 0 }, "the oldest has one more");
+    assert_eq!(
+        standing(&*first, &a).await,
+        Standing { relays: 3, share: 22, free: 0 },
+        "the oldest gets the remainder"
+    );
     assert_eq!(standing(&*third, &c).await, Standing { relays: 3, share: 21, free: 0 });
     a = to_share(&*first, a).await;
     assert_eq!(standing(&*second, &b).await, Standing { relays: 3, share: 21, free: 42 });
@@ -126,13 +130,13 @@ pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     first.give_back(&a, some).await.expect("give_back failed");
     a = a.only(Buckets::ALL.difference(some));
     let b = join(&*second).await;
-    assert!(b.tokens.is_empty(), "it is the first one's to take");
+    assert!(b.tokens.is_empty(), "free buckets are reserved for the established relay");
     assert_eq!(standing(&*second, &b).await, Standing { relays: 6, share: 0, free: 10 });
     a = to_share(&*first, a).await;
     assert_eq!(a.buckets(), Buckets::ALL);
     first.release(&a).await.expect("release failed");
     let b = to_share(&*second, b).await;
-    assert_eq!(b.buckets(), Buckets::ALL, "nobody else is there who shares");
+    assert_eq!(b.buckets(), Buckets::ALL, "the only relay must own every bucket");
     join(&*first).await;
     assert_eq!(standing(&*second, &b).await.share, 64);
 }
@@ -152,12 +156,12 @@ pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHar
     assert_eq!(now.buckets(), given);
     assert!(now.tokens.iter().all(|(bucket, token)| token > &before.tokens[bucket]), "{before:?}, then {now:?}");
 
-    first.give_back(&before, given).await.expect("a late call is no error");
+    first.give_back(&before, given).await.expect("a delayed release must not fail");
     assert_eq!(standing(&*second, &now).await.free, 0);
     second.give_back(&now, given).await.expect("give_back failed");
     let Acquisition::Owned(again) = second.take_more(&joined).await.expect("take_more failed") else { panic!() };
-    second.give_back(&now, given).await.expect("a late call is no error");
-    assert_eq!(standing(&*second, &again).await.free, 0, "it was taken anew");
+    second.give_back(&now, given).await.expect("a delayed release must not fail");
+    assert_eq!(standing(&*second, &again).await.free, 0, "a stale release must not free reacquired buckets");
 
     let (theirs, ours): (Vec<_>, Vec<_>) = events.iter().partition(|event| given.contains(event.bucket));
     let changes = [change(theirs[0], Change::Dead), change(ours[0], Change::Dead)];
@@ -186,7 +190,7 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
-    // Given back, some of it settled by others, and gained again with the rest.
+    // Release ten buckets, settle some of their events as another owner would, then acquire all buckets.
     let (lost, kept): (Buckets, Buckets) = ((0..10).collect(), (10..40).collect());
     let forget = of(lost).map(|(_, event)| event.envelope.id).collect();
     lane.turn_to(kept, Buckets::NONE);
@@ -224,7 +228,7 @@ pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarne
     assert_eq!(now.buckets(), lost.buckets());
     assert_newer(&now, &lost);
 
-    // The relay recovers all of them even if its share has shrunk. Otherwise nobody would publish the rest.
+    // The relay recovers all of them even if its share has shrunk. Otherwise the surplus would never be published.
     let third = harness.relay().await;
     join(&*third).await;
     harness.age_relays(ROUTE).await;
@@ -236,7 +240,7 @@ pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarne
 fn assert_newer(now: &Ownership, before: &Ownership) {
     assert_eq!(now.tokens.len(), before.tokens.len());
     let grown = now.tokens.iter().zip(before.tokens.iter()).all(|(now, before)| now.0 == before.0 && now.1 > before.1);
-    assert!(grown, "every token grows with a change of owner: {before:?}, then {now:?}");
+    assert!(grown, "every token must increase when the owner changes: {before:?}, then {now:?}");
 }
 
 /// A second relay waits for the lease to expire, takes over, and reads all unsettled events from ID zero.
@@ -255,10 +259,10 @@ pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarnes
     let mut lane = open(&*second, &now).await;
     let events = read_all(&mut *lane).await;
     assert_eq!(identities(&events), inserted[3..]);
-    assert!(events.iter().all(|event| event.retrying.is_none()), "a take-over charges nothing");
+    assert!(events.iter().all(|event| event.retrying.is_none()), "a takeover must not use attempts");
     assert!(
         !first.renew(&before, &Condition::default()).await.expect("renew failed").is_held(),
-        "what is lost stays lost"
+        "a lost lease must not be renewed"
     );
     assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
 }
@@ -271,7 +275,7 @@ pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
     harness.end_leases(ROUTE).await;
     let extended = first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held();
     let taken = try_own(&*second).await;
-    assert_ne!(extended, taken.is_some(), "the renewal said {extended}, the other relay got {taken:?}");
+    assert_ne!(extended, taken.is_some(), "the renewal returned {extended}, the other relay got {taken:?}");
 
     harness.end_leases(ROUTE).await;
     let third = harness.relay().await;
@@ -298,7 +302,7 @@ pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn 
     assert_eq!(harness.retries().await, []);
     assert!(
         !first.renew(&before, &Condition::default()).await.expect("renew failed").is_held(),
-        "a released route is not renewed"
+        "a released lease must not be renewed"
     );
 }
 
@@ -342,7 +346,7 @@ pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
     harness.end_leases(ROUTE).await;
     let second = harness.relay().await;
     let now = own(&*second).await;
-    first.release(&stale).await.expect("a release of what is lost is no error");
+    first.release(&stale).await.expect("releasing a lost lease must not fail");
     assert!(try_own(&*first).await.is_none());
     assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
 }
@@ -360,7 +364,7 @@ pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn 
     let relay = harness.relay().await;
     relay.release(&owned).await.expect("release failed");
     let owned = own(&*relay).await;
-    assert_eq!(deaths(&owned), [0; Buckets::COUNT], "a release is no death");
+    assert_eq!(deaths(&owned), [0; Buckets::COUNT], "a release must reset the count");
 
     harness.end_leases(ROUTE).await;
     let relay = harness.relay().await;
@@ -368,7 +372,7 @@ pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn 
     for buckets in [(0..32).collect(), (0..32).collect(), Buckets::NONE] {
         relay.forget_deaths(&owned, buckets).await.expect("forget_deaths failed");
     }
-    // Given back among others a bucket keeps what it had: nobody says that anything was outlived.
+    // `give_back` preserves the bucket's count, because it does not prove that the pending events are safe to publish.
     let last: Buckets = [63].into_iter().collect();
     relay.give_back(&owned, last).await.expect("give_back failed");
     harness.end_leases(ROUTE).await;
@@ -378,9 +382,9 @@ pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn 
     assert_eq!(owned.only(last).deaths.len(), 1);
 }
 
-/// Of each bucket, in order.
+/// Returns each bucket's count of unclean exits, in bucket order.
 fn deaths(ownership: &Ownership) -> Vec<u32> {
-    assert_eq!(ownership.tokens.len(), Buckets::COUNT, "it owns all");
+    assert_eq!(ownership.tokens.len(), Buckets::COUNT, "the relay must own every bucket");
     ownership.tokens.keys().map(|bucket| ownership.deaths.get(bucket).copied().unwrap_or(0)).collect()
 }
 
@@ -390,7 +394,7 @@ pub async fn a_stale_owner_can_not_forget_deaths(harness: &dyn StoreHarness) {
     let stale = own(&*first).await;
     harness.end_leases(ROUTE).await;
     own(&*harness.relay().await).await;
-    first.forget_deaths(&stale, Buckets::ALL).await.expect("about what is lost, it is no error");
+    first.forget_deaths(&stale, Buckets::ALL).await.expect("a stale call must not fail");
     harness.end_leases(ROUTE).await;
     let now = own(&*harness.relay().await).await;
     assert_eq!(deaths(&now), [2; Buckets::COUNT]);

@@ -30,8 +30,8 @@ pub async fn payloads_come_back_byte_for_byte(harness: &dyn StoreHarness) {
         payloads.iter().map(|payload| NewEvent::new("order", "1", "order.changed", payload.clone())).collect();
     let claimed = round_trip(harness, &events).await;
     for (claimed, written) in claimed.iter().zip(&payloads) {
-        // `Debug` hides the content, so the bytes are compared by themselves.
-        assert!(claimed.envelope.payload.data() == written.data(), "{written:?} came back with other bytes");
+        // `Debug` redacts the payload, so compare the bytes separately for a useful failure message.
+        assert!(claimed.envelope.payload.data() == written.data(), "{written:?} was read back with different bytes");
         assert_eq!(claimed.envelope.payload, *written);
     }
 }
@@ -39,7 +39,7 @@ pub async fn payloads_come_back_byte_for_byte(harness: &dyn StoreHarness) {
 /// JSON and binary payloads of one megabyte are preserved.
 pub async fn a_large_payload_comes_back(harness: &dyn StoreHarness) {
     const BYTES: usize = 1024 * 1024;
-    // No pattern that compression would make small.
+    // Use pseudo-random data, so that the store cannot compress it.
     let mut noise = 1_u32;
     let data: Vec<u8> = std::iter::repeat_with(|| {
         noise = noise.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
@@ -52,7 +52,7 @@ pub async fn a_large_payload_comes_back(harness: &dyn StoreHarness) {
     let events = payloads.clone().map(|payload| NewEvent::new("order", "1", "order.changed", payload));
     let claimed = round_trip(harness, &events).await;
     for (claimed, written) in claimed.iter().zip(&payloads) {
-        assert!(claimed.envelope.payload == *written, "{written:?} came back changed");
+        assert!(claimed.envelope.payload == *written, "{written:?} was read back changed");
     }
 }
 
@@ -81,7 +81,7 @@ pub async fn names_and_headers_come_back(harness: &dyn StoreHarness) {
     assert_eq!(claimed[0].envelope.headers, Headers::new());
 }
 
-/// The ordering key is a function of aggregate type and id, and two lanes agree on it and on the bucket.
+/// The ordering key is a function of the aggregate type and ID, and two lanes compute the same key and bucket.
 pub async fn equal_aggregates_have_equal_keys(harness: &dyn StoreHarness) {
     let of = |aggregate_type: &str, aggregate_id: &str| {
         NewEvent::new(aggregate_type, aggregate_id, "x", Payload::raw_json("{}"))
@@ -92,7 +92,7 @@ pub async fn equal_aggregates_have_equal_keys(harness: &dyn StoreHarness) {
     let claimed = read_all(&mut *lane).await;
     let keys: Vec<_> = claimed.iter().map(|event| event.key).collect();
     assert_eq!((keys[0], keys[3]), (keys[2], keys[4]));
-    assert!(keys[0] != keys[1] && keys[4] != keys[5], "the key depends on both names and where they end");
+    assert!(keys[0] != keys[1] && keys[4] != keys[5], "the key must depend on both names and their boundary");
     let mut second = super::open(&*store, &ownership).await;
     for (first, again) in claimed.iter().zip(read_all(&mut *second).await) {
         assert_eq!((first.key, first.bucket), (again.key, again.bucket));

@@ -16,9 +16,9 @@ pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHar
     let mut seen: Vec<EventId> = Vec::new();
     for expected in [10, 10, 5, 0] {
         let batch = read(&mut *lane, forward(10)).await;
-        assert_eq!((batch.events.len(), batch.late), (expected, 0), "all was committed before the first read");
-        assert!(batch.complete || expected == 10, "a read that ended by no limit is complete");
-        assert!(!batch.complete || expected < 10 || seen.len() == 25, "more was there");
+        assert_eq!((batch.events.len(), batch.late), (expected, 0), "all events were committed before the first read");
+        assert!(batch.complete || expected == 10, "a read that reaches no limit must be complete");
+        assert!(!batch.complete || expected < 10 || seen.len() == 25, "reported complete while events remain");
         seen.extend(identities(&batch.events));
     }
     assert_eq!(seen, inserted);
@@ -34,13 +34,13 @@ pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHar
     let (mut seen, mut reads) = (Vec::new(), 0);
     while seen.len() < inserted.len() {
         let batch = read(&mut *lane, ReadRequest { max_bytes: 35_000, ..forward(100) }).await;
-        assert!(!batch.events.is_empty(), "the first event always passes");
+        assert!(!batch.events.is_empty(), "the first event must be returned regardless of size");
         seen.extend(identities(&batch.events));
-        assert!(!batch.complete || seen.len() == inserted.len(), "a read that ended by bytes is not complete");
+        assert!(!batch.complete || seen.len() == inserted.len(), "a read truncated by bytes must be incomplete");
         reads += 1;
     }
     assert_eq!(seen, inserted);
-    assert!(reads >= 3, "{reads} reads for 300 000 bytes at 35 000 a read");
+    assert!(reads >= 3, "{reads} reads for 300,000 bytes at 35,000 per read");
 
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     for id in inserted {
@@ -59,9 +59,9 @@ pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
     let batch = read(&mut *lane, forward(10)).await;
     assert!(batch.complete && batch.events.is_empty() && batch.late == 0);
     assert_eq!(lane.sweep(0).await.expect("sweep failed"), SweepPage::default());
-    store.settle(ROUTE, &[]).await.expect("settling nothing failed");
-    assert!(store.write_back(&ownership, &[]).await.expect("writing nothing back failed").is_empty());
-    assert!(store.retry_states(ROUTE, &[]).await.expect("asking for nothing failed").is_empty());
+    store.settle(ROUTE, &[]).await.expect("empty settle failed");
+    assert!(store.write_back(&ownership, &[]).await.expect("empty write_back failed").is_empty());
+    assert!(store.retry_states(ROUTE, &[]).await.expect("empty retry_states failed").is_empty());
 }
 
 /// A lane does not return an event twice, even when the look-back covers it.
@@ -75,7 +75,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
-    // Settled and forgotten, it stays away; what was not settled is still known.
+    // Neither the settled and forgotten event nor the one that is still tracked is returned again.
     settle(&*store, &events[..1]).await;
     let request = ReadRequest { forget: vec![events[0].envelope.id], ..forward(10) };
     assert!(read(&mut *lane, request).await.events.is_empty());
@@ -83,7 +83,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
-    // Memory belongs to the lane: another one knows nothing.
+    // IDs are tracked per lane, so a new lane returns the unsettled event.
     let mut second = super::open(&*store, &ownership).await;
     assert_eq!(identities(&read_all(&mut *second).await), inserted[1..]);
 }
@@ -91,7 +91,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
 /// An evicted event is omitted from forward reads, and returned once by a read of its key.
 pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
-    // An open transaction keeps `low` down, so that the look-back comes across the dropped event.
+    // An open transaction holds back the low watermark, so that the look-back covers the evicted event.
     let mut open_below = harness.begin().await;
     open_below.insert(event("slow", 1)).await;
     harness.insert(vec![event("a", 1), event("b", 1), event("a", 2)]).await;
@@ -125,7 +125,7 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
     let request = || ReadRequest { unwanted: Unwanted { keys: vec![key], above }, ..forward(10) };
     let mut batch = read(&mut *lane, ReadRequest { dropped: vec![above], ..request() }).await;
     let mut seen = identities(&batch.events);
-    assert!(seen.contains(&rest[2]), "another aggregate's event");
+    assert!(seen.contains(&rest[2]), "another aggregate's event must not be skipped");
     let mut through = above;
     slow.commit().await;
     for _ in 0..3 {
@@ -133,7 +133,7 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
         batch = read(&mut *lane, request()).await;
         seen.extend(identities(&batch.events));
     }
-    assert!(seen.contains(&late), "an earlier event of the same aggregate");
+    assert!(seen.contains(&late), "an earlier event of the same aggregate must not be skipped");
     batch = read_keys(&mut *lane, vec![key], above - 1, through, 10).await;
     assert!(batch.complete && batch.events.is_sorted_by_key(|event| event.envelope.id));
     seen.extend(identities(&batch.events));
@@ -163,7 +163,7 @@ pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
     assert_eq!(identities(&second.events), [a[2].envelope.event_id]);
     assert!(second.complete && second.covered_through == through);
 
-    // Known events of a key do not come, an event at `after` does not come, and an empty range is no error.
+    // Tracked events are omitted, `after` is exclusive, and an empty key list or range returns nothing.
     let both = vec![b[0].key, c[0].key];
     let last = events[11].envelope.id;
     let batch = read_keys(&mut *lane, both, b[0].envelope.id, last, 10).await;
@@ -231,7 +231,7 @@ pub async fn a_sweep_finds_what_reads_can_not(harness: &dyn StoreHarness) {
         println!("NOT CLAIMED: a_sweep_finds_what_reads_can_not (ids can't be chosen)");
         return;
     }
-    assert!(read_all(&mut *lane).await.is_empty(), "below `low` a forward read does not look");
+    assert!(read_all(&mut *lane).await.is_empty(), "a forward read must not scan below the low watermark");
     assert_eq!(sweep_all(&mut *lane).await, [(hidden, after[0].key)]);
 }
 
@@ -240,7 +240,7 @@ pub(super) async fn sweep_all(lane: &mut dyn Lane) -> Vec<(i64, u64)> {
     while let Some(after) = next {
         let page = lane.sweep(after).await.expect("sweep failed");
         found.extend(page.unknown);
-        assert!(page.next.is_none_or(|next| next > after), "a sweep must go on");
+        assert!(page.next.is_none_or(|next| next > after), "a sweep must make progress");
         next = page.next;
     }
     found

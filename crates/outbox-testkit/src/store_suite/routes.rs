@@ -10,33 +10,34 @@ use outbox_core::{
 use super::reading::{read_keys, sweep_all};
 use super::{LEASE, StoreHarness, forward, identities, open, read, read_all, settle};
 
-/// More than a reader with a filter looks at in one read.
+/// More rows than a filtered lane scans in one read.
 const BACKLOG: usize = 300_000;
 
 pub(super) fn filter(aggregate_types: &[&str], event_types: &[&str]) -> Filter {
-    let filter = Filter::default().aggregate_types(aggregate_types.iter().copied()).expect("patterns");
-    filter.event_types(event_types.iter().copied()).expect("patterns")
+    let filter = Filter::default().aggregate_types(aggregate_types.iter().copied()).expect("valid patterns");
+    filter.event_types(event_types.iter().copied()).expect("valid patterns")
 }
 
 fn of(aggregate_type: &str, aggregate_id: &str, event_type: &str) -> NewEvent {
     NewEvent::new(aggregate_type, aggregate_id, event_type, Payload::raw_json("{}"))
 }
 
-/// `carts` takes carts, `orders` the orders that were placed, in this order.
+/// Two routes: `carts` matches all cart events, and `orders` matches order events of type `*.placed`.
 fn two_routes() -> Routes {
-    Routes::new([("carts", filter(&["cart"], &[])), ("orders", filter(&["order"], &["*.placed"]))]).expect("sound")
+    Routes::new([("carts", filter(&["cart"], &[])), ("orders", filter(&["order"], &["*.placed"]))])
+        .expect("valid routes")
 }
 
 async fn try_own(store: &dyn Store, routes: &Routes, name: &str) -> Acquisition {
-    let selection = routes.selection(name).expect("a route of this name");
+    let selection = routes.selection(name).expect("the route exists");
     store.acquire(&selection, LEASE).await.expect("acquire failed")
 }
 
 async fn own(store: &dyn Store, routes: &Routes, name: &str) -> Ownership {
-    try_own(store, routes, name).await.owned().expect("the route is free, and yet it was not given")
+    try_own(store, routes, name).await.owned().expect("a free route must be acquirable")
 }
 
-/// A relay that owns this route, with a lane.
+/// Creates a relay, acquires the named route and opens a lane.
 async fn reader(harness: &dyn StoreHarness, routes: &Routes, name: &str) -> (Arc<dyn Store>, Box<dyn Lane>) {
     let store = harness.relay().await;
     let ownership = own(&*store, routes, name).await;
@@ -55,7 +56,7 @@ pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarn
         ("one_aggregate", filter(&["ord*"], &[])),
         ("unlikely", filter(&["'; DROP", "{schema}"], &["\"$1"])),
     ]);
-    let routes = routes.expect("sound");
+    let routes = routes.expect("valid routes");
     let aggregate_types = [
         "order",
         "Order",
@@ -89,7 +90,7 @@ pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarn
     for (place, (name, _)) in routes.iter().enumerate() {
         let (_, mut lane) = reader(harness, &routes, name).await;
         let expected = expected(Some(place));
-        assert!(!expected.is_empty(), "{name} takes nothing");
+        assert!(!expected.is_empty(), "{name} matches no event");
         assert_eq!(identities(&read_all(&mut *lane).await), expected, "{name}");
     }
     let store = harness.relay().await;
@@ -125,12 +126,12 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     let first = harness.insert(vec![of("cart", "a", "filled")]).await;
     harness.insert((0..BACKLOG).map(|number| of("order", &number.to_string(), "order.placed")).collect()).await;
     let last = harness.insert(vec![of("cart", "a", "emptied"), of("order", "b", "changed")]).await;
-    let end = harness.remaining().await.last().expect("it is not empty").id;
+    let end = harness.remaining().await.last().expect("the outbox is not empty").id;
     let (store, mut carts) = reader(harness, &routes, "carts").await;
     let (mut seen, mut reads, mut passed) = (Vec::new(), 0, 0);
     loop {
         let batch = read(&mut *carts, forward(100)).await;
-        assert!(batch.covered_through >= passed, "the reader went back");
+        assert!(batch.covered_through >= passed, "the cursor moved backwards");
         passed = batch.covered_through;
         reads += 1;
         let complete = batch.complete;
@@ -142,14 +143,14 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     assert_eq!(identities(&seen), [first[0], last[0]]);
     assert!(reads <= 5, "{reads} reads to cross {BACKLOG} events");
     settle(&*store, &seen).await;
-    // With nobody writing, two more reads prove that nothing can appear below.
+    // Without concurrent writers, two more reads advance the low watermark to the end of the table.
     for _ in 0..3 {
         let batch = read(&mut *carts, forward(100)).await;
         assert!(batch.complete && batch.events.is_empty());
         passed = batch.covered_through;
     }
     assert!(passed >= end, "at {passed}, the table ends at {end}");
-    // The others are all still there for their own route.
+    // The skipped events remain available to their own route.
     let (_, mut orders) = reader(harness, &routes, "orders").await;
     let batch = read(&mut *orders, forward(1000)).await;
     assert_eq!((batch.events.len(), batch.complete), (1000, false));
@@ -187,7 +188,7 @@ pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
     for _ in 0..3 {
         read_all(&mut *carts).await;
     }
-    assert_eq!(sweep_all(&mut *carts).await, [], "other routes' events are no finding");
+    assert_eq!(sweep_all(&mut *carts).await, [], "a sweep must ignore other routes' events");
     let hidden = events[0].envelope.id - 2;
     if harness.insert_with_id(hidden, of("cart", "a", "filled")).await.is_none() {
         println!("NOT CLAIMED: a_sweep_keeps_to_its_route (ids can't be chosen)");
@@ -225,9 +226,9 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
     let carts = own(&*first, &routes, "carts").await;
-    assert_eq!(try_own(&*second, &routes, "carts").await.owned(), None, "another relay owns all of it");
+    assert_eq!(try_own(&*second, &routes, "carts").await.owned(), None, "another relay owns every bucket");
     let orders = own(&*second, &routes, "orders").await;
-    assert_eq!(try_own(&*first, &routes, "orders").await.owned(), None, "another relay owns all of it");
+    assert_eq!(try_own(&*first, &routes, "orders").await.owned(), None, "another relay owns every bucket");
     assert!(
         first.renew(&carts, &Condition::default()).await.expect("renew failed").is_held()
             && second.renew(&orders, &Condition::default()).await.expect("renew failed").is_held()
@@ -235,21 +236,25 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
     first.release(&carts).await.expect("release failed");
     assert!(
         second.renew(&orders, &Condition::default()).await.expect("renew failed").is_held(),
-        "another route's release is none of ours"
+        "releasing one route must not affect another"
     );
     own(&*second, &routes, "carts").await;
 }
 
-/// A relay with different or reordered routes acquires nothing, not even a free or new route, while an active route is
-/// owned. It is given the active routes.
+/// While any active route has an owner, a relay with different or reordered routes acquires nothing, not even a free
+/// or new route. The response contains the active routes.
 pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
     let (carts, orders) = (own(&*first, &routes, "carts").await, own(&*first, &routes, "orders").await);
     let turned = Routes::new([("orders", filter(&["order"], &["*.placed"])), ("carts", filter(&["cart"], &[]))]);
     let narrower = Routes::new([("carts", filter(&["cart"], &["x"])), ("orders", filter(&["order"], &["*.placed"]))]);
-    let others =
-        [Routes::everything("all"), Routes::everything("carts"), turned.expect("sound"), narrower.expect("sound")];
+    let others = [
+        Routes::everything("all"),
+        Routes::everything("carts"),
+        turned.expect("valid routes"),
+        narrower.expect("valid routes"),
+    ];
     let in_force = || Acquisition::OtherRoutes { in_force: Some(routes.clone()) };
     let refused = async |why: &str| {
         for other in &others {
@@ -261,14 +266,14 @@ pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     refused("all are owned").await;
     first.release(&carts).await.expect("release failed");
     refused("one is owned").await;
-    // Who has the same routes is not hindered.
+    // A relay with the active routes can still acquire one.
     let carts = own(&*second, &routes, "carts").await;
     first.release(&orders).await.expect("release failed");
     refused("the other one is owned").await;
     second.release(&carts).await.expect("release failed");
     own(&*second, &others[0], "all").await;
     let in_force = Acquisition::OtherRoutes { in_force: Some(others[0].clone()) };
-    assert_eq!(try_own(&*first, &routes, "carts").await, in_force, "and the other way round");
+    assert_eq!(try_own(&*first, &routes, "carts").await, in_force, "the former routes must now wait");
 }
 
 /// A relay with different routes waits until all leases of crashed owners have expired.

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 
 use super::{ROUTE, StoreHarness, event, identities, read_all, reader};
 
-/// How many events one call has promoted.
+/// Calls `promote` once and returns the number of events promoted.
 async fn promote(store: &dyn Store) -> u64 {
     store.promote(ROUTE).await.expect("promote failed").events
 }
@@ -21,12 +21,12 @@ pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dy
     let later = now + Duration::from_secs(3600);
     let events = [(1, ago(20)), (2, ago(30)), (3, later), (4, ago(20))];
     let ids = harness.schedule(events.map(|(number, due)| (event("a", number), due)).into()).await;
-    assert!(read_all(&mut *lane).await.is_empty(), "nobody has promoted them");
+    assert!(read_all(&mut *lane).await.is_empty(), "events must be invisible until promoted");
     while promote(&*store).await > 0 {}
     let promoted = read_all(&mut *lane).await;
     assert_eq!(identities(&promoted), [ids[1], ids[0], ids[3]]);
     let created: Vec<_> = promoted.iter().map(|event| rfc3339_micros(event.envelope.created_at)).collect();
-    assert_eq!(created, [ago(30), ago(20), ago(20)].map(rfc3339_micros), "an event is created when it is due");
+    assert_eq!(created, [ago(30), ago(20), ago(20)].map(rfc3339_micros), "`created_at` must be the due time");
 }
 
 /// With concurrent promoters, each event is promoted once and every aggregate stays in order.
@@ -35,7 +35,7 @@ pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn Stor
     const RELAYS: usize = 4;
     let (_, _, mut lane) = reader(harness).await;
     let now = SystemTime::now();
-    // Each millisecond once, in no order.
+    // Multiplying by a prime gives each event a distinct due time, in shuffled order.
     let due = |number: usize| now - Duration::from_millis((number * 7_919 % EVENTS) as u64 + 1);
     let events = (0..EVENTS).map(|number| (event(&(number % 5).to_string(), number), due(number)));
     harness.schedule(events.collect()).await;
@@ -43,7 +43,7 @@ pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn Stor
     for _ in 0..RELAYS {
         let relay = harness.relay().await;
         promoting.spawn(async move {
-            // None may be due, or another one is at it.
+            // An empty result can also mean that another relay is promoting, so stop only after 20 in a row.
             let (mut promoted, mut in_vain) = (0, 0);
             while in_vain < 20 {
                 let moved = promote(&*relay).await;

@@ -18,17 +18,18 @@ pub async fn random_schedules_lose_nothing_and_keep_order(harness: &dyn StoreHar
     run(harness, &Routes::everything(ROUTE)).await;
 }
 
-/// The same with two routes and a lane for each. Every event is read only by its own route.
+/// Runs the same random interleavings with two routes and a lane for each. Every event is read only by its own route.
 pub async fn random_schedules_of_two_routes_lose_nothing_and_keep_order(harness: &dyn StoreHarness) {
-    run(harness, &Routes::new([("carts", filter(&["cart"], &[])), ("rest", filter(&[], &[]))]).expect("sound")).await;
+    run(harness, &Routes::new([("carts", filter(&["cart"], &[])), ("rest", filter(&[], &[]))]).expect("valid routes"))
+        .await;
 }
 
 async fn run(harness: &dyn StoreHarness, routes: &Routes) {
     let store = harness.relay().await;
     let mut owned = Vec::new();
     for (name, _) in routes.iter() {
-        let selection = routes.selection(name).expect("its own name");
-        owned.push(store.acquire(&selection, LEASE).await.expect("acquire failed").owned().expect("free"));
+        let selection = routes.selection(name).expect("the route exists");
+        owned.push(store.acquire(&selection, LEASE).await.expect("acquire failed").owned().expect("the route is free"));
     }
     for seed in 1..=SEEDS {
         let mut readers = Vec::new();
@@ -45,7 +46,7 @@ async fn run(harness: &dyn StoreHarness, routes: &Routes) {
     }
 }
 
-/// One aggregate in three belongs to another route, where there is one.
+/// Creates an event. Every third aggregate is a cart, which has its own route in the two-route check.
 fn of_aggregate(name: &str, aggregate: usize, number: usize) -> NewEvent {
     match aggregate % 3 {
         1 => NewEvent::new("cart", name, "order.changed", Payload::raw_json("{}")),
@@ -61,7 +62,7 @@ struct Reader {
 
 struct Writer {
     transaction: Box<dyn OpenTransaction>,
-    /// Locked by this writer until it ends, with what it wrote to them.
+    /// The aggregate and ID of each inserted event. These aggregates stay locked until the transaction ends.
     written: Vec<(usize, EventId)>,
 }
 
@@ -72,10 +73,10 @@ struct Schedule<'a> {
     store: &'a dyn Store,
     readers: Vec<Reader>,
     writers: [Option<Writer>; WRITERS],
-    /// By aggregate, in insert order, which is commit order since the aggregate is locked.
+    /// Each aggregate's committed events in insertion order, which the aggregate lock makes equal to commit order.
     committed: BTreeMap<usize, Vec<EventId>>,
     read: Vec<Claimed>,
-    /// With the place of their reader.
+    /// Events that were read but not yet settled, each with the index of its reader.
     unsettled: Vec<(usize, Claimed)>,
 }
 
@@ -94,12 +95,12 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Xorshift: the same schedule for the same seed on every machine.
+    /// Returns a random number below `bound`. Xorshift makes the schedule for a seed the same on every machine.
     fn below(&mut self, bound: usize) -> usize {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
-        // The remainder fits: `bound` was a usize.
+        // The conversion cannot fail, because the remainder is below `bound`.
         usize::try_from(self.random % (bound as u64)).unwrap_or(0)
     }
 
@@ -126,7 +127,7 @@ impl<'a> Schedule<'a> {
             let aggregate = self.below(AGGREGATES);
             let others = self.writers.iter().flatten().flat_map(|writer| &writer.written);
             let locked = others.map(|(aggregate, _)| *aggregate).any(|locked| locked == aggregate);
-            // A real producer would wait for the lock; here it comes again in a later step.
+            // A real producer would wait for the lock; this one skips the step instead.
             if !locked {
                 let number = writer.written.len();
                 let id = writer
@@ -156,7 +157,7 @@ impl<'a> Schedule<'a> {
         let batch = read(&mut *reader.lane, request).await;
         for Claimed { envelope, .. } in &batch.events {
             let own = reader.selection.takes(&envelope.aggregate_type, &envelope.event_type);
-            assert!(own, "seed {}: {} is of another route", self.seed, envelope.id);
+            assert!(own, "seed {}: {} belongs to another route", self.seed, envelope.id);
         }
         self.read.extend(batch.events.iter().cloned());
         let nothing = batch.events.is_empty() && batch.complete;
@@ -194,7 +195,7 @@ impl<'a> Schedule<'a> {
         let distinct: BTreeSet<_> = read.iter().copied().collect();
         assert_eq!(distinct.len(), read.len(), "seed {seed}: an event was read twice");
         let committed: BTreeSet<_> = self.committed.values().flatten().copied().collect();
-        assert_eq!(distinct, committed, "seed {seed}: what was read is not what was committed");
+        assert_eq!(distinct, committed, "seed {seed}: the events read differ from those committed");
         for (aggregate, expected) in &self.committed {
             let name = format!("{seed}-{aggregate}");
             let of_it = self.read.iter().filter(|event| event.envelope.aggregate_id == name).cloned();

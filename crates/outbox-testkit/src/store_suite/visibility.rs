@@ -15,7 +15,7 @@ pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
     assert_eq!(identities(&read_all(&mut *lane).await), [id]);
 }
 
-/// An event of a transaction that was rolled back, or dropped, never appears.
+/// An event is never returned if its transaction rolls back.
 pub async fn nothing_is_visible_after_a_rollback(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut transaction = harness.begin().await;
@@ -48,7 +48,7 @@ pub async fn a_late_commit_is_read_next_in_order_with_its_successor(harness: &dy
     }
 }
 
-/// Many events are read, settled and forgotten while one transaction stays open; its commit is in the next read.
+/// A transaction stays open while many other events are read and settled. The first read after its commit returns it.
 pub async fn a_transaction_open_for_long_is_read_after_its_commit(harness: &dyn StoreHarness) {
     const ROUNDS: usize = 20;
     let (store, _, mut lane) = reader(harness).await;
@@ -83,7 +83,7 @@ pub async fn a_late_transaction_of_several_events_is_read_whole(harness: &dyn St
     let third = slow.insert(event("a", 3)).await;
     slow.commit().await;
 
-    // The limit cuts the look-back: what it left out must not be passed.
+    // The row limit truncates the look-back, so the watermark must not advance past the events not yet returned.
     let mut seen = Vec::new();
     for _ in 0..8 {
         seen.extend(identities(&read(&mut *lane, forward(1)).await.events));

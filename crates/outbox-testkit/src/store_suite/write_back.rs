@@ -57,7 +57,7 @@ pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
     ];
     store.settle(ROUTE, &wrong).await.expect("settle failed");
     assert_eq!(harness.remaining().await.len(), 2);
-    assert_eq!(harness.retries().await.len(), 1, "the retry row belongs to the event that is still there");
+    assert_eq!(harness.retries().await.len(), 1, "the stored event must keep its retry row");
 }
 
 /// Settling is idempotent, with or without history, because its response can be lost.
@@ -117,15 +117,15 @@ pub async fn a_retry_waits_for_its_delay(harness: &dyn StoreHarness) {
     ];
     let statuses = store.write_back(&ownership, &wait).await.expect("write_back failed");
     assert_eq!(statuses, [WriteBackStatus::Done; 2]);
-    assert!(read_all(&mut *lane).await.is_empty(), "the lane knows its waiting events");
+    assert!(read_all(&mut *lane).await.is_empty(), "the lane must keep tracking waiting events");
 
     let mut second = open(&*store, &ownership).await;
     let again = read_all(&mut *second).await;
-    assert_eq!(identities(&again), identities(&events), "waiting events are read, so that their aggregates wait");
+    assert_eq!(identities(&again), identities(&events), "waiting events must be read to hold back their aggregates");
     assert_waits(again[0].retrying, 3);
     assert_eq!(again[1].retrying, Some(Retrying { attempts: 1, crashes: 0, blocked: false, due_in: Duration::ZERO }));
     assert_eq!(again[2].retrying, None);
-    let RetryState::Waiting(retrying) = state(&*store, &events[0]).await else { panic!("it waits") };
+    let RetryState::Waiting(retrying) = state(&*store, &events[0]).await else { panic!("expected a waiting event") };
     assert_waits(Some(retrying), 3);
     assert_eq!(state(&*store, &events[2]).await, RetryState::Clear);
 }
@@ -180,15 +180,15 @@ pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
     let mut asked: Vec<_> = events.iter().map(|event| (event.envelope.id, event.envelope.event_id)).collect();
     asked.push((events[3].envelope.id, stranger()));
     let states = store.retry_states(ROUTE, &asked).await.expect("retry_states failed");
-    assert_eq!(states.len(), 5, "one state for each, in order");
+    assert_eq!(states.len(), 5, "expected one state per requested event");
     assert_eq!(
         states[0],
         RetryState::Waiting(Retrying { attempts: 2, crashes: 0, blocked: false, due_in: Duration::ZERO })
     );
     assert_eq!(states[1..3], [RetryState::Clear, RetryState::Gone]);
-    let RetryState::Waiting(untouched) = states[3] else { panic!("nobody touched it: {states:?}") };
+    let RetryState::Waiting(untouched) = states[3] else { panic!("expected an unchanged retry: {states:?}") };
     assert_waits(Some(untouched), 2);
-    assert_eq!(states[4], RetryState::Gone, "an id with another identity is another event");
+    assert_eq!(states[4], RetryState::Gone, "a different event ID must not match the row");
 }
 
 /// A crash count recorded before sending is visible to the next owner, with its delay. Resetting it keeps any attempts
@@ -211,7 +211,7 @@ pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness)
     assert_waits(read_all(&mut *open(&*store, &ownership).await).await[1].retrying, 3);
 
     harness.delete_event(events[2].envelope.id).await;
-    // The answer can be lost: said again, it changes nothing more.
+    // The response can be lost, so repeating the write-back must have no further effect.
     for _ in 0..2 {
         let acquitted: Vec<_> = events.iter().map(|event| change(event, 0, Change::Acquit)).collect();
         let statuses = store.write_back(&ownership, &acquitted).await.expect("write_back failed");
@@ -220,7 +220,7 @@ pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness)
         let due = Retrying { attempts: 3, crashes: 0, blocked: false, due_in: Duration::ZERO };
         assert_eq!(state(&*store, &events[1]).await, RetryState::Waiting(due));
         let left: Vec<_> = harness.retries().await.iter().map(|retry| (retry.id, retry.attempts)).collect();
-        assert_eq!(left, [(events[1].envelope.id, 3)], "what is gone leaves nothing");
+        assert_eq!(left, [(events[1].envelope.id, 3)], "a deleted event must leave no retry row");
     }
 }
 
@@ -245,10 +245,10 @@ pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn St
     let second = harness.relay().await;
     let ownership = super::own(&*second).await;
     let again = read_all(&mut *open(&*second, &ownership).await).await;
-    assert_eq!(identities(&again), inserted, "it is read, so that its aggregate waits");
-    let told = again[0].retrying.expect("it is blocked");
+    assert_eq!(identities(&again), inserted, "a blocked event must be read to hold back its aggregate");
+    let told = again[0].retrying.expect("expected a blocked event");
     assert_eq!((told.attempts, told.crashes, told.blocked), (2, 3, true));
-    let RetryState::Waiting(told) = state(&*second, &events[0]).await else { panic!("it is blocked") };
+    let RetryState::Waiting(told) = state(&*second, &events[0]).await else { panic!("expected a blocked event") };
     assert!(told.blocked);
     harness.unblock(block.id).await;
     let free = Retrying { attempts: 0, crashes: 0, blocked: false, due_in: Duration::ZERO };
@@ -319,7 +319,7 @@ pub async fn many_changes_have_one_status_each(harness: &dyn StoreHarness) {
     harness.insert((0..EVENTS).map(|number| event(&number.to_string(), number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
-    // Not in id order, and every third event is gone.
+    // The changes are in reverse ID order, and every third event is deleted first.
     let mut changes = Vec::new();
     let mut expected = Vec::new();
     for (number, event) in events.iter().enumerate().rev() {

@@ -1,6 +1,6 @@
-//! Tests of the test kit itself.
+//! Tests of the testkit's in-memory store and publisher.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures panic on failure, like the tests")]
 
 mod memory_faults;
 mod memory_publisher;

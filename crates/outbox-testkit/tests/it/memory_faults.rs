@@ -1,4 +1,4 @@
-//! The memory store misbehaves exactly as it is told.
+//! Tests of fault injection in the memory store.
 
 use std::time::Duration;
 
@@ -30,7 +30,7 @@ async fn own(store: &MemoryStore) -> (Ownership, Box<dyn Lane>) {
 }
 
 #[tokio::test]
-async fn a_refused_call_does_nothing_and_a_lost_answer_did_its_work() {
+async fn refused_call_has_no_effect_but_lost_response_commits() {
     let store = MemoryStore::new();
     let events = [insert(&store, "a"), insert(&store, "b")];
     let confirmed =
@@ -46,7 +46,7 @@ async fn a_refused_call_does_nothing_and_a_lost_answer_did_its_work() {
 }
 
 #[tokio::test]
-async fn a_read_whose_answer_is_lost_is_made_again() {
+async fn failed_or_cancelled_read_returns_its_events_again() {
     let store = MemoryStore::new();
     let first = insert(&store, "a");
     let (_, mut lane) = own(&store).await;
@@ -54,7 +54,7 @@ async fn a_read_whose_answer_is_lost_is_made_again() {
     lane.read(forward()).await.unwrap_err();
     assert_eq!(lane.read(forward()).await.unwrap().events[0].envelope.id, first.id);
 
-    // Held after its snapshot and dropped: the same.
+    // A read that is cancelled after taking its snapshot is also repeated.
     let second = insert(&store, "a");
     let hold = Hold::new();
     store.script(Call::Read, Fault::HoldAfter(hold.clone()));
@@ -66,7 +66,7 @@ async fn a_read_whose_answer_is_lost_is_made_again() {
 }
 
 #[tokio::test]
-async fn an_outage_hits_one_relay_and_not_its_neighbours() {
+async fn outage_affects_only_one_relay() {
     let store = MemoryStore::new();
     let other = store.another_relay();
     store.set_down(StoreErrorKind::Unavailable);
@@ -81,7 +81,7 @@ async fn an_outage_hits_one_relay_and_not_its_neighbours() {
 }
 
 #[tokio::test]
-async fn a_restart_is_told_until_the_lane_is_opened_anew() {
+async fn lane_reports_restart_until_reopened() {
     let store = MemoryStore::new();
     insert(&store, "a");
     let (ownership, mut lane) = own(&store).await;
@@ -98,7 +98,7 @@ async fn a_restart_is_told_until_the_lane_is_opened_anew() {
 }
 
 #[tokio::test]
-async fn a_defective_row_says_so() {
+async fn read_reports_defect_of_invalid_row() {
     let store = MemoryStore::new();
     store.insert_defective(&NewEvent::new("order", "a", "x", Payload::raw_json("{}")), "headers are no object");
     let (_, mut lane) = own(&store).await;
@@ -107,7 +107,7 @@ async fn a_defective_row_says_so() {
 }
 
 #[tokio::test]
-async fn a_test_waits_for_what_it_wants_to_see() {
+async fn wait_until_returns_once_predicate_holds() {
     let store = MemoryStore::new();
     let waiting = store.clone();
     let seen = tokio::spawn(async move { waiting.wait_until(|view| view.pending() == 2).await });

@@ -1,4 +1,4 @@
-//! The memory publisher does what it declares and what the test tells it.
+//! Tests of the memory publisher's capabilities and scripted outcomes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +9,7 @@ use outbox_core::{
 use outbox_core::{ReadScope, Store, Unwanted};
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 
-/// Envelopes of these aggregates, with ids 1, 2, …
+/// Returns one envelope for each aggregate ID, with row IDs starting at 1.
 async fn envelopes(aggregates: &[&str]) -> Vec<Envelope> {
     let store = MemoryStore::new();
     for aggregate in aggregates {
@@ -33,7 +33,7 @@ fn kinds(report: PublishReport, events: usize) -> Vec<Option<ErrorKind>> {
 }
 
 #[tokio::test]
-async fn each_event_has_the_outcome_and_the_arrival_that_the_script_says() {
+async fn script_controls_outcome_and_delivery_of_each_event() {
     let publisher = MemoryPublisher::new().with_script(|event, nth_time| match (event.id, nth_time) {
         (1, 1) => Scripted::fail(ErrorKind::Failed),
         (2, 1) => Scripted::deliver_and_fail(ErrorKind::Unconfirmed),
@@ -56,7 +56,7 @@ async fn each_event_has_the_outcome_and_the_arrival_that_the_script_says() {
 }
 
 #[tokio::test]
-async fn a_declared_order_holds_through_failures() {
+async fn declared_batch_order_survives_failures() {
     let script = |event: &Envelope, nth_time| match (event.id, nth_time) {
         (1, 1) => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
@@ -74,12 +74,12 @@ async fn a_declared_order_holds_through_failures() {
     let cautious = MemoryPublisher::new().with_script(script);
     cautious.publish(&events).await;
     cautious.publish(&events[..1]).await;
-    assert_eq!(cautious.view(|view| view.inversions()), [(4, 1)], "what breaks the order is seen");
+    assert_eq!(cautious.view(|view| view.inversions()), [(4, 1)], "the order violation must be detected");
     assert_eq!(cautious.view(|view| view.overlaps()), 2);
 }
 
 #[tokio::test]
-async fn declared_limits_and_deduplication_are_kept() {
+async fn declared_size_limit_and_deduplication_are_enforced() {
     let publisher = MemoryPublisher::new()
         .with_capabilities(Capabilities::CAUTIOUS.deduplicating().with_max_event_bytes(5))
         .with_topic(|event| format!("t.{}", event.aggregate_id));
@@ -95,7 +95,7 @@ async fn declared_limits_and_deduplication_are_kept() {
 }
 
 #[tokio::test]
-async fn down_and_closed_nothing_arrives() {
+async fn unavailable_or_closed_publisher_delivers_nothing() {
     let publisher = MemoryPublisher::new();
     let events = envelopes(&["a"]).await;
     assert!(publisher.publish(&[]).await.is_empty());
@@ -112,7 +112,7 @@ async fn down_and_closed_nothing_arrives() {
 }
 
 #[tokio::test]
-async fn a_held_event_waits_and_others_go_on() {
+async fn held_event_does_not_block_other_calls() {
     let hold = Hold::new();
     let held = hold.clone();
     let publisher = Arc::new(MemoryPublisher::new().with_script(move |event, _| match event.id {
@@ -133,7 +133,7 @@ async fn a_held_event_waits_and_others_go_on() {
 }
 
 #[tokio::test]
-async fn an_answer_that_does_not_come_is_unconfirmed_and_a_panic_leaves_no_trace() {
+async fn timeout_is_unconfirmed_and_panic_clears_in_flight_count() {
     let hold = Hold::new();
     let publisher = MemoryPublisher::new().with_answer_timeout(Duration::from_millis(5)).with_script({
         let hold = hold.clone();

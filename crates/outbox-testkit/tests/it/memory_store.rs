@@ -1,4 +1,4 @@
-//! The memory store keeps the contract of a store.
+//! Runs the store conformance suite against the memory store.
 
 use std::future::{Ready, ready};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The publisher suite against the publisher in memory, as declared cautious, capable, and in between.
+//! Runs the publisher conformance suite against the memory publisher, with three sets of declared capabilities.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, HashMap};
@@ -46,7 +46,7 @@ struct InMemory {
 
 struct Shared {
     fault: Fault,
-    /// What the memory publisher does not keep: the rest of the wire format.
+    /// The published envelopes, for the timestamp and content type that the memory publisher does not record.
     sent: HashMap<EventId, Envelope>,
     publishers: Vec<Arc<MemoryPublisher>>,
 }
@@ -134,7 +134,7 @@ fn arrived(message: &Delivered, sent: &Envelope) -> Arrived {
     Arrived { event_id, headers, body: message.body.clone() }
 }
 
-/// A memory publisher whose events are remembered whole, and whose check hangs up when the broker hangs.
+/// Wraps a memory publisher to record complete envelopes and to fail the health check during `Fault::Blackhole`.
 #[derive(Debug)]
 struct Remembering {
     publisher: Arc<MemoryPublisher>,
