@@ -8,7 +8,7 @@ use crate::orders::{ItemAdded, OrderError, update_order};
 /// Creates the table that Debezium's outbox event router expects by default.
 ///
 /// # Errors
-/// When the statement fails.
+/// Returns the database error.
 pub async fn create_table(conn: &mut PgConnection) -> Result<(), OrderError> {
     let sql = "CREATE TABLE outboxevent (
                    id uuid PRIMARY KEY DEFAULT gen_random_uuid(),
@@ -26,7 +26,7 @@ pub async fn create_table(conn: &mut PgConnection) -> Result<(), OrderError> {
 /// The event's row is deleted immediately: its insert remains in the write-ahead log.
 ///
 /// # Errors
-/// When a statement fails. Roll the transaction back.
+/// Returns the database error. Roll back the transaction afterwards.
 pub async fn add_item(conn: &mut PgConnection, order: i64, cents: i64) -> Result<(EventId, ItemAdded), OrderError> {
     let added = update_order(conn, order, cents).await?;
     let sql = "INSERT INTO outboxevent (aggregatetype, aggregateid, type, payload)

@@ -10,9 +10,9 @@ use sqlx::{PgConnection, PgTransaction};
 /// An item was added to an order.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ItemAdded {
-    /// The order.
+    /// The order ID.
     pub order: i64,
-    /// Its version after this change: 1 for the first item, then one more each time.
+    /// The order's version after this change. It starts at 1 and increases with each item.
     pub version: i64,
     /// The new order total.
     pub total_cents: i64,

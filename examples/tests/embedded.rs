@@ -1,4 +1,4 @@
-//! The embedded relay, through the axum example and directly.
+//! Tests of the embedded relay, through the axum example and through `PgRelay` directly.
 #![cfg(test)]
 
 use std::process::Stdio;
@@ -44,7 +44,7 @@ async fn axum_service_delivers_an_order_and_shuts_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn builder_wires_doorbell_scheduling_history_and_health() {
+async fn builder_enables_notifications_scheduling_history_and_health() {
     let Some(db) = test_database_or_skip("pg_relay") else { return };
     let database = PgConfig::new(&db.url);
     let mut conn = database.connect().await.unwrap();

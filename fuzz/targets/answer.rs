@@ -1,15 +1,15 @@
-//! Answers of brokers that lie: nothing is confirmed that was not, and no error repeats a secret.
+//! Fuzzes broker response parsing: a failure is never treated as an acknowledgement, and no error leaks a secret.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 
-// A letter for the broker, then its answer.
+// The first byte selects the broker (NATS, SQS or webhook), and the rest is its response.
 fuzz_target!(|data: &[u8]| {
     match data.split_first() {
         Some((b'n', answer)) => outbox_nats::fuzzing::answer(answer),
         Some((b's', answer)) => outbox_sqs::fuzzing::answer(&String::from_utf8_lossy(answer)),
-        // A line each: `Retry-After`, `Date`, a secret of the config, the event; then the body.
+        // The input is one line each for `Retry-After`, `Date`, a configured secret and the event, then the body.
         Some((b'w', answer)) => {
             let mut lines = answer.splitn(5, |byte| *byte == b'\n');
             let mut line = || lines.next().unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Any text for `enqueue --stdin`: events, or a short refusal that repeats none of it.
+//! Fuzzes `enqueue --stdin`: any input produces either events or a short error that does not echo the input.
 
 #![no_main]
 

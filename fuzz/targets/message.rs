@@ -1,4 +1,4 @@
-//! Messages of anybody are read or refused. What was read can be written again, and comes back the same.
+//! Fuzzes message decoding: any message is decoded or rejected, and a decoded event survives a round trip.
 
 #![no_main]
 
@@ -9,7 +9,7 @@ use libfuzzer_sys::fuzz_target;
 use outbox_core::wire::{FORMATS, Format, Received};
 use outbox_core::{Envelope, NewEvent, Payload, rfc3339_micros};
 
-/// As on NATS and HTTP.
+/// The CloudEvents header prefix used for NATS and HTTP.
 const PREFIX: &str = "ce-";
 
 type Headers = Vec<(String, Vec<u8>)>;
@@ -24,16 +24,16 @@ fuzz_target!(|data: &[u8]| {
         let second = again(&format, &first);
         assert_eq!(names(&second), names(&first));
         assert_eq!((second.event_id, &second.payload), (first.event_id, &first.payload));
-        // Beyond these years CloudEvents has no time.
+        // A timestamp can be absent, because CloudEvents omits times outside the years 0 to 9999.
         if let (Some(one), Some(two)) = (first.created_at.map(rfc3339_micros), second.created_at.map(rfc3339_micros)) {
             assert_eq!(one, two);
         }
-        // Headers that nobody may choose are gone by now.
+        // The first round trip removes reserved headers, so a second one must not change the headers.
         assert_eq!(again(&format, &second).headers, second.headers);
     }
 });
 
-/// Lines of `name: value`, an empty line, and the body.
+/// Splits the input into `name: value` header lines and, after an empty line, the body.
 fn message(data: &[u8]) -> (Headers, Bytes) {
     let (mut headers, mut rest) = (Vec::new(), data);
     while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
@@ -74,7 +74,7 @@ fn again(format: &Format, event: &Received) -> Received {
     read.unwrap_or_else(|error| panic!("{event:?} can't be read back: {error}"))
 }
 
-/// What CloudEvents allows in no attribute: it arrives encoded.
+/// Whether CloudEvents forbids this character in attributes. Such characters arrive percent-encoded.
 fn is_forbidden(c: char) -> bool {
     c.is_control() || matches!(c, '\u{fdd0}'..='\u{fdef}') || u32::from(c) & 0xfffe == 0xfffe
 }

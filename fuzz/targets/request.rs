@@ -1,13 +1,14 @@
-//! Any query and any body sent to the API: a question, or a short refusal. None changes all events by accident.
+//! Fuzzes admin API requests: any query and body produce either a valid request or a short error, and no request
+//! selects all events by accident.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
 
-/// The longest refusal; it goes into an answer and perhaps into somebody's log.
+/// The maximum length of an error message, which is sent in the response and may be logged.
 const MAX_BYTES: usize = 1024;
 
-// The query up to a line's end, then the body.
+// The first line is the query string, and the rest is the body.
 fuzz_target!(|data: &[u8]| {
     let end = data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len());
     let body = data.get(end + 1..).unwrap_or_default();

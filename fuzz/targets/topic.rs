@@ -1,4 +1,4 @@
-//! Topics of any template and any event: within the broker's limits, and no field leaves its token.
+//! Fuzzes topic templates: a rendered topic respects the broker's limits, and event data cannot inject separators.
 
 #![no_main]
 
@@ -14,7 +14,7 @@ const SYNTAXES: [TopicSyntax; 3] = [
 
 const TOKENS: &str = "{event_type:tokens}";
 
-// A line each: template, aggregate type, aggregate id, event type; then the header `tenant`.
+// The input is one line each for the template, aggregate type, aggregate ID and event type, then the `tenant` header.
 fuzz_target!(|text: &str| {
     let mut lines = text.splitn(5, '\n');
     let mut line = || lines.next().unwrap_or_default().to_owned();
@@ -27,14 +27,14 @@ fuzz_target!(|text: &str| {
     .with_headers(Headers::from([("tenant".to_owned(), line())]));
     for syntax in SYNTAXES {
         if let Ok(alone) = TopicTemplate::parse("{aggregate_id}", syntax).and_then(|template| template.render(&event)) {
-            assert_eq!(percent_decode(alone.as_bytes()), event.aggregate_id.as_bytes(), "two aggregates, one topic");
+            assert_eq!(percent_decode(alone.as_bytes()), event.aggregate_id.as_bytes(), "escaping must be reversible");
         }
         let Ok(parsed) = TopicTemplate::parse(&template, syntax) else { continue };
         let Ok(topic) = parsed.render(&event) else { continue };
         assert!(topic.len() <= syntax.max_bytes);
         assert!(!topic.contains(|c: char| syntax.wildcards.contains(&c) || c.is_control()), "{topic:?}");
         let Some(separator) = syntax.separator else { continue };
-        // The name of a header may look like a placeholder.
+        // A header name can contain the text of the tokens placeholder, which would make the count below wrong.
         if template.contains("{header:") && template.contains(TOKENS) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! No password shows, whatever stands around it in a URL, and whatever is wrong with that.
+//! Fuzzes URL redaction: a password never appears in output, even if the surrounding URL is malformed.
 
 #![no_main]
 
@@ -6,7 +6,7 @@ use libfuzzer_sys::fuzz_target;
 
 const PASSWORD: &str = "hunter2hunter2";
 
-/// The variable of each URL that may hold a secret, and how it begins. A login ends with an `@`.
+/// Each URL setting that may contain a secret: its variable, the URL prefix, and whether the secret precedes an `@`.
 const URLS: [(&str, &str, bool); 9] = [
     ("OUTBOX__DATABASE__URL", "postgres://relay:", true),
     ("OUTBOX__DATABASE__LISTEN_URL", "postgres://relay:", true),
@@ -19,12 +19,12 @@ const URLS: [(&str, &str, bool); 9] = [
     ("OUTBOX__ROUTE__0__SQS__QUEUE_URL", "https://relay:", true),
 ];
 
-// A digit for the URL, what stands before the password up to a line's end, and what stands behind it.
+// The input is a digit that selects the URL, the text before the password, a newline and the text after the password.
 fuzz_target!(|text: &str| {
     let Some((which, rest)) = text.split_at_checked(1) else { return };
     let Some((name, start, is_login)) = which.parse::<usize>().ok().and_then(|which| URLS.get(which)) else { return };
     let (before, after) = rest.split_once('\n').unwrap_or((rest, ""));
-    // A placeholder that is none is named to the operator.
+    // Skip inputs where the text may legitimately appear, such as in the error that quotes an unknown placeholder.
     if text.contains(PASSWORD) || (*is_login && !after.contains('@')) || (!is_login && before.contains('{')) {
         return;
     }
@@ -41,6 +41,6 @@ fuzz_target!(|text: &str| {
         _ => variables.push(("OUTBOX__ROUTE__0__STDOUT", "{}")),
     }
     for seen in outbox_relay::cli::fuzzing::config("", &variables) {
-        assert!(!seen.contains(PASSWORD), "{url} shows in {seen}");
+        assert!(!seen.contains(PASSWORD), "the password in {url} leaks in {seen}");
     }
 });

@@ -1,4 +1,4 @@
-//! Any content of a logical message: exactly one event or defect.
+//! Fuzzes logical decoding messages: any content produces exactly one event or one defect.
 
 #![no_main]
 

@@ -1,4 +1,4 @@
-//! Any bytes from a replication connection: framing, `pgoutput` and row mapping.
+//! Fuzzes the replication stream parser: framing, `pgoutput` decoding and row mapping.
 
 #![no_main]
 

@@ -1,6 +1,6 @@
 //! A saga: an order reserves stock and requests payment. If the payment is declined, the stock is released.
 //! Two services with separate databases use RabbitMQ: `saga (orders | payments) DATABASE_URL AMQP_URL EXCHANGE`
-//! Each line that `orders` reads is an order: `ORDER CENTS`
+//! The `orders` service reads one order per line from standard input: `ORDER CENTS`
 
 use std::error::Error;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ struct Order {
     cents: i64,
 }
 
-/// The first step, in `orders`.
+/// The first step, in `orders`: reserves stock and records the order.
 async fn place(tx: &mut PgTransaction<'_>, order: &Order) -> Done {
     sqlx::query("UPDATE shelf SET items = items - 1").execute(&mut **tx).await?;
     let sql = "INSERT INTO orders (id, cents, state) VALUES ($1, $2, 'placed')";
@@ -49,7 +49,7 @@ async fn pay(tx: &mut PgTransaction<'_>, order: &Order) -> Done {
     emit(tx, "payment", if paid { "taken" } else { "refused" }, order).await
 }
 
-/// The compensation of the first step, in `orders`.
+/// The compensating action, in `orders`: releases the stock and cancels the order.
 async fn cancel(tx: &mut PgTransaction<'_>, order: &Order) -> Done {
     sqlx::query("UPDATE shelf SET items = items + 1").execute(&mut **tx).await?;
     end(tx, "cancelled", order).await

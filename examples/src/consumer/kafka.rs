@@ -1,4 +1,4 @@
-//! Kafka: a topic, all of its partitions read by one consumer without a group.
+//! A Kafka consumer that reads all partitions of one topic without joining a consumer group.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The header of the end-of-stream marker, which is sent to every partition.
 const END: &str = "example-end";
 
-/// A topic.
+/// A temporary Kafka topic.
 #[derive(Debug)]
 pub struct Kafka {
     client: krafka::Kafka,
@@ -30,7 +30,7 @@ pub struct Kafka {
 }
 
 impl Kafka {
-    /// Creates the topic at a broker, `host:port` or `kafka://host:port`.
+    /// Creates the topic. `broker` is `host:port` or `kafka://host:port`.
     ///
     /// # Errors
     /// Fails if the broker is unavailable or rejects the request.

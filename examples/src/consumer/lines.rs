@@ -1,4 +1,4 @@
-//! JSON lines: the standard output of a relay.
+//! A consumer for the JSON Lines that a relay writes to standard output.
 
 use std::io;
 
@@ -37,7 +37,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_line_that_broke_off_is_no_event() {
+    async fn truncated_line_is_counted_as_unreadable() {
         let id = "01890a5d-ac96-774b-bcce-b302099a8057";
         let check = async |text: String, events: usize, unreadable: usize| {
             let arrivals = Arrivals::default();

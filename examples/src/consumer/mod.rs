@@ -104,7 +104,7 @@ impl Arrivals {
     /// Records a delivery, given its unparsed event ID.
     #[cfg_attr(
         not(any(feature = "kafka", feature = "nats", feature = "rabbitmq", feature = "sqs", feature = "webhook")),
-        expect(dead_code, reason = "lines hold ids that are read already")
+        expect(dead_code, reason = "the JSON Lines consumer parses IDs itself")
     )]
     fn add_by_id(&self, id: Option<&str>) {
         match id.and_then(|id| id.parse().ok()) {

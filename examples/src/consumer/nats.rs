@@ -1,4 +1,4 @@
-//! NATS JetStream: a stream, read by a pull consumer.
+//! A NATS JetStream pull consumer.
 
 use async_nats::jetstream::consumer::{AckPolicy, pull};
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
@@ -8,7 +8,7 @@ use futures_util::StreamExt as _;
 
 use super::{Arrivals, Destination, Failure, Reading};
 
-/// A stream of all subjects that begin with its name.
+/// A temporary stream that captures all subjects prefixed with its name.
 #[derive(Debug)]
 pub struct Nats {
     jetstream: Context,

@@ -1,4 +1,4 @@
-//! RabbitMQ: a durable queue behind an exchange.
+//! A RabbitMQ consumer that reads from a durable queue bound to a topic exchange.
 
 use async_trait::async_trait;
 use futures_util::StreamExt as _;
@@ -30,7 +30,7 @@ pub struct RabbitMq {
 }
 
 impl RabbitMq {
-    /// Declares exchange and queue.
+    /// Declares the exchange and the queue.
     ///
     /// # Errors
     /// Fails if the broker is unavailable or rejects the request.

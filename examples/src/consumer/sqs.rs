@@ -1,4 +1,4 @@
-//! Amazon SQS: a FIFO queue with several receivers. Connects to an emulator over HTTP with dummy credentials.
+//! An Amazon SQS consumer with several receivers on one FIFO queue. Connects to an emulator with dummy credentials.
 
 use async_trait::async_trait;
 use aws_sdk_sqs::Client;
@@ -23,7 +23,7 @@ const BATCH: i32 = 10;
 /// The long-polling wait. Must not be zero, because short polling queries only a subset of SQS servers.
 const WAIT_SECONDS: i32 = 1;
 
-/// A FIFO queue.
+/// A temporary FIFO queue.
 #[derive(Debug)]
 pub struct Sqs {
     client: Client,

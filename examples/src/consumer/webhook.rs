@@ -1,4 +1,4 @@
-//! Webhooks: an HTTP server that accepts only signed requests.
+//! A webhook consumer: an HTTP server that accepts only signed requests.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -21,14 +21,14 @@ const SECRET_CHARACTERS: usize = 32;
 
 /// An in-process HTTP endpoint.
 pub struct Webhook {
-    // Taken by the first consumer.
+    // Moved into the server by the first call to `consume`.
     listener: std::sync::Mutex<Option<TcpListener>>,
     address: SocketAddr,
     secret: String,
     end: CancellationToken,
 }
 
-/// Omits the secret.
+/// Omits the signing secret.
 impl std::fmt::Debug for Webhook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Webhook").field("address", &self.address).finish_non_exhaustive()
@@ -107,7 +107,7 @@ mod tests {
     const BODY: &str = "{}";
 
     #[tokio::test]
-    async fn what_is_not_signed_by_the_secret_is_refused_and_no_event() {
+    async fn request_with_invalid_signature_is_rejected() {
         let webhook = Webhook::create().await.unwrap();
         let arrivals = Arrivals::default();
         let reading = tokio::spawn(webhook.consume(arrivals.clone()).await.unwrap());

@@ -1,5 +1,7 @@
-//! An application that has both crypto providers of rustls compiled in, and has chosen none: rustls itself then panics at
-//! the first use of TLS. Every client of ours must say instead that it does not know the server's authority.
+//! Tests TLS in an application that compiles in both rustls crypto providers and installs neither as the default.
+//!
+//! In that case rustls panics when a client relies on the default provider. Every outbox client must instead reach
+//! certificate verification and report the server's untrusted CA.
 
 use std::panic::{self, catch_unwind};
 use std::sync::Arc;
@@ -24,19 +26,19 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
-/// More than each client's own time-outs.
+/// Longer than every client's own timeouts.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// What the verifier calls an authority that nobody trusts.
+/// The rustls error for a certificate from an untrusted CA.
 const UNKNOWN: &str = "UnknownIssuer";
 
-/// What server and client say before TLS begins.
+/// The plaintext exchange that precedes the TLS handshake.
 #[derive(Debug, Clone, Copy)]
 enum Greeting {
     None,
-    /// The client asks for TLS in eight bytes, and the server agrees with one.
+    /// The client sends an 8-byte `SSLRequest`, and the server accepts it with `S`.
     Postgres,
-    /// The server tells that it wants TLS.
+    /// The server sends an `INFO` message that requires TLS.
     Nats,
 }
 
@@ -56,23 +58,23 @@ impl Greeting {
     }
 }
 
-/// Listens with a certificate of an authority that nobody knows, and returns the port.
+/// Starts a TLS server with a certificate from an untrusted CA, and returns its port.
 async fn serve(greeting: Greeting) -> u16 {
     let identity = Authority::new().issue("localhost", Validity::Valid);
-    let chain = vec![CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).expect("a certificate")];
-    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).expect("a key");
+    let chain = vec![CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).expect("valid certificate")];
+    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).expect("valid key");
     let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
-        .expect("a server's config");
+        .expect("valid server config");
     let acceptor = TlsAcceptor::from(Arc::new(config));
-    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-    let port = listener.local_addr().expect("an address").port();
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a loopback port is free");
+    let port = listener.local_addr().expect("the listener is bound").port();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
             let acceptor = acceptor.clone();
             tokio::spawn(async move {
-                // It ends as the client ends it: by a refusal.
+                // The handshake is expected to fail, because the client rejects the certificate.
                 if greeting.exchange(&mut client).await.is_ok() {
                     let _ = acceptor.accept(client).await;
                 }
@@ -82,47 +84,48 @@ async fn serve(greeting: Greeting) -> u16 {
     port
 }
 
-/// What the publisher says of its first event.
+/// Publishes one event and returns the error message.
 async fn refusal(publisher: impl Publisher) -> String {
     let events = [golden::events().swap_remove(0).1];
     let outcome = publisher.publish(&events).await.into_outcomes(1).remove(0);
-    outcome.expect_err("nobody took the event").report()
+    outcome.expect_err("publishing must fail").report()
 }
 
 async fn postgres() -> String {
     let port = serve(Greeting::Postgres).await;
     let config = PgConfig::new(format!("postgres://relay@localhost:{port}/app?sslmode=verify-full"));
-    let options = config.connect_options().expect("a config");
-    PgConnection::connect_with(&options).await.expect_err("nobody let us in").to_string()
+    let options = config.connect_options().expect("valid config");
+    PgConnection::connect_with(&options).await.expect_err("connecting must fail").to_string()
 }
 
 async fn rabbitmq() -> String {
     let port = serve(Greeting::None).await;
     let config = RabbitMqConfig::new(format!("amqps://localhost:{port}/%2f"), "orders");
-    refusal(RabbitMqPublisher::connect(config).expect("a config")).await
+    refusal(RabbitMqPublisher::connect(config).expect("valid config")).await
 }
 
 async fn nats() -> String {
     let port = serve(Greeting::Nats).await;
     let config = NatsConfig::new(format!("tls://localhost:{port}"), "orders");
-    refusal(NatsPublisher::connect(config).expect("a config")).await
+    refusal(NatsPublisher::connect(config).expect("valid config")).await
 }
 
 async fn sqs() -> String {
     let port = serve(Greeting::None).await;
     let config = SqsConfig::new(format!("https://localhost:{port}/1/orders")).with_region("eu-west-1");
-    refusal(SqsPublisher::connect(config.with_access_key("id", "secret")).expect("a config")).await
+    refusal(SqsPublisher::connect(config.with_access_key("id", "secret")).expect("valid config")).await
 }
 
 async fn kafka() -> String {
     let port = serve(Greeting::None).await;
-    refusal(KafkaPublisher::connect(KafkaConfig::new(format!("localhost:{port}")).with_tls()).expect("a config")).await
+    refusal(KafkaPublisher::connect(KafkaConfig::new(format!("localhost:{port}")).with_tls()).expect("valid config"))
+        .await
 }
 
 async fn webhook() -> String {
     let port = serve(Greeting::None).await;
     let config = WebhookConfig::new(format!("https://localhost:{port}/"), "").unsigned();
-    refusal(WebhookPublisher::connect(config).expect("a config")).await
+    refusal(WebhookPublisher::connect(config).expect("valid config")).await
 }
 
 #[tokio::main]
@@ -131,21 +134,21 @@ async fn main() {
     panic::set_hook(Box::new(|_| ()));
     let undecided = catch_unwind(ClientConfig::builder).is_err();
 
-    // Also those on threads of the clients, where nobody would hear of them.
+    // Count all panics, including those on the clients' background threads, which would otherwise go unnoticed.
     static PANICS: AtomicUsize = AtomicUsize::new(0);
     panic::set_hook(Box::new(move |panic| {
         PANICS.fetch_add(1, Ordering::Relaxed);
         print(panic);
     }));
-    assert!(undecided, "rustls could choose a provider by itself: this program shows nothing");
+    assert!(undecided, "rustls selected a default provider, so this test would prove nothing");
     let all = async { tokio::join!(postgres(), rabbitmq(), nats(), sqs(), kafka(), webhook()) };
     let (postgres, rabbitmq, nats, sqs, kafka, webhook) =
-        tokio::time::timeout(PATIENCE, all).await.expect("every client gives up in time");
+        tokio::time::timeout(PATIENCE, all).await.expect("a client did not fail before the timeout");
     let said = [postgres, rabbitmq, nats, sqs, kafka, webhook];
     for text in &said {
         println!("{text}");
     }
     assert_eq!(PANICS.load(Ordering::Relaxed), 0, "a client has panicked");
-    assert!(said.iter().all(|text| text.contains(UNKNOWN)), "a client does not name the cause");
-    assert!(CryptoProvider::get_default().is_none(), "a client has chosen for the whole application");
+    assert!(said.iter().all(|text| text.contains(UNKNOWN)), "a client did not report the untrusted CA");
+    assert!(CryptoProvider::get_default().is_none(), "a client installed a process-wide provider");
 }

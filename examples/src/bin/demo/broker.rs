@@ -22,7 +22,7 @@ pub(crate) enum BrokerKind {
 }
 
 impl BrokerKind {
-    /// As in the relay's configuration: `[route.<name>]`.
+    /// The broker's section name in the relay's configuration: `[route.<name>]`.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Stdout => "stdout",

@@ -19,7 +19,7 @@ use tokio::sync::Mutex;
 
 use crate::relay::Relay;
 
-/// The endpoint refuses a faulty event this often, which exhausts its attempts. A retry or redrive then succeeds.
+/// How many times the endpoint rejects a faulty event. This exhausts its attempts; a manual retry or redrive succeeds.
 const ATTEMPTS: u32 = 3;
 
 /// The events of one purchase, and the error with which the endpoint sometimes refuses each.
@@ -31,13 +31,13 @@ const PURCHASE: [(&str, &str, Option<&str>); 5] = [
     ("order", "order.shipped", None),
 ];
 
-/// An event that no route matches, and one for tomorrow.
+/// Inserts one event that matches no route and one that is scheduled for tomorrow.
 const WAITING: &str = r#"
     SELECT outbox.enqueue('invoice', '7001', 'invoice.issued', '{"order": 1000}');
     INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
     VALUES ('order', '1000', 'order.review_requested', '{"order": 1000}', now() + interval '1 day')"#;
 
-/// How often each faulty event has been received, by event id.
+/// How often each faulty event has been received, by event ID.
 type Attempts = Arc<Mutex<HashMap<HeaderValue, u32>>>;
 
 /// Runs until the future is dropped.
@@ -89,7 +89,7 @@ async fn purchase(connection: &mut PgConnection, order: u64, random: &mut fastra
     let mut tx = connection.begin().await?;
     for (aggregate_type, event_type, error) in PURCHASE {
         let mut payload = json!({ "order": order, "total_cents": total_cents, "currency": "EUR", "items": items });
-        // The first order fails, so that there is something to see at once.
+        // The first order fails, so that the console shows a failure immediately.
         if error.is_some() && (order == 1_000 || random.u32(..800) == 0) {
             payload["faulty"] = true.into();
         }

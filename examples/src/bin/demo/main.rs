@@ -27,7 +27,7 @@ use self::args::Args;
 use self::relay::{Relay, Target, WINDOW};
 use self::report::{Seen, report};
 
-/// Enough for concurrent writes to one order, and well below a default `max_connections`.
+/// Enough writers to contend for the same order, while staying well below the default `max_connections`.
 const WRITERS: usize = 40;
 const WRITER_CONNECTIONS: u32 = 40;
 
@@ -54,7 +54,7 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<bool, Failure> {
     let started = Instant::now();
-    // Dropped last, after everything that uses them has ended.
+    // Declared before the runtime, so that they outlive every task that uses them.
     let (server, database);
     let url = if args.capture {
         server = Postgres::start(Options::default().with_setting("wal_level", "logical"))?;
@@ -175,7 +175,7 @@ async fn watch(
     })
 }
 
-/// The components being monitored.
+/// The writers, relay and consumer of a running demo.
 struct Crowd<'a> {
     writers: JoinHandle<Result<Journal, outbox_examples::orders::OrderError>>,
     committed: Arc<AtomicUsize>,

@@ -185,7 +185,7 @@ async fn read_to_end(running: Running) -> Result<(), Failure> {
 }
 
 fn configuration(database: &str, target: &Target) -> Result<String, Failure> {
-    // A JSON string is a TOML string as well.
+    // A JSON string literal is also a valid TOML string.
     let quoted = |text: &str| serde_json::to_string(text);
     let mut table = format!("[route.{}]\n", target.broker.name());
     for (key, value) in &target.settings {

@@ -96,7 +96,7 @@ fn row(name: &str, value: &dyn std::fmt::Display) {
     println!("  {name:<50} {value}");
 }
 
-/// From the first commit to the last arrival.
+/// Events per second, measured from the first commit to the last delivery.
 fn throughput(seen: &Seen) -> Option<f64> {
     let first = seen.journal.committed.iter().map(|written| written.committed_at).min()?;
     let last = seen.arrivals.iter().map(|arrival| arrival.at).max()?;
@@ -133,7 +133,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn percentiles_are_ranks() {
+    fn percentiles_use_nearest_rank() {
         let check = |millis: std::ops::RangeInclusive<u64>, expected: &str| {
             assert_eq!(percentiles(millis.rev().map(Duration::from_millis).collect()), expected);
         };
