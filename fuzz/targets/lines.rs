@@ -7,7 +7,7 @@ use libfuzzer_sys::fuzz_target;
 const MAX_BYTES: usize = 512;
 
 fuzz_target!(|data: &[u8]| {
-    if let Some(refusal) = outbox_relay::cli::fuzzing::lines(data) {
-        assert!(refusal.len() <= MAX_BYTES, "{refusal:?}");
+    if let Some(error) = outbox_relay::cli::fuzzing::lines(data) {
+        assert!(error.len() <= MAX_BYTES, "{error:?}");
     }
 });

@@ -21,7 +21,7 @@ fuzz_target!(|data: &[u8]| {
         if matches!(format, Format::CloudEvents(_)) && names(&first).iter().any(|name| name.contains(is_forbidden)) {
             continue;
         }
-        let second = again(&format, &first);
+        let second = round_trip(&format, &first);
         assert_eq!(names(&second), names(&first));
         assert_eq!((second.event_id, &second.payload), (first.event_id, &first.payload));
         // A timestamp can be absent, because CloudEvents omits times outside the years 0 to 9999.
@@ -29,7 +29,7 @@ fuzz_target!(|data: &[u8]| {
             assert_eq!(one, two);
         }
         // The first round trip removes reserved headers, so a second one must not change the headers.
-        assert_eq!(again(&format, &second).headers, second.headers);
+        assert_eq!(round_trip(&format, &second).headers, second.headers);
     }
 });
 
@@ -53,7 +53,7 @@ fn names(event: &Received) -> [&str; 4] {
     [&event.event_type, &event.aggregate_type, &event.aggregate_id, &event.content_type]
 }
 
-fn again(format: &Format, event: &Received) -> Received {
+fn round_trip(format: &Format, event: &Received) -> Received {
     let event = Envelope::new(
         1,
         event.event_id,

@@ -12,7 +12,7 @@ const MAX_BYTES: usize = 1024;
 fuzz_target!(|data: &[u8]| {
     let end = data.iter().position(|byte| *byte == b'\n').unwrap_or(data.len());
     let body = data.get(end + 1..).unwrap_or_default();
-    for refusal in outbox_relay::cli::fuzzing::request(&String::from_utf8_lossy(&data[..end]), body) {
-        assert!(refusal.len() <= MAX_BYTES && !refusal.contains(char::is_control), "{refusal:?}");
+    for error in outbox_relay::cli::fuzzing::request(&String::from_utf8_lossy(&data[..end]), body) {
+        assert!(error.len() <= MAX_BYTES && !error.contains(char::is_control), "{error:?}");
     }
 });

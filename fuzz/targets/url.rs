@@ -40,7 +40,7 @@ fuzz_target!(|text: &str| {
         "OUTBOX__ROUTE__0__NATS__URL" => {}
         _ => variables.push(("OUTBOX__ROUTE__0__STDOUT", "{}")),
     }
-    for seen in outbox_relay::cli::fuzzing::config("", &variables) {
-        assert!(!seen.contains(PASSWORD), "the password in {url} leaks in {seen}");
+    for output in outbox_relay::cli::fuzzing::config("", &variables) {
+        assert!(!output.contains(PASSWORD), "the password in {url} leaks in {output}");
     }
 });

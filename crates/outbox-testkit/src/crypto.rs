@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rustls::crypto::{CryptoProvider, GetRandomFailed, SecureRandom, ring};
 
-static ASKED: AtomicUsize = AtomicUsize::new(0);
+static RANDOM_CALLS: AtomicUsize = AtomicUsize::new(0);
 
 /// A handle to the installed provider that reports whether it was used.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ impl InstalledProvider {
     /// If a provider is already installed, which means that a library installed one implicitly.
     #[must_use]
     pub fn install() -> Self {
-        let provider = CryptoProvider { secure_random: &Counting, ..ring::default_provider() };
+        let provider = CryptoProvider { secure_random: &CountingRandom, ..ring::default_provider() };
         assert!(provider.install_default().is_ok(), "a process-wide crypto provider is already installed");
         Self(())
     }
@@ -25,16 +25,16 @@ impl InstalledProvider {
     /// Whether the provider has been used.
     #[must_use]
     pub fn was_used(&self) -> bool {
-        ASKED.load(Ordering::Relaxed) > 0
+        RANDOM_CALLS.load(Ordering::Relaxed) > 0
     }
 }
 
 #[derive(Debug)]
-struct Counting;
+struct CountingRandom;
 
-impl SecureRandom for Counting {
+impl SecureRandom for CountingRandom {
     fn fill(&self, bytes: &mut [u8]) -> Result<(), GetRandomFailed> {
-        ASKED.fetch_add(1, Ordering::Relaxed);
+        RANDOM_CALLS.fetch_add(1, Ordering::Relaxed);
         ring::default_provider().secure_random.fill(bytes)
     }
 }

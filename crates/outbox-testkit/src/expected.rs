@@ -189,12 +189,12 @@ impl Expected {
         match &self.body {
             None => None,
             Some(Body::Bytes(bytes)) => (event.body != bytes).then(|| "payload differs".to_owned()),
-            Some(Body::Json(wanted)) => match json() {
-                Ok(found) => (found != *wanted).then(|| "payload differs".to_owned()),
+            Some(Body::Json(expected)) => match json() {
+                Ok(found) => (found != *expected).then(|| "payload differs".to_owned()),
                 Err(problem) => Some(problem),
             },
-            Some(Body::Fields(wanted)) => match json() {
-                Ok(found) => other_field(wanted, &found, "").map(|path| format!("{path} differs or is missing")),
+            Some(Body::Fields(expected)) => match json() {
+                Ok(found) => first_mismatch(expected, &found, "").map(|path| format!("{path} differs or is missing")),
                 Err(problem) => Some(problem),
             },
         }
@@ -202,16 +202,16 @@ impl Expected {
 }
 
 /// Returns the dotted path of the first expected field that differs or is missing.
-fn other_field(wanted: &Value, found: &Value, path: &str) -> Option<String> {
-    match (wanted, found) {
-        (Value::Object(wanted), Value::Object(found)) => wanted.iter().find_map(|(name, value)| {
+fn first_mismatch(expected: &Value, found: &Value, path: &str) -> Option<String> {
+    match (expected, found) {
+        (Value::Object(expected), Value::Object(found)) => expected.iter().find_map(|(name, value)| {
             let path = if path.is_empty() { name.clone() } else { format!("{path}.{name}") };
             match found.get(name) {
-                Some(found) => other_field(value, found, &path),
+                Some(found) => first_mismatch(value, found, &path),
                 None => Some(path),
             }
         }),
-        _ if wanted == found => None,
+        _ if expected == found => None,
         _ => Some(if path.is_empty() { "payload".to_owned() } else { path.to_owned() }),
     }
 }
@@ -283,20 +283,20 @@ mod tests {
             event("order.placed", 7, Payload::raw_json(r#"{"total":1}"#)),
             event("order.scanned", 8, Payload::bytes(vec![0xff], "image/png")),
         ];
-        let said = |events: Vec<Envelope>| {
+        let failure_message = |events: Vec<Envelope>| {
             let expected = Expected::event("order.placed").about("order", 7).with_fields(json!({"total": 2}));
             let failed = catch_unwind(AssertUnwindSafe(|| expected.is_among(&events).id)).unwrap_err();
             *failed.downcast::<String>().unwrap()
         };
         assert_eq!(
-            said(events.to_vec()),
+            failure_message(events.to_vec()),
             r#"expected order.placed about order 7 containing {"total":2}; found 2 events:
   order.placed about order 7: {"total":1} with {"tenant": "blue"} (total differs or is missing)
   order.scanned about order 8: 1 bytes with {"tenant": "blue"} (event type differs)"#
         );
-        assert!(said(Vec::new()).ends_with("; found no events"));
+        assert!(failure_message(Vec::new()).ends_with("; found no events"));
         let expected = Expected::event("order.placed");
-        let there = catch_unwind(AssertUnwindSafe(|| expected.is_not_among(&events))).unwrap_err();
-        assert!(there.downcast::<String>().unwrap().contains("but found: order.placed about order 7"));
+        let failure = catch_unwind(AssertUnwindSafe(|| expected.is_not_among(&events))).unwrap_err();
+        assert!(failure.downcast::<String>().unwrap().contains("but found: order.placed about order 7"));
     }
 }

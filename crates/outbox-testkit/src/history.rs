@@ -16,14 +16,14 @@ pub const MAX_EXAMPLES: usize = 5;
 /// commit, such as the version of the aggregate's locked row. Gaps are allowed.
 #[derive(Debug, Clone, Default)]
 pub struct History {
-    committed: HashMap<EventId, Step>,
+    committed: HashMap<EventId, Position>,
     rolled_back: HashSet<EventId>,
     aggregates: HashMap<String, usize>,
     contradictory: HashSet<EventId>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Step {
+struct Position {
     aggregate: usize,
     place: i64,
 }
@@ -59,7 +59,7 @@ impl History {
         let next = self.aggregates.len();
         let aggregate = *self.aggregates.entry(aggregate.to_owned()).or_insert(next);
         match self.committed.entry(event) {
-            Entry::Vacant(entry) => drop(entry.insert(Step { aggregate, place })),
+            Entry::Vacant(entry) => drop(entry.insert(Position { aggregate, place })),
             Entry::Occupied(_) => drop(self.contradictory.insert(event)),
         }
         if self.rolled_back.contains(&event) {
@@ -84,10 +84,10 @@ impl History {
         let mut latest: Vec<Option<i64>> = vec![None; self.aggregates.len()];
         for event in arrivals {
             let first = seen.insert(event);
-            let Some(step) = self.committed.get(&event) else {
+            let Some(position) = self.committed.get(&event) else {
                 if first {
                     verdict.invented += 1;
-                    keep(&mut verdict.invented_examples, || event);
+                    push_example(&mut verdict.invented_examples, || event);
                 }
                 continue;
             };
@@ -96,12 +96,12 @@ impl History {
                 continue;
             }
             verdict.delivered += 1;
-            let latest = &mut latest[step.aggregate];
-            if latest.is_some_and(|latest| latest > step.place) {
+            let latest = &mut latest[position.aggregate];
+            if latest.is_some_and(|latest| latest > position.place) {
                 verdict.order_violations += 1;
-                keep(&mut verdict.order_examples, || (self.aggregate(step.aggregate), event));
+                push_example(&mut verdict.order_examples, || (self.aggregate(position.aggregate), event));
             } else {
-                *latest = Some(step.place);
+                *latest = Some(position.place);
             }
         }
         verdict.lost = verdict.committed - verdict.delivered;
@@ -158,7 +158,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-fn keep<T>(examples: &mut Vec<T>, example: impl FnOnce() -> T) {
+fn push_example<T>(examples: &mut Vec<T>, example: impl FnOnce() -> T) {
     if examples.len() < MAX_EXAMPLES {
         examples.push(example());
     }
@@ -217,9 +217,9 @@ mod tests {
 
     #[test]
     fn contradictory_history_fails_the_check() {
-        let check = |tell: fn(&mut History)| {
+        let check = |record: fn(&mut History)| {
             let mut history = history();
-            tell(&mut history);
+            record(&mut history);
             let verdict = history.judge([1, 2, 3, 4, 5].map(id));
             assert!(!verdict.holds());
             assert_eq!(verdict.contradictory, 1);

@@ -86,10 +86,10 @@ impl FaultProxy {
         let (count, accepted) = watch::channel(0);
         let (opened, open) = watch::channel(true);
         let mut tasks = JoinSet::new();
-        let door = Door { addr, listener: Some(listener), opened };
+        let acceptor = Acceptor { addr, listener: Some(listener), opened };
         // Subscribe before spawning, so that the task also sees changes made before it first runs.
         tasks.spawn(accept(
-            door,
+            acceptor,
             upstream.subscribe(),
             mode.subscribe(),
             cuts.clone(),
@@ -177,16 +177,16 @@ impl FaultProxy {
 }
 
 /// The listening socket, which can be closed and reopened on the same address.
-struct Door {
+struct Acceptor {
     addr: SocketAddr,
     /// Absent while the port is closed.
     listener: Option<TcpListener>,
     opened: watch::Sender<bool>,
 }
 
-impl Door {
+impl Acceptor {
     /// Closes the listener in [`Mode::Closed`] and reopens it in any other mode.
-    fn follow(&mut self, mode: Mode) {
+    fn apply_mode(&mut self, mode: Mode) {
         if mode == Mode::Closed {
             self.listener = None;
         } else if self.listener.is_none() {
@@ -217,7 +217,7 @@ fn listen(addr: SocketAddr) -> io::Result<TcpListener> {
 }
 
 async fn accept(
-    mut door: Door,
+    mut acceptor: Acceptor,
     upstream: watch::Receiver<String>,
     mut modes: watch::Receiver<Mode>,
     cuts: watch::Sender<u64>,
@@ -230,10 +230,10 @@ async fn accept(
             biased;
             // `changed` fails only once the proxy is dropped, which also aborts this task.
             _ = modes.changed() => {
-                door.follow(*modes.borrow_and_update());
+                acceptor.apply_mode(*modes.borrow_and_update());
                 continue;
             }
-            accepted = door.accept() => accepted,
+            accepted = acceptor.accept() => accepted,
             Some(_) = connections.join_next() => continue,
         };
         // An accept error affects only one connection, which was reset while it was queued.
@@ -262,7 +262,7 @@ async fn serve(
         return reset(&client);
     }
     let (mut refused, requests, replies) = (modes.clone(), modes.clone(), modes);
-    let polite = {
+    let closed_gracefully = {
         let ((client_reads, client_writes), (server_reads, server_writes)) = (client.split(), server.split());
         let requests = pump(client_reads, server_writes, Direction::Request, requests, replies_held.clone());
         let replies = pump(server_reads, client_writes, Direction::Reply, replies, replies_held);
@@ -273,7 +273,7 @@ async fn serve(
             ended = async { tokio::try_join!(requests, replies) } => ended.is_ok(),
         }
     };
-    if !polite {
+    if !closed_gracefully {
         reset(&client);
         reset(&server);
     }

@@ -41,7 +41,7 @@ pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
 /// The one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way trips.
-const FAR: Duration = Duration::from_millis(100);
+const HIGH_LATENCY: Duration = Duration::from_millis(100);
 
 /// Provides a fresh destination for one check. A panic in these methods is a harness failure, not a publisher failure.
 #[async_trait]
@@ -201,8 +201,8 @@ fn events(count: i64) -> Vec<Envelope> {
 /// Replaces the payload so that the event's size, including the broker's overhead, is exactly `bytes`.
 fn fill(harness: &dyn PublisherHarness, event: &mut Envelope, bytes: usize) {
     event.payload = Payload::bytes("x", "text/plain");
-    let beside = harness.overhead(event);
-    let payload = bytes.checked_sub(beside).expect("the size limit must exceed the overhead");
+    let overhead = harness.overhead(event);
+    let payload = bytes.checked_sub(overhead).expect("the size limit must exceed the overhead");
     event.payload = Payload::bytes(vec![b'x'; payload], "text/plain");
 }
 
@@ -253,22 +253,22 @@ fn assert_all(outcomes: &[Outcome], kind: ErrorKind) {
 /// Retries an event until it is acknowledged, as a relay does. Panics after [`PATIENCE`].
 async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
     let batch = std::slice::from_ref(event);
-    let again = async {
+    let retries = async {
         loop {
             let outcome = publish(publisher, batch).await.remove(0);
             match outcome {
                 Ok(_) => return,
-                Err(error) => assert!(is_passing(&error), "expected a transient error: {}", error.report()),
+                Err(error) => assert!(is_transient(&error), "expected a transient error: {}", error.report()),
             }
             // A relay runs a health check before it retries. Here the check also keeps the loop from spinning.
             let _ = publisher.check().await;
             tokio::task::yield_now().await;
         }
     };
-    let in_time = tokio::time::timeout(PATIENCE, again).await;
+    let in_time = tokio::time::timeout(PATIENCE, retries).await;
     assert!(in_time.is_ok(), "not confirmed within {PATIENCE:?} after the fault was cleared");
 }
 
-fn is_passing(error: &PublishError) -> bool {
+fn is_transient(error: &PublishError) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Throttled | ErrorKind::Unconfirmed)
 }

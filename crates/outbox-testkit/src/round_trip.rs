@@ -126,7 +126,7 @@ fn is_forbidden(c: char) -> bool {
 }
 
 /// Compares payloads by bytes or as JSON values, because an adapter may escape characters that its protocol forbids.
-fn is_same(sent: &Payload, received: &Bytes) -> bool {
+fn is_same_payload(sent: &Payload, received: &Bytes) -> bool {
     let json = |bytes: &[u8]| serde_json::from_slice::<serde_json::Value>(bytes).ok();
     sent.data() == received
         || matches!(sent, Payload::Json(data) if json(data).is_some() && json(data) == json(received))
@@ -159,7 +159,7 @@ pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Recei
             prop_assert_eq!(received.created_at, has_time.then_some(event.created_at));
             prop_assert_eq!(&received.headers, &event.headers);
             prop_assert_eq!(&received.content_type, event.payload.content_type());
-            prop_assert!(is_same(&event.payload, &received.payload), "{:?}", received.payload);
+            prop_assert!(is_same_payload(&event.payload, &received.payload), "{:?}", received.payload);
             Ok(())
         });
         checked.unwrap_or_else(|error| panic!("{}: {error}", format.as_str()));

@@ -251,11 +251,11 @@ fn forward(max_events: usize) -> ReadRequest {
     }
 }
 
-async fn own(store: &dyn Store) -> Ownership {
-    try_own(store).await.expect("a free route must be acquirable")
+async fn acquire(store: &dyn Store) -> Ownership {
+    try_acquire(store).await.expect("a free route must be acquirable")
 }
 
-async fn try_own(store: &dyn Store) -> Option<Ownership> {
+async fn try_acquire(store: &dyn Store) -> Option<Ownership> {
     store.acquire(&Selection::everything(ROUTE), LEASE).await.expect("acquire failed").owned()
 }
 
@@ -287,7 +287,7 @@ async fn read_all(lane: &mut dyn Lane) -> Vec<Claimed> {
     panic!("no complete batch after 1000 reads and {} events", events.len());
 }
 
-fn identities(events: &[Claimed]) -> Vec<EventId> {
+fn event_ids(events: &[Claimed]) -> Vec<EventId> {
     events.iter().map(|event| event.envelope.event_id).collect()
 }
 
@@ -304,7 +304,7 @@ async fn settle(store: &dyn Store, events: &[Claimed]) {
 /// Creates a relay, acquires the route and opens a lane.
 async fn reader(harness: &dyn StoreHarness) -> (Arc<dyn Store>, Ownership, Box<dyn Lane>) {
     let store = harness.relay().await;
-    let ownership = own(&*store).await;
+    let ownership = acquire(&*store).await;
     let lane = open(&*store, &ownership).await;
     (store, ownership, lane)
 }

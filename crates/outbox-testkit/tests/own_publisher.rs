@@ -20,7 +20,7 @@ use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 const MAX_EVENT_BYTES: usize = 1 << 20;
 
 /// The timeout for writing and syncing one batch.
-const PATIENCE: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Appends events to a file. Each record is a line of headers, the body and a newline. To keep the example short, it
 /// does not truncate a partial record after the disk fills up, as a production publisher would have to.
@@ -68,7 +68,7 @@ impl Publisher for JournalPublisher {
                     file.sync_data() // acknowledge only once the records are durable
                 });
                 // Some records may already be on disk, so every failure from here on is `Unconfirmed`.
-                match tokio::time::timeout(PATIENCE, write).await {
+                match tokio::time::timeout(WRITE_TIMEOUT, write).await {
                     Ok(Ok(Ok(()))) => Ok(Receipt::confirmed()),
                     Ok(Ok(Err(error))) => Err(unconfirmed("cannot write to the journal").with_source(error)),
                     Ok(Err(panicked)) => Err(unconfirmed("the writer task panicked").with_source(panicked)),

@@ -10,10 +10,10 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// A generous timeout for loopback I/O, reached only if the proxy is broken.
-const LIMIT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait before concluding that no response is coming.
-const SILENCE: Duration = Duration::from_millis(150);
+const QUIET_PERIOD: Duration = Duration::from_millis(150);
 
 /// Starts an echo server. Returns its address and a channel that yields each chunk it receives.
 async fn echo() -> io::Result<(String, mpsc::UnboundedReceiver<Vec<u8>>)> {
@@ -37,25 +37,25 @@ async fn echo() -> io::Result<(String, mpsc::UnboundedReceiver<Vec<u8>>)> {
     Ok((addr, reports))
 }
 
-async fn ask(client: &mut TcpStream, text: &[u8]) -> io::Result<()> {
+async fn round_trip(client: &mut TcpStream, text: &[u8]) -> io::Result<()> {
     client.write_all(text).await?;
-    let mut answer = vec![0; text.len()];
-    client.read_exact(&mut answer).await?;
-    assert_eq!(answer, text);
+    let mut response = vec![0; text.len()];
+    client.read_exact(&mut response).await?;
+    assert_eq!(response, text);
     Ok(())
 }
 
 /// Asserts that the connection is reset rather than closed gracefully.
 async fn assert_reset(client: &mut TcpStream) {
     let mut rest = Vec::new();
-    let ended = timeout(LIMIT, client.read_to_end(&mut rest)).await.expect("the connection is still open");
+    let ended = timeout(TIMEOUT, client.read_to_end(&mut rest)).await.expect("the connection is still open");
     let error = ended.expect_err("expected a reset, got EOF");
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
 
 async fn assert_silent(client: &mut TcpStream) {
     let mut byte = [0];
-    assert!(timeout(SILENCE, client.read(&mut byte)).await.is_err(), "expected no response");
+    assert!(timeout(QUIET_PERIOD, client.read(&mut byte)).await.is_err(), "expected no response");
 }
 
 #[tokio::test]
@@ -70,7 +70,7 @@ async fn pass_mode_forwards_large_streams_and_eof() {
         writes.shutdown().await
     };
     let mut got = Vec::new();
-    timeout(LIMIT, async { tokio::try_join!(send, reads.read_to_end(&mut got)) }).await.unwrap().unwrap();
+    timeout(TIMEOUT, async { tokio::try_join!(send, reads.read_to_end(&mut got)) }).await.unwrap().unwrap();
     assert!(got == sent);
     assert_eq!(proxy.accepted(), 1);
 }
@@ -80,17 +80,17 @@ async fn refuse_mode_resets_open_and_new_connections() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut old = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut old, b"before").await.unwrap();
+    round_trip(&mut old, b"before").await.unwrap();
     proxy.set_mode(Mode::Refuse);
     assert_reset(&mut old).await;
     let refused = match TcpStream::connect(proxy.addr()).await {
-        Ok(mut new) => ask(&mut new, b"x").await,
+        Ok(mut new) => round_trip(&mut new, b"x").await,
         Err(error) => Err(error),
     };
     refused.unwrap_err();
     proxy.set_mode(Mode::Pass);
     let mut new = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut new, b"after").await.unwrap();
+    round_trip(&mut new, b"after").await.unwrap();
 }
 
 #[tokio::test]
@@ -99,7 +99,7 @@ async fn closed_mode_resets_connections_and_closes_the_port() {
     let proxy = FaultProxy::start(addr).await.unwrap();
     for _ in 0..3 {
         let mut old = TcpStream::connect(proxy.addr()).await.unwrap();
-        ask(&mut old, b"before").await.unwrap();
+        round_trip(&mut old, b"before").await.unwrap();
         proxy.apply(Mode::Closed).await;
         assert_reset(&mut old).await;
         let error = TcpStream::connect(proxy.addr()).await.unwrap_err();
@@ -107,7 +107,7 @@ async fn closed_mode_resets_connections_and_closes_the_port() {
         proxy.apply(Mode::Pass).await;
     }
     let mut new = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut new, b"after").await.unwrap();
+    round_trip(&mut new, b"after").await.unwrap();
 }
 
 #[tokio::test]
@@ -115,16 +115,16 @@ async fn reset_after_forwards_no_more_than_its_byte_limit() {
     let (addr, mut reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut client, b"not counted").await.unwrap();
+    round_trip(&mut client, b"not counted").await.unwrap();
     assert_eq!(reports.recv().await.unwrap(), b"not counted");
     proxy.set_mode(Mode::ResetAfter(4));
     client.write_all(b"abcdefgh").await.unwrap();
     assert_reset(&mut client).await;
     // The reset may discard data that the server has not read yet, but the server never receives more than the limit.
-    if let Ok(Some(seen)) = timeout(SILENCE, reports.recv()).await {
+    if let Ok(Some(seen)) = timeout(QUIET_PERIOD, reports.recv()).await {
         assert_eq!(seen, b"abcd");
     }
-    assert!(timeout(SILENCE, reports.recv()).await.is_err());
+    assert!(timeout(QUIET_PERIOD, reports.recv()).await.is_err());
 }
 
 #[tokio::test]
@@ -132,7 +132,7 @@ async fn reset_after_zero_bytes_resets_idle_connection() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut client, b"x").await.unwrap();
+    round_trip(&mut client, b"x").await.unwrap();
     proxy.set_mode(Mode::ResetAfter(0));
     assert_reset(&mut client).await;
 }
@@ -142,19 +142,19 @@ async fn blackhole_mode_buffers_traffic_until_cleared() {
     let (addr, mut reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut client, b"before").await.unwrap();
+    round_trip(&mut client, b"before").await.unwrap();
     reports.recv().await.unwrap();
     proxy.set_mode(Mode::Blackhole);
     client.write_all(b"held").await.unwrap();
     assert_silent(&mut client).await;
     assert!(reports.try_recv().is_err());
-    let mut new = timeout(LIMIT, TcpStream::connect(proxy.addr())).await.unwrap().unwrap();
+    let mut new = timeout(TIMEOUT, TcpStream::connect(proxy.addr())).await.unwrap().unwrap();
     new.write_all(b"new").await.unwrap();
     assert_silent(&mut new).await;
     proxy.set_mode(Mode::Pass);
-    let mut answer = [0; 4];
-    timeout(LIMIT, client.read_exact(&mut answer)).await.unwrap().unwrap();
-    assert_eq!(&answer, b"held");
+    let mut response = [0; 4];
+    timeout(TIMEOUT, client.read_exact(&mut response)).await.unwrap().unwrap();
+    assert_eq!(&response, b"held");
 }
 
 #[tokio::test]
@@ -162,14 +162,14 @@ async fn cut_replies_mode_forwards_requests_and_drops_responses() {
     let (addr, mut reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut client, b"before").await.unwrap();
+    round_trip(&mut client, b"before").await.unwrap();
     reports.recv().await.unwrap();
     proxy.set_mode(Mode::CutReplies);
     client.write_all(b"lost").await.unwrap();
-    assert_eq!(timeout(LIMIT, reports.recv()).await.unwrap().unwrap(), b"lost");
+    assert_eq!(timeout(TIMEOUT, reports.recv()).await.unwrap().unwrap(), b"lost");
     assert_silent(&mut client).await;
     proxy.set_mode(Mode::Pass);
-    ask(&mut client, b"after").await.unwrap();
+    round_trip(&mut client, b"after").await.unwrap();
 }
 
 #[tokio::test]
@@ -180,12 +180,12 @@ async fn held_replies_arrive_in_order_after_release() {
     proxy.hold_replies();
     for request in [b"one", b"two"] {
         client.write_all(request).await.unwrap();
-        assert_eq!(timeout(LIMIT, reports.recv()).await.unwrap().unwrap(), request);
+        assert_eq!(timeout(TIMEOUT, reports.recv()).await.unwrap().unwrap(), request);
     }
     assert_silent(&mut client).await;
     proxy.release_replies();
     let mut replies = [0; 6];
-    timeout(LIMIT, client.read_exact(&mut replies)).await.unwrap().unwrap();
+    timeout(TIMEOUT, client.read_exact(&mut replies)).await.unwrap().unwrap();
     assert_eq!(&replies, b"onetwo");
 }
 
@@ -195,9 +195,9 @@ async fn latency_mode_delays_both_directions() {
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
     proxy.set_mode(Mode::Latency(Duration::from_millis(60)));
-    let asked = std::time::Instant::now();
-    ask(&mut client, b"x").await.unwrap();
-    assert!(asked.elapsed() >= Duration::from_millis(120), "{:?}", asked.elapsed());
+    let started = std::time::Instant::now();
+    round_trip(&mut client, b"x").await.unwrap();
+    assert!(started.elapsed() >= Duration::from_millis(120), "{:?}", started.elapsed());
 }
 
 #[tokio::test]
@@ -205,12 +205,12 @@ async fn cut_resets_open_connections_but_accepts_new_ones() {
     let (addr, _reports) = echo().await.unwrap();
     let proxy = FaultProxy::start(addr).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut client, b"x").await.unwrap();
+    round_trip(&mut client, b"x").await.unwrap();
     proxy.cut();
     assert_reset(&mut client).await;
     let mut new = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut new, b"y").await.unwrap();
-    timeout(LIMIT, proxy.wait_accepted(2)).await.unwrap();
+    round_trip(&mut new, b"y").await.unwrap();
+    timeout(TIMEOUT, proxy.wait_accepted(2)).await.unwrap();
 }
 
 #[tokio::test]
@@ -239,11 +239,11 @@ async fn set_upstream_affects_only_new_connections() {
     let ((first, mut at_first), (second, mut at_second)) = (echo().await.unwrap(), echo().await.unwrap());
     let proxy = FaultProxy::start(first).await.unwrap();
     let mut old = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut old, b"one").await.unwrap();
+    round_trip(&mut old, b"one").await.unwrap();
     proxy.set_upstream(second);
-    ask(&mut old, b"two").await.unwrap();
+    round_trip(&mut old, b"two").await.unwrap();
     let mut new = TcpStream::connect(proxy.addr()).await.unwrap();
-    ask(&mut new, b"three").await.unwrap();
+    round_trip(&mut new, b"three").await.unwrap();
     assert_eq!((at_first.recv().await, at_first.recv().await), (Some(b"one".to_vec()), Some(b"two".to_vec())));
     assert_eq!(at_second.recv().await, Some(b"three".to_vec()));
 }

@@ -111,10 +111,10 @@ mod tests {
         let webhook = Webhook::create().await.unwrap();
         let arrivals = Arrivals::default();
         let reading = tokio::spawn(webhook.consume(arrivals.clone()).await.unwrap());
-        let stranger = Webhook::create().await.unwrap().secret;
-        for (secret, status) in [(&stranger, "401"), (&webhook.secret, "204"), (&stranger, "401")] {
-            let answer = post(webhook.address, secret).await;
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+        let wrong_secret = Webhook::create().await.unwrap().secret;
+        for (secret, status) in [(&wrong_secret, "401"), (&webhook.secret, "204"), (&wrong_secret, "401")] {
+            let response = post(webhook.address, secret).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
         }
         webhook.end().await.unwrap();
         reading.await.unwrap().unwrap();
@@ -132,8 +132,8 @@ mod tests {
         );
         let mut connection = TcpStream::connect(to).await.unwrap();
         connection.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        connection.read_to_string(&mut response).await.unwrap();
+        response
     }
 }

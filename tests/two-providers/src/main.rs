@@ -27,10 +27,10 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio_rustls::TlsAcceptor;
 
 /// Longer than every client's own timeouts.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The rustls error for a certificate from an untrusted CA.
-const UNKNOWN: &str = "UnknownIssuer";
+const UNKNOWN_ISSUER: &str = "UnknownIssuer";
 
 /// The plaintext exchange that precedes the TLS handshake.
 #[derive(Debug, Clone, Copy)]
@@ -85,7 +85,7 @@ async fn serve(greeting: Greeting) -> u16 {
 }
 
 /// Publishes one event and returns the error message.
-async fn refusal(publisher: impl Publisher) -> String {
+async fn publish_error(publisher: impl Publisher) -> String {
     let events = [golden::events().swap_remove(0).1];
     let outcome = publisher.publish(&events).await.into_outcomes(1).remove(0);
     outcome.expect_err("publishing must fail").report()
@@ -101,38 +101,40 @@ async fn postgres() -> String {
 async fn rabbitmq() -> String {
     let port = serve(Greeting::None).await;
     let config = RabbitMqConfig::new(format!("amqps://localhost:{port}/%2f"), "orders");
-    refusal(RabbitMqPublisher::connect(config).expect("valid config")).await
+    publish_error(RabbitMqPublisher::connect(config).expect("valid config")).await
 }
 
 async fn nats() -> String {
     let port = serve(Greeting::Nats).await;
     let config = NatsConfig::new(format!("tls://localhost:{port}"), "orders");
-    refusal(NatsPublisher::connect(config).expect("valid config")).await
+    publish_error(NatsPublisher::connect(config).expect("valid config")).await
 }
 
 async fn sqs() -> String {
     let port = serve(Greeting::None).await;
     let config = SqsConfig::new(format!("https://localhost:{port}/1/orders")).with_region("eu-west-1");
-    refusal(SqsPublisher::connect(config.with_access_key("id", "secret")).expect("valid config")).await
+    publish_error(SqsPublisher::connect(config.with_access_key("id", "secret")).expect("valid config")).await
 }
 
 async fn kafka() -> String {
     let port = serve(Greeting::None).await;
-    refusal(KafkaPublisher::connect(KafkaConfig::new(format!("localhost:{port}")).with_tls()).expect("valid config"))
-        .await
+    publish_error(
+        KafkaPublisher::connect(KafkaConfig::new(format!("localhost:{port}")).with_tls()).expect("valid config"),
+    )
+    .await
 }
 
 async fn webhook() -> String {
     let port = serve(Greeting::None).await;
     let config = WebhookConfig::new(format!("https://localhost:{port}/"), "").unsigned();
-    refusal(WebhookPublisher::connect(config).expect("valid config")).await
+    publish_error(WebhookPublisher::connect(config).expect("valid config")).await
 }
 
 #[tokio::main]
 async fn main() {
     let print = panic::take_hook();
     panic::set_hook(Box::new(|_| ()));
-    let undecided = catch_unwind(ClientConfig::builder).is_err();
+    let has_no_default = catch_unwind(ClientConfig::builder).is_err();
 
     // Count all panics, including those on the clients' background threads, which would otherwise go unnoticed.
     static PANICS: AtomicUsize = AtomicUsize::new(0);
@@ -140,15 +142,15 @@ async fn main() {
         PANICS.fetch_add(1, Ordering::Relaxed);
         print(panic);
     }));
-    assert!(undecided, "rustls selected a default provider, so this test would prove nothing");
+    assert!(has_no_default, "rustls selected a default provider, so this test would prove nothing");
     let all = async { tokio::join!(postgres(), rabbitmq(), nats(), sqs(), kafka(), webhook()) };
     let (postgres, rabbitmq, nats, sqs, kafka, webhook) =
-        tokio::time::timeout(PATIENCE, all).await.expect("a client did not fail before the timeout");
-    let said = [postgres, rabbitmq, nats, sqs, kafka, webhook];
-    for text in &said {
+        tokio::time::timeout(TIMEOUT, all).await.expect("a client did not fail before the timeout");
+    let errors = [postgres, rabbitmq, nats, sqs, kafka, webhook];
+    for text in &errors {
         println!("{text}");
     }
     assert_eq!(PANICS.load(Ordering::Relaxed), 0, "a client has panicked");
-    assert!(said.iter().all(|text| text.contains(UNKNOWN)), "a client did not report the untrusted CA");
+    assert!(errors.iter().all(|text| text.contains(UNKNOWN_ISSUER)), "a client did not report the untrusted CA");
     assert!(CryptoProvider::get_default().is_none(), "a client installed a process-wide provider");
 }

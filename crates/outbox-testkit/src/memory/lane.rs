@@ -21,26 +21,26 @@ const SWEEP_PAGE: usize = 10_000;
 /// A sample of the sequence and then of the table lock's holders. Every ID up to `last_id` either belongs to one of
 /// the holders or is already committed or rolled back.
 #[derive(Debug)]
-struct Note {
+struct LockSample {
     last_id: i64,
     holders: BTreeSet<u64>,
 }
 
 /// Selects the events that a lane returns.
 #[derive(Debug)]
-pub(super) enum Wanted {
+pub(super) enum EventFilter {
     /// The events of one route.
-    Selected(Selection),
+    Route(Selection),
     /// The events that match none of these routes.
-    LeftOver(Routes),
+    Unrouted(Routes),
 }
 
-impl Wanted {
-    fn takes(&self, row: &Row) -> bool {
+impl EventFilter {
+    fn matches(&self, row: &Row) -> bool {
         let (aggregate_type, event_type) = (&row.envelope.aggregate_type, &row.envelope.event_type);
         match self {
-            Self::Selected(selection) => selection.takes(aggregate_type, event_type),
-            Self::LeftOver(routes) => routes.place_of(aggregate_type, event_type).is_none(),
+            Self::Route(selection) => selection.takes(aggregate_type, event_type),
+            Self::Unrouted(routes) => routes.place_of(aggregate_type, event_type).is_none(),
         }
     }
 }
@@ -49,35 +49,45 @@ impl Wanted {
 pub(super) struct MemoryLane {
     connection: Arc<Connection>,
     epoch: u64,
-    wanted: Wanted,
+    event_filter: EventFilter,
     /// Only events in these buckets are returned.
     buckets: Buckets,
     /// Forward reads have scanned all IDs up to this one.
     cursor: i64,
     /// The low watermark: no new event can appear at or below this ID.
-    low: i64,
-    notes: VecDeque<Note>,
+    watermark: i64,
+    samples: VecDeque<LockSample>,
     known: HashSet<i64>,
     /// Events that the relay evicted from memory. Forward reads skip them while they are within the scanned range.
     dropped: HashSet<i64>,
 }
 
 /// The result of a forward read. It is applied to the lane only on success, so a cancelled read has no effect.
-struct Found {
+struct ForwardRead {
     batch: ReadBatch,
     cursor: i64,
-    low: i64,
-    notes: VecDeque<Note>,
+    watermark: i64,
+    samples: VecDeque<LockSample>,
 }
 
 impl MemoryLane {
-    pub(super) fn new(connection: Arc<Connection>, epoch: u64, wanted: Wanted, buckets: Buckets) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, epoch: u64, event_filter: EventFilter, buckets: Buckets) -> Self {
         let (known, dropped) = (HashSet::new(), HashSet::new());
-        Self { connection, epoch, wanted, buckets, cursor: 0, low: 0, notes: VecDeque::new(), known, dropped }
+        Self {
+            connection,
+            epoch,
+            event_filter,
+            buckets,
+            cursor: 0,
+            watermark: 0,
+            samples: VecDeque::new(),
+            known,
+            dropped,
+        }
     }
 
-    fn takes(&self, row: &Row) -> bool {
-        self.buckets.contains(bucket(row.key)) && self.wanted.takes(row)
+    fn matches(&self, row: &Row) -> bool {
+        self.buckets.contains(bucket(row.key)) && self.event_filter.matches(row)
     }
 
     fn check_epoch(&self, tables: &Tables) -> Result<(), StoreError> {
@@ -87,54 +97,54 @@ impl MemoryLane {
         Err(StoreError::new(StoreErrorKind::Restarted, "the server was restarted or its ids were reset"))
     }
 
-    fn forward(&self, tables: &mut Tables, request: &ReadRequest, now: Instant) -> Found {
-        let note = Note { last_id: tables.last_id(), holders: tables.holders.clone() };
+    fn read_forward(&self, tables: &mut Tables, request: &ReadRequest, now: Instant) -> ForwardRead {
+        let sample = LockSample { last_id: tables.last_id(), holders: tables.holders.clone() };
         // The look-back and the new IDs form one range, so a read returns the lowest unknown IDs of one snapshot.
-        let from = self.low.min(self.cursor);
-        let mut looked_at = 0;
+        let from = self.watermark.min(self.cursor);
+        let mut rows_scanned = 0;
         let rows = tables.rows.range((Excluded(from), Included(i64::MAX))).map(|(_, row)| row);
-        let rows = rows.inspect(|_| looked_at += 1).filter(|row| !self.dropped.contains(&row.envelope.id));
-        let mut batch = self.take(tables, rows, request, now);
-        tables.looked_at += looked_at;
+        let rows = rows.inspect(|_| rows_scanned += 1).filter(|row| !self.dropped.contains(&row.envelope.id));
+        let mut batch = self.collect_batch(tables, rows, request, now);
+        tables.rows_scanned += rows_scanned;
         batch.late = batch.events.iter().filter(|event| event.envelope.id <= self.cursor).count();
 
         let last_read = batch.events.last().map_or(self.cursor, |event| event.envelope.id);
         let highest = if batch.complete { tables.rows.last_key_value().map_or(0, |(id, _)| *id) } else { last_read };
         // If a limit truncated the look-back, the watermark must not advance past the last row read.
-        let proved = if !batch.complete && last_read < self.cursor { last_read } else { i64::MAX };
+        let watermark_limit = if !batch.complete && last_read < self.cursor { last_read } else { i64::MAX };
 
         // Once all holders in an earlier sample have ended, their rows were visible to this read, so the watermark can
         // advance to that sample's ID.
-        let (mut low, mut notes) = (self.low, VecDeque::new());
-        for earlier in &self.notes {
-            if earlier.holders.is_disjoint(&note.holders) {
-                low = low.max(earlier.last_id.min(proved));
+        let (mut watermark, mut samples) = (self.watermark, VecDeque::new());
+        for earlier in &self.samples {
+            if earlier.holders.is_disjoint(&sample.holders) {
+                watermark = watermark.max(earlier.last_id.min(watermark_limit));
             }
-            if !earlier.holders.is_disjoint(&note.holders) || earlier.last_id > proved {
-                notes.push_back(Note { last_id: earlier.last_id, holders: earlier.holders.clone() });
+            if !earlier.holders.is_disjoint(&sample.holders) || earlier.last_id > watermark_limit {
+                samples.push_back(LockSample { last_id: earlier.last_id, holders: earlier.holders.clone() });
             }
         }
-        notes.push_back(note);
+        samples.push_back(sample);
         let cursor = self.cursor.max(highest);
         batch.covered_through = cursor;
-        Found { batch, cursor, low, notes }
+        ForwardRead { batch, cursor, watermark, samples }
     }
 
-    fn of_keys(&self, tables: &Tables, request: &ReadRequest, now: Instant) -> ReadBatch {
+    fn read_keys(&self, tables: &Tables, request: &ReadRequest, now: Instant) -> ReadBatch {
         let ReadScope::Keys { keys, after, through } = &request.scope else { return ReadBatch::default() };
         if after >= through {
             return ReadBatch { complete: true, covered_through: *through, ..ReadBatch::default() };
         }
         let keys: HashSet<u64> = keys.iter().copied().collect();
         let rows = tables.rows.range((Excluded(*after), Included(*through))).map(|(_, row)| row);
-        let mut batch = self.take(tables, rows.filter(|row| keys.contains(&row.key)), request, now);
+        let mut batch = self.collect_batch(tables, rows.filter(|row| keys.contains(&row.key)), request, now);
         let last = batch.events.last().map_or(*through, |event| event.envelope.id);
         batch.covered_through = if batch.complete { *through } else { last };
         batch
     }
 
     /// Collects the first matching, unknown rows, up to the request's row and byte limits.
-    fn take<'a>(
+    fn collect_batch<'a>(
         &self,
         tables: &Tables,
         rows: impl Iterator<Item = &'a Row>,
@@ -143,8 +153,8 @@ impl MemoryLane {
     ) -> ReadBatch {
         let mut batch = ReadBatch { complete: true, ..ReadBatch::default() };
         let mut bytes = 0;
-        let own = |row: &&Row| self.takes(row) && !self.known.contains(&row.envelope.id);
-        for row in rows.filter(own) {
+        let is_new = |row: &&Row| self.matches(row) && !self.known.contains(&row.envelope.id);
+        for row in rows.filter(is_new) {
             bytes += row.envelope.bytes();
             batch.events.push(tables.claimed(row, now));
             if batch.events.len() >= request.max_events.max(1) || bytes >= request.max_bytes {
@@ -155,7 +165,7 @@ impl MemoryLane {
         batch
     }
 
-    fn learn(&mut self, events: &[Claimed]) {
+    fn track(&mut self, events: &[Claimed]) {
         for event in events {
             self.known.insert(event.envelope.id);
             self.dropped.remove(&event.envelope.id);
@@ -178,27 +188,27 @@ impl Lane for MemoryLane {
         if let ReadScope::Keys { .. } = request.scope {
             let work = |tables: &mut Tables, now| {
                 self.check_epoch(tables)?;
-                Ok(self.of_keys(tables, &request, now))
+                Ok(self.read_keys(tables, &request, now))
             };
             let batch = connection.call(Call::Read, work).await??;
-            self.learn(&batch.events);
+            self.track(&batch.events);
             return Ok(batch);
         }
         let work = |tables: &mut Tables, now| {
             self.check_epoch(tables)?;
-            Ok(self.forward(tables, &request, now))
+            Ok(self.read_forward(tables, &request, now))
         };
-        let found = connection.call(Call::Read, work).await??;
-        (self.cursor, self.low, self.notes) = (found.cursor, found.low, found.notes);
-        self.learn(&found.batch.events);
-        let passed = self.low.min(self.cursor);
-        self.dropped.retain(|id| *id > passed);
-        Ok(found.batch)
+        let result = connection.call(Call::Read, work).await??;
+        (self.cursor, self.watermark, self.samples) = (result.cursor, result.watermark, result.samples);
+        self.track(&result.batch.events);
+        let scan_start = self.watermark.min(self.cursor);
+        self.dropped.retain(|id| *id > scan_start);
+        Ok(result.batch)
     }
 
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {
         // An unknown ID above the watermark has not been missed: the next read's look-back finds it.
-        let through = self.low.min(self.cursor);
+        let through = self.watermark.min(self.cursor);
         let connection = Arc::clone(&self.connection);
         let work = |tables: &mut Tables, _| {
             self.check_epoch(tables)?;
@@ -207,7 +217,7 @@ impl Lane for MemoryLane {
             }
             let mut ids = tables.rows.range((Excluded(after), Included(through)));
             let page: Vec<_> = ids.by_ref().take(SWEEP_PAGE).collect();
-            let unknown = page.iter().filter(|(id, row)| !self.known.contains(id) && self.takes(row));
+            let unknown = page.iter().filter(|(id, row)| !self.known.contains(id) && self.matches(row));
             let unknown = unknown.map(|(id, row)| (**id, row.key));
             let more = ids.next().is_some();
             Ok(SweepPage { unknown: unknown.collect(), next: page.last().filter(|_| more).map(|(id, _)| **id) })

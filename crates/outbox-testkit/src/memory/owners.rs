@@ -28,7 +28,7 @@ struct Route {
 struct Member {
     lease_end: Instant,
     joined: u64,
-    began: Instant,
+    started_at: Instant,
     /// The relay counts towards shares until this time. `None` while it is too new to count.
     shares_until: Option<Instant>,
     /// The relay's complete route configuration.
@@ -59,20 +59,20 @@ impl Route {
     }
 
     fn free<'a>(&'a self, ownership: &'a Ownership, now: Instant) -> impl Iterator<Item = u16> + 'a {
-        let of_nobody = move |owner: &Option<Uuid>| match owner {
+        let is_unowned = move |owner: &Option<Uuid>| match owner {
             Some(owner) => self.members.get(owner).is_none_or(|member| member.lease_end <= now),
             None => true,
         };
         let is_free = move |(bucket, (owner, _)): &(&u16, &(Option<Uuid>, i64))| {
             let unknown = *owner == Some(ownership.owner) && !ownership.tokens.contains_key(*bucket);
-            unknown || (*owner != Some(ownership.owner) && of_nobody(owner))
+            unknown || (*owner != Some(ownership.owner) && is_unowned(owner))
         };
         self.buckets.iter().filter(is_free).map(|(bucket, _)| *bucket)
     }
 
     /// Frees the buckets of a relay that rejoins, and counts an unclean exit for each. With PostgreSQL, each run has a
     /// new ID and the previous run's buckets become free when its lease expires; here they are freed immediately.
-    fn bury(&mut self, owner: Uuid) {
+    fn free_after_restart(&mut self, owner: Uuid) {
         for (bucket, row) in self.buckets.iter_mut().filter(|(_, row)| row.0 == Some(owner)) {
             row.0 = None;
             *self.deaths.entry(*bucket).or_default() += 1;
@@ -115,7 +115,7 @@ impl Owners {
     }
 
     /// Returns the route configuration of a live bucket owner, if it differs from `routes`.
-    fn others_at_work(&mut self, routes: &Routes, now: Instant) -> Option<Routes> {
+    fn conflicting_routes(&mut self, routes: &Routes, now: Instant) -> Option<Routes> {
         for route in self.routes.values_mut() {
             route.expire(now);
         }
@@ -128,7 +128,7 @@ impl Owners {
 
     /// Joins the route and takes free buckets. If the relay is already a member, it is treated as restarted.
     pub(super) fn acquire(&mut self, selection: &Selection, owner: Uuid, lease: Duration, now: Instant) -> Acquisition {
-        if let Some(in_force) = self.others_at_work(selection.routes(), now) {
+        if let Some(in_force) = self.conflicting_routes(selection.routes(), now) {
             return Acquisition::OtherRoutes { in_force: Some(in_force) };
         }
         self.joined += 1;
@@ -136,9 +136,9 @@ impl Owners {
         if route.buckets.is_empty() {
             route.buckets = Buckets::ALL.iter().map(|bucket| (bucket, (None, 0))).collect();
         }
-        route.bury(owner);
+        route.free_after_restart(owner);
         let (joined, routes) = (self.joined, selection.routes().clone());
-        let member = Member { lease_end: now + lease, joined, began: now, shares_until: None, routes };
+        let member = Member { lease_end: now + lease, joined, started_at: now, shares_until: None, routes };
         route.members.insert(owner, member);
         let joining =
             Ownership { selection: selection.clone(), owner, lease, tokens: BTreeMap::new(), deaths: BTreeMap::new() };
@@ -146,7 +146,7 @@ impl Owners {
     }
 
     pub(super) fn take_more(&mut self, ownership: &Ownership, now: Instant) -> Acquisition {
-        if let Some(in_force) = self.others_at_work(ownership.selection.routes(), now) {
+        if let Some(in_force) = self.conflicting_routes(ownership.selection.routes(), now) {
             return Acquisition::OtherRoutes { in_force: Some(in_force) };
         }
         match self.member(ownership) {
@@ -158,10 +158,10 @@ impl Owners {
     /// Returns the route if the relay is still a member and has not reacquired any of these buckets with a newer token.
     fn member(&mut self, ownership: &Ownership) -> Option<&mut Route> {
         let route = self.routes.get_mut(ownership.route())?;
-        let taken_anew = |(bucket, token): (&u16, &i64)| {
+        let is_reacquired = |(bucket, token): (&u16, &i64)| {
             route.buckets.get(bucket).is_some_and(|row| row.0 == Some(ownership.owner) && row.1 != *token)
         };
-        let is_member = route.members.contains_key(&ownership.owner) && !ownership.tokens.iter().any(taken_anew);
+        let is_member = route.members.contains_key(&ownership.owner) && !ownership.tokens.iter().any(is_reacquired);
         is_member.then_some(route)
     }
 
@@ -169,7 +169,7 @@ impl Owners {
         let Some(route) = self.member(ownership) else { return Renewal::Lost };
         if let Some(member) = route.members.get_mut(&ownership.owner) {
             member.lease_end = now + ownership.lease;
-            if member.shares_until.is_some() || now >= member.began + ownership.lease / 3 {
+            if member.shares_until.is_some() || now >= member.started_at + ownership.lease / 3 {
                 member.shares_until = Some(now + ownership.lease / 2);
             }
         }

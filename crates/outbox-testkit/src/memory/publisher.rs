@@ -150,8 +150,8 @@ impl MemoryPublisher {
     }
 
     /// Inspects the state. The closure runs under a lock: it must not call the publisher.
-    pub fn view<T>(&self, look: impl FnOnce(&PublisherView<'_>) -> T) -> T {
-        look(&PublisherView { state: &lock(&self.state) })
+    pub fn view<T>(&self, inspect: impl FnOnce(&PublisherView<'_>) -> T) -> T {
+        inspect(&PublisherView { state: &lock(&self.state) })
     }
 
     /// Waits until this many events have arrived, including duplicates.
@@ -166,15 +166,15 @@ impl MemoryPublisher {
     ///
     /// # Panics
     /// After [`PATIENCE`]. The message shows the current state.
-    pub async fn wait_until(&self, wanted: impl Fn(&PublisherView<'_>) -> bool) {
+    pub async fn wait_until(&self, predicate: impl Fn(&PublisherView<'_>) -> bool) {
         let mut changed = self.changed.subscribe();
-        let seen = async {
-            while !self.view(&wanted) {
+        let satisfied = async {
+            while !self.view(&predicate) {
                 // This cannot fail, because `self` keeps the sender alive.
                 let _ = changed.changed().await;
             }
         };
-        let in_time = tokio::time::timeout(PATIENCE, seen).await.is_ok();
+        let in_time = tokio::time::timeout(PATIENCE, satisfied).await.is_ok();
         assert!(in_time, "timed out waiting for the publisher; its state is {self:?}");
     }
 
@@ -219,17 +219,17 @@ impl MemoryPublisher {
             hold.pass().await;
             scripted = *then;
         }
-        let copy = seen && self.capabilities.deduplicates;
+        let is_duplicate = seen && self.capabilities.deduplicates;
         let deliver = || {
-            if !copy {
+            if !is_duplicate {
                 self.deliver(event);
             }
         };
         match scripted {
             Scripted::Confirm => {
                 deliver();
-                let told = copy && self.capabilities.reports_duplicates;
-                Some(Ok(if told { Receipt::duplicate() } else { Receipt::confirmed() }))
+                let is_reported = is_duplicate && self.capabilities.reports_duplicates;
+                Some(Ok(if is_reported { Receipt::duplicate() } else { Receipt::confirmed() }))
             }
             Scripted::ConfirmDuplicate => Some(Ok(Receipt::duplicate())),
             Scripted::Fail(error) => Some(Err(error)),

@@ -15,7 +15,7 @@ use super::connection::Connection;
 use super::database::Database;
 use super::faults::{Call, Fault};
 use super::hold::PATIENCE;
-use super::lane::{MemoryLane, Wanted};
+use super::lane::{EventFilter, MemoryLane};
 use super::tables::{Inserted, RetryRow, Tables};
 use super::transaction::MemoryTransaction;
 use super::view::StoreView;
@@ -93,7 +93,7 @@ impl MemoryStore {
             assert!(!tables.rows.contains_key(&id), "id {id} is taken");
             for mut row in rows.drain(..) {
                 row.envelope.id = id;
-                tables.publish_row(row);
+                tables.commit_row(row);
             }
         });
         Inserted { id, event_id }
@@ -202,23 +202,23 @@ impl MemoryStore {
     }
 
     /// Inspects the committed state. The closure runs under the store's lock: it must not call the store.
-    pub fn view<T>(&self, look: impl FnOnce(&StoreView<'_>) -> T) -> T {
-        self.connection.database.query(|tables, now| look(&StoreView { tables, connection: &self.connection, now }))
+    pub fn view<T>(&self, inspect: impl FnOnce(&StoreView<'_>) -> T) -> T {
+        self.connection.database.query(|tables, now| inspect(&StoreView { tables, connection: &self.connection, now }))
     }
 
     /// Waits until the predicate holds, rechecking after each call and change.
     ///
     /// # Panics
     /// After [`PATIENCE`]. The message shows the current state.
-    pub async fn wait_until(&self, wanted: impl Fn(&StoreView<'_>) -> bool) {
+    pub async fn wait_until(&self, predicate: impl Fn(&StoreView<'_>) -> bool) {
         let mut changed = self.connection.database.subscribe();
-        let seen = async {
-            while !self.view(&wanted) {
+        let satisfied = async {
+            while !self.view(&predicate) {
                 // This cannot fail, because `self` keeps the sender alive.
                 let _ = changed.changed().await;
             }
         };
-        let in_time = tokio::time::timeout(PATIENCE, seen).await.is_ok();
+        let in_time = tokio::time::timeout(PATIENCE, satisfied).await.is_ok();
         assert!(in_time, "timed out waiting for the store; its state is {}", self.view(|view| format!("{view:?}")));
     }
 }
@@ -258,14 +258,14 @@ impl Store for MemoryStore {
 
     async fn open_lane(&self, ownership: &Ownership) -> Result<Box<dyn Lane>, StoreError> {
         let epoch = self.connection.call(Call::OpenLane, |tables, _| tables.epoch).await?;
-        let wanted = Wanted::Selected(ownership.selection.clone());
-        Ok(Box::new(MemoryLane::new(Arc::clone(&self.connection), epoch, wanted, ownership.buckets())))
+        let filter = EventFilter::Route(ownership.selection.clone());
+        Ok(Box::new(MemoryLane::new(Arc::clone(&self.connection), epoch, filter, ownership.buckets())))
     }
 
     async fn open_unrouted_lane(&self, routes: &Routes) -> Result<Box<dyn Lane>, StoreError> {
         let epoch = self.connection.call(Call::OpenLane, |tables, _| tables.epoch).await?;
-        let wanted = Wanted::LeftOver(routes.clone());
-        Ok(Box::new(MemoryLane::new(Arc::clone(&self.connection), epoch, wanted, Buckets::ALL)))
+        let filter = EventFilter::Unrouted(routes.clone());
+        Ok(Box::new(MemoryLane::new(Arc::clone(&self.connection), epoch, filter, Buckets::ALL)))
     }
 
     async fn settle(&self, _route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {

@@ -54,7 +54,7 @@ pub struct DeadLetter {
 }
 
 /// The number of scheduled events promoted per call. Kept small so that tests with few events need several calls.
-const PROMOTED_AT_ONCE: u64 = 10;
+const PROMOTION_BATCH: u64 = 10;
 
 #[derive(Debug, Clone)]
 pub(super) struct Row {
@@ -102,7 +102,7 @@ pub(super) struct Tables {
     pub(super) owners: Owners,
     pub(super) settled: u64,
     /// The number of rows scanned by forward reads, including rows of other routes.
-    pub(super) looked_at: u64,
+    pub(super) rows_scanned: u64,
     /// Incremented when the server is replaced or the sequence is reset.
     pub(super) epoch: u64,
 }
@@ -124,11 +124,11 @@ impl Tables {
         defect: Option<String>,
         created_at: SystemTime,
     ) -> Result<Row, InvalidEvent> {
-        Ok(self.placed(Row::new(event, defect, created_at)?))
+        Ok(self.with_next_id(Row::new(event, defect, created_at)?))
     }
 
     /// Assigns the next row ID from the sequence.
-    fn placed(&mut self, mut row: Row) -> Row {
+    fn with_next_id(&mut self, mut row: Row) -> Row {
         self.last_id += 1;
         row.envelope.id = self.last_id;
         row
@@ -146,16 +146,16 @@ impl Tables {
     pub(super) fn promote(&mut self, now: SystemTime) -> Promotion {
         let is_due = |first: &(SystemTime, u64)| first.0 <= now;
         let mut events = 0;
-        while events < PROMOTED_AT_ONCE && self.scheduled.keys().next().is_some_and(is_due) {
+        while events < PROMOTION_BATCH && self.scheduled.keys().next().is_some_and(is_due) {
             let Some((_, row)) = self.scheduled.pop_first() else { break };
-            let row = self.placed(row);
-            self.publish_row(row);
+            let row = self.with_next_id(row);
+            self.commit_row(row);
             events += 1;
         }
         Promotion { events, more: self.scheduled.keys().next().is_some_and(is_due), refusal: None }
     }
 
-    pub(super) fn publish_row(&mut self, row: Row) {
+    pub(super) fn commit_row(&mut self, row: Row) {
         self.rows.insert(row.envelope.id, row);
     }
 
@@ -212,8 +212,8 @@ impl Tables {
             }
             return WriteBackStatus::Gone;
         }
-        let needed = change.change == Change::Dead || self.retries.contains_key(&change.id);
-        if needed && self.locked.contains(&change.id) {
+        let needs_lock = change.change == Change::Dead || self.retries.contains_key(&change.id);
+        if needs_lock && self.locked.contains(&change.id) {
             return WriteBackStatus::Locked;
         }
         match change.change {

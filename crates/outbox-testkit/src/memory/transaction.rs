@@ -47,8 +47,8 @@ impl MemoryTransaction {
     /// # Panics
     /// If the event does not exist or another transaction has locked it.
     pub fn lock(&mut self, id: i64) {
-        let is_ours = self.database.statement(|tables, _| tables.rows.contains_key(&id) && tables.locked.insert(id));
-        assert!(is_ours, "there is no event {id}, or it is locked");
+        let acquired = self.database.statement(|tables, _| tables.rows.contains_key(&id) && tables.locked.insert(id));
+        assert!(acquired, "there is no event {id}, or it is locked");
         self.locked.push(id);
     }
 
@@ -71,7 +71,7 @@ impl MemoryTransaction {
         if let Some(holder) = self.holder.take() {
             self.database.statement(|tables, _| {
                 for row in rows {
-                    tables.publish_row(row);
+                    tables.commit_row(row);
                 }
                 tables.holders.remove(&holder);
             });

@@ -77,7 +77,7 @@ impl StoreView<'_> {
     /// The total number of rows scanned by forward reads, including rows of other routes.
     #[must_use]
     pub const fn looked_at(&self) -> u64 {
-        self.tables.looked_at
+        self.tables.rows_scanned
     }
 
     /// The relay that holds an unexpired lease on the whole route, if any.

@@ -146,8 +146,8 @@ pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness
     let arrived = arrived_ids(&harness.arrived(copies + 1).await);
     let id = batch[0].event_id.to_string();
     assert_eq!(arrived.iter().filter(|arrived| **arrived == id).count(), copies);
-    let told = harness.claims().reports_duplicates;
-    assert_eq!(again, if told { Receipt::duplicate() } else { Receipt::confirmed() });
+    let is_reported = harness.claims().reports_duplicates;
+    assert_eq!(again, if is_reported { Receipt::duplicate() } else { Receipt::confirmed() });
 }
 
 /// Concurrent calls of different sizes each return their own outcomes.

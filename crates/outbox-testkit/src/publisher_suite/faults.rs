@@ -3,7 +3,7 @@
 use outbox_core::{ErrorKind, Publisher};
 
 use super::{
-    FAR, Fault, IMPATIENCE, PublisherHarness, arrived_ids, assert_all, event, events, ids, not_claimed,
+    Fault, HIGH_LATENCY, IMPATIENCE, PublisherHarness, arrived_ids, assert_all, event, events, ids, not_claimed,
     partly_not_claimed, publish_all, publish_until_confirmed, publish_within, sorted,
 };
 
@@ -75,7 +75,7 @@ pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherH
 
 /// With high latency and default timeouts, every event is acknowledged and none is sent twice.
 pub async fn a_slow_broker_still_confirms(harness: &dyn PublisherHarness) {
-    if !harness.set_fault(Fault::Latency(FAR)).await {
+    if !harness.set_fault(Fault::Latency(HIGH_LATENCY)).await {
         return not_claimed("faults");
     }
     let publisher = harness.publisher().await;
@@ -136,9 +136,9 @@ async fn assert_no_blame(publisher: &dyn Publisher) {
     for count in [5, 1] {
         for outcome in publish_within(super::PATIENCE, publisher, &events(count)).await {
             let error = outcome.expect_err("the destination fails");
-            let is_proof =
+            let blames_event =
                 error.kind() == ErrorKind::Rejected || error.kind() == ErrorKind::Failed && !error.is_ambiguous();
-            assert!(!is_proof, "an outage must not use attempts: {error}");
+            assert!(!blames_event, "an outage must not use attempts: {error}");
         }
     }
 }

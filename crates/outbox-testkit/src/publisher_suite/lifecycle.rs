@@ -24,7 +24,7 @@ pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
         let batch = events(150);
         let mut call = Box::pin(publisher.publish(&batch));
         for _ in 0..polls {
-            if is_ready_at_once(call.as_mut()).await {
+            if poll_once(call.as_mut()).await {
                 break;
             }
             tokio::task::yield_now().await;
@@ -39,7 +39,7 @@ pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
     }
 }
 
-async fn is_ready_at_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
+async fn poll_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
     std::future::poll_fn(|cx| std::task::Poll::Ready(future.as_mut().poll(cx).is_ready())).await
 }
 
@@ -85,8 +85,8 @@ pub async fn close_flushes(harness: &dyn PublisherHarness) {
 /// Neither `Debug` nor any error shows a secret or a payload.
 pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
     const MARKER: &str = "payload-that-must-not-be-shown";
-    let mut hidden = harness.secrets();
-    hidden.push(MARKER.to_owned());
+    let mut secrets = harness.secrets();
+    secrets.push(MARKER.to_owned());
     let mut batch = events(2);
     batch[0].payload = outbox_core::Payload::bytes(MARKER, "text/plain");
     if let Some(max) = harness.claims().max_event_bytes {
@@ -95,28 +95,29 @@ pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
         partly_not_claimed("a largest event; its refusal was not looked at");
     }
     let publisher = harness.impatient().await;
-    let mut shown = vec![format!("{publisher:?}"), format!("{publisher:#?}")];
-    let mut see = |error: &PublishError| shown.extend([format!("{error:?}"), error.to_string(), error.report()]);
-    publish(&*publisher, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut see);
+    let mut output = vec![format!("{publisher:?}"), format!("{publisher:#?}")];
+    let mut record_error =
+        |error: &PublishError| output.extend([format!("{error:?}"), error.to_string(), error.report()]);
+    publish(&*publisher, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut record_error);
     if let Some(lost) = harness.lost().await {
-        publish(&*lost, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut see);
+        publish(&*lost, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut record_error);
         if let Err(error) = lost.check().await {
-            see(&error);
+            record_error(&error);
         }
     } else {
         partly_not_claimed("a destination that does not exist; its errors were not looked at");
     }
     if harness.set_fault(Fault::Refuse).await {
         let outcomes = publish_within(IMPATIENCE, &*publisher, &batch).await;
-        outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut see);
+        outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut record_error);
         if let Err(error) = publisher.check().await {
-            see(&error);
+            record_error(&error);
         }
     } else {
         partly_not_claimed("faults; their errors were not looked at");
     }
-    for text in shown {
-        for secret in &hidden {
+    for text in output {
+        for secret in &secrets {
             assert!(!text.contains(secret.as_str()), "output leaks `{secret}`: {text}");
         }
     }

@@ -12,35 +12,35 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use super::{
-    LEASE, ROUTE, StoreHarness, event, forward, identities, open, own, read, read_all, reader, settle, try_own,
+    LEASE, ROUTE, StoreHarness, acquire, event, event_ids, forward, open, read, read_all, reader, settle, try_acquire,
 };
 
 /// Eight relays rebalance concurrently. No bucket ever has two owners, every bucket ends up owned, and tokens increase
 /// with each change of owner.
 pub async fn each_bucket_has_one_owner_among_many_relays(harness: &dyn StoreHarness) {
     let barrier = Arc::new(Barrier::new(8));
-    let mut asking = JoinSet::new();
+    let mut joining = JoinSet::new();
     for _ in 0..8 {
         let (relay, barrier) = (harness.relay().await, Arc::clone(&barrier));
-        asking.spawn(async move {
+        joining.spawn(async move {
             barrier.wait().await;
             let ownership = join(&*relay).await;
             (relay, ownership)
         });
     }
-    let mut members = asking.join_all().await;
+    let mut members = joining.join_all().await;
     assert_disjoint(&members);
     harness.age_relays(ROUTE).await;
     let mut tokens: BTreeMap<u16, (Uuid, i64)> = BTreeMap::new();
     for _ in 0..10 {
-        let mut working = JoinSet::new();
+        let mut rebalancing = JoinSet::new();
         for (relay, ownership) in members {
-            working.spawn(async move {
-                let ownership = to_share(&*relay, ownership).await;
+            rebalancing.spawn(async move {
+                let ownership = rebalance(&*relay, ownership).await;
                 (relay, ownership)
             });
         }
-        members = working.join_all().await;
+        members = rebalancing.join_all().await;
         assert_disjoint(&members);
         for (_, Ownership { owner, tokens: held, .. }) in &members {
             for (bucket, token) in held {
@@ -75,7 +75,7 @@ async fn standing(store: &dyn Store, ownership: &Ownership) -> Standing {
 }
 
 /// Rebalances like an idle engine: releases buckets above the relay's share, or acquires buckets up to it.
-async fn to_share(store: &dyn Store, ownership: Ownership) -> Ownership {
+async fn rebalance(store: &dyn Store, ownership: Ownership) -> Ownership {
     let Standing { share, .. } = standing(store, &ownership).await;
     let surplus: Buckets = ownership.buckets().iter().skip(share).collect();
     if !surplus.is_empty() {
@@ -104,13 +104,13 @@ pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
         "the oldest gets the remainder"
     );
     assert_eq!(standing(&*third, &c).await, Standing { relays: 3, share: 21, free: 0 });
-    a = to_share(&*first, a).await;
+    a = rebalance(&*first, a).await;
     assert_eq!(standing(&*second, &b).await, Standing { relays: 3, share: 21, free: 42 });
-    (b, c) = (to_share(&*second, b).await, to_share(&*third, c).await);
+    (b, c) = (rebalance(&*second, b).await, rebalance(&*third, c).await);
     assert_eq!([&a, &b, &c].map(|ownership| ownership.tokens.len()), [22, 21, 21]);
     second.release(&b).await.expect("release failed");
     assert_eq!(standing(&*first, &a).await, Standing { relays: 2, share: 32, free: 21 });
-    (a, c) = (to_share(&*first, a).await, to_share(&*third, c).await);
+    (a, c) = (rebalance(&*first, a).await, rebalance(&*third, c).await);
     assert_eq!([&a, &c].map(|ownership| ownership.tokens.len()), [32, 32]);
     assert_eq!(a.buckets().union(c.buckets()), Buckets::ALL);
 }
@@ -122,8 +122,8 @@ pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     let mut a = join(&*first).await;
     harness.age_relays(ROUTE).await;
     for relays in 2..6 {
-        let dies = join(&*harness.relay().await).await;
-        assert!(dies.tokens.is_empty());
+        let short_lived = join(&*harness.relay().await).await;
+        assert!(short_lived.tokens.is_empty());
         assert_eq!(standing(&*first, &a).await, Standing { relays, share: 64, free: 0 });
     }
     let some: Buckets = (0..10).collect();
@@ -132,10 +132,10 @@ pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     let b = join(&*second).await;
     assert!(b.tokens.is_empty(), "free buckets are reserved for the established relay");
     assert_eq!(standing(&*second, &b).await, Standing { relays: 6, share: 0, free: 10 });
-    a = to_share(&*first, a).await;
+    a = rebalance(&*first, a).await;
     assert_eq!(a.buckets(), Buckets::ALL);
     first.release(&a).await.expect("release failed");
-    let b = to_share(&*second, b).await;
+    let b = rebalance(&*second, b).await;
     assert_eq!(b.buckets(), Buckets::ALL, "the only relay must own every bucket");
     join(&*first).await;
     assert_eq!(standing(&*second, &b).await.share, 64);
@@ -177,16 +177,16 @@ pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHar
 pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..300).map(|number| event(&(number % 100).to_string(), number)).collect()).await;
     let store = harness.relay().await;
-    let ownership = own(&*store).await;
+    let ownership = acquire(&*store).await;
     let all = read_all(&mut *open(&*store, &ownership).await).await;
-    assert_eq!(identities(&all), inserted);
+    assert_eq!(event_ids(&all), inserted);
     let some: Buckets = (0..40).collect();
     let mut lane = open(&*store, &ownership.only(some)).await;
     let of = |buckets: Buckets| {
-        identities(&all).into_iter().zip(&all).filter(move |(_, event)| buckets.contains(event.bucket))
+        event_ids(&all).into_iter().zip(&all).filter(move |(_, event)| buckets.contains(event.bucket))
     };
     let ids = |buckets: Buckets| of(buckets).map(|(id, _)| id).collect::<Vec<_>>();
-    assert_eq!(identities(&read_all(&mut *lane).await), ids(some));
+    assert_eq!(event_ids(&read_all(&mut *lane).await), ids(some));
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
@@ -200,7 +200,7 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     let later = harness.insert((300..400).map(|number| event(&(number % 100).to_string(), number)).collect()).await;
     lane.turn_to(Buckets::ALL, Buckets::ALL.difference(kept));
     let mut expected = ids(Buckets::ALL.difference(kept));
-    expected.retain(|id| !identities(&settled).contains(id));
+    expected.retain(|id| !event_ids(&settled).contains(id));
     expected.extend(later);
     let mut events = Vec::new();
     while events.len() < expected.len() {
@@ -208,7 +208,7 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
         assert!(!batch.events.is_empty(), "{} of {}", events.len(), expected.len());
         events.extend(batch.events);
     }
-    assert_eq!(identities(&events), expected);
+    assert_eq!(event_ids(&events), expected);
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty(), "an event was read twice");
     }
@@ -251,14 +251,14 @@ pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarnes
     settle(&*first, &events[..3]).await;
 
     let second = harness.relay().await;
-    assert!(try_own(&*second).await.is_none());
+    assert!(try_acquire(&*second).await.is_none());
     harness.end_leases(ROUTE).await;
-    let now = own(&*second).await;
+    let now = acquire(&*second).await;
     assert_newer(&now, &before);
     assert_ne!(now.owner, before.owner);
     let mut lane = open(&*second, &now).await;
     let events = read_all(&mut *lane).await;
-    assert_eq!(identities(&events), inserted[3..]);
+    assert_eq!(event_ids(&events), inserted[3..]);
     assert!(events.iter().all(|event| event.retrying.is_none()), "a takeover must not use attempts");
     assert!(
         !first.renew(&before, &Condition::default()).await.expect("renew failed").is_held(),
@@ -270,16 +270,16 @@ pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarnes
 /// Renewing an expired lease atomically either restores the ownership or reports it as lost.
 pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
-    let ownership = own(&*first).await;
+    let ownership = acquire(&*first).await;
     assert!(first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held());
     harness.end_leases(ROUTE).await;
     let extended = first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held();
-    let taken = try_own(&*second).await;
+    let taken = try_acquire(&*second).await;
     assert_ne!(extended, taken.is_some(), "the renewal returned {extended}, the other relay got {taken:?}");
 
     harness.end_leases(ROUTE).await;
     let third = harness.relay().await;
-    own(&*third).await;
+    acquire(&*third).await;
     for _ in 0..2 {
         assert!(!first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held());
     }
@@ -289,15 +289,15 @@ pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
 pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("b", 1), event("a", 2)]).await;
     let (first, before, mut lane) = reader(harness).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), inserted);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), inserted);
     first.release(&before).await.expect("release failed");
 
     let second = harness.relay().await;
-    let now = own(&*second).await;
+    let now = acquire(&*second).await;
     assert_newer(&now, &before);
     let mut lane = open(&*second, &now).await;
     let events = read_all(&mut *lane).await;
-    assert_eq!(identities(&events), inserted);
+    assert_eq!(event_ids(&events), inserted);
     assert!(events.iter().all(|event| event.retrying.is_none()));
     assert_eq!(harness.retries().await, []);
     assert!(
@@ -313,7 +313,7 @@ pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
     let events = read_all(&mut *lane).await;
     harness.end_leases(ROUTE).await;
     let second = harness.relay().await;
-    let now = own(&*second).await;
+    let now = acquire(&*second).await;
 
     let changes = [change(&events[0], Change::Retry { delay: LEASE }), change(&events[1], Change::Dead)];
     let statuses = first.write_back(&stale, &changes).await.expect("write_back failed");
@@ -333,42 +333,42 @@ pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
     let events = read_all(&mut *lane).await;
     harness.end_leases(ROUTE).await;
     let second = harness.relay().await;
-    let now = own(&*second).await;
+    let now = acquire(&*second).await;
     settle(&*first, &events[..1]).await;
     let mut lane = open(&*second, &now).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), inserted[1..]);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), inserted[1..]);
 }
 
 /// A release after a takeover does not affect the new owner.
 pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
-    let stale = own(&*first).await;
+    let stale = acquire(&*first).await;
     harness.end_leases(ROUTE).await;
     let second = harness.relay().await;
-    let now = own(&*second).await;
+    let now = acquire(&*second).await;
     first.release(&stale).await.expect("releasing a lost lease must not fail");
-    assert!(try_own(&*first).await.is_none());
+    assert!(try_acquire(&*first).await.is_none());
     assert!(second.renew(&now, &Condition::default()).await.expect("renew failed").is_held());
 }
 
 /// Unclean exits accumulate until an owner releases the route or survives the events that it took over.
 pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn StoreHarness) {
     let relay = harness.relay().await;
-    let mut owned = own(&*relay).await;
+    let mut owned = acquire(&*relay).await;
     assert!(relay.renew(&owned, &Condition::default()).await.expect("renew failed").is_held());
     for expected in 0..3 {
         assert_eq!(deaths(&owned), [expected; Buckets::COUNT]);
         harness.end_leases(ROUTE).await;
-        owned = own(&*harness.relay().await).await;
+        owned = acquire(&*harness.relay().await).await;
     }
     let relay = harness.relay().await;
     relay.release(&owned).await.expect("release failed");
-    let owned = own(&*relay).await;
+    let owned = acquire(&*relay).await;
     assert_eq!(deaths(&owned), [0; Buckets::COUNT], "a release must reset the count");
 
     harness.end_leases(ROUTE).await;
     let relay = harness.relay().await;
-    let owned = own(&*relay).await;
+    let owned = acquire(&*relay).await;
     for buckets in [(0..32).collect(), (0..32).collect(), Buckets::NONE] {
         relay.forget_deaths(&owned, buckets).await.expect("forget_deaths failed");
     }
@@ -376,7 +376,7 @@ pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn 
     let last: Buckets = [63].into_iter().collect();
     relay.give_back(&owned, last).await.expect("give_back failed");
     harness.end_leases(ROUTE).await;
-    let owned = own(&*harness.relay().await).await;
+    let owned = acquire(&*harness.relay().await).await;
     let expected = |bucket: usize| if bucket < 32 || bucket == 63 { 1 } else { 2 };
     assert_eq!(deaths(&owned), (0..Buckets::COUNT).map(expected).collect::<Vec<_>>());
     assert_eq!(owned.only(last).deaths.len(), 1);
@@ -391,12 +391,12 @@ fn deaths(ownership: &Ownership) -> Vec<u32> {
 /// A former owner cannot reset the current owner's count of unclean exits.
 pub async fn a_stale_owner_can_not_forget_deaths(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
-    let stale = own(&*first).await;
+    let stale = acquire(&*first).await;
     harness.end_leases(ROUTE).await;
-    own(&*harness.relay().await).await;
+    acquire(&*harness.relay().await).await;
     first.forget_deaths(&stale, Buckets::ALL).await.expect("a stale call must not fail");
     harness.end_leases(ROUTE).await;
-    let now = own(&*harness.relay().await).await;
+    let now = acquire(&*harness.relay().await).await;
     assert_eq!(deaths(&now), [2; Buckets::COUNT]);
 }
 

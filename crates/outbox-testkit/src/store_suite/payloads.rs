@@ -2,13 +2,13 @@
 
 use outbox_core::{Claimed, Event as _, Headers, MAX_NAME_BYTES, NewEvent, Payload};
 
-use super::{StoreHarness, event, identities, read_all, reader};
+use super::{StoreHarness, event, event_ids, read_all, reader};
 
 async fn round_trip(harness: &dyn StoreHarness, events: &[NewEvent]) -> Vec<Claimed> {
     let inserted = harness.insert(events.to_vec()).await;
     let (_, _, mut lane) = reader(harness).await;
     let claimed = read_all(&mut *lane).await;
-    assert_eq!(identities(&claimed), inserted);
+    assert_eq!(event_ids(&claimed), inserted);
     assert!(claimed.iter().all(|event| event.defect.is_none() && event.retrying.is_none()));
     claimed
 }
@@ -83,10 +83,17 @@ pub async fn names_and_headers_come_back(harness: &dyn StoreHarness) {
 
 /// The ordering key is a function of the aggregate type and ID, and two lanes compute the same key and bucket.
 pub async fn equal_aggregates_have_equal_keys(harness: &dyn StoreHarness) {
-    let of = |aggregate_type: &str, aggregate_id: &str| {
+    let event_for = |aggregate_type: &str, aggregate_id: &str| {
         NewEvent::new(aggregate_type, aggregate_id, "x", Payload::raw_json("{}"))
     };
-    let events = [of("a", "bc"), of("ab", "c"), of("a", "bc"), event("1", 1), of("order", "1"), of("invoice", "1")];
+    let events = [
+        event_for("a", "bc"),
+        event_for("ab", "c"),
+        event_for("a", "bc"),
+        event("1", 1),
+        event_for("order", "1"),
+        event_for("invoice", "1"),
+    ];
     harness.insert(events.to_vec()).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let claimed = read_all(&mut *lane).await;

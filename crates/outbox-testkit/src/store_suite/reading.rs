@@ -6,7 +6,7 @@ use std::task::{Context, Waker};
 
 use outbox_core::{EventId, Lane, NewEvent, Payload, ReadBatch, ReadRequest, ReadScope, SweepPage, Unwanted};
 
-use super::{ROUTE, StoreHarness, event, forward, identities, read, read_all, reader, settle};
+use super::{ROUTE, StoreHarness, event, event_ids, forward, read, read_all, reader, settle};
 
 /// Pages respect the requested size, and together contain the backlog in ID order.
 pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHarness) {
@@ -19,7 +19,7 @@ pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHar
         assert_eq!((batch.events.len(), batch.late), (expected, 0), "all events were committed before the first read");
         assert!(batch.complete || expected == 10, "a read that reaches no limit must be complete");
         assert!(!batch.complete || expected < 10 || seen.len() == 25, "reported complete while events remain");
-        seen.extend(identities(&batch.events));
+        seen.extend(event_ids(&batch.events));
     }
     assert_eq!(seen, inserted);
 }
@@ -35,7 +35,7 @@ pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHar
     while seen.len() < inserted.len() {
         let batch = read(&mut *lane, ReadRequest { max_bytes: 35_000, ..forward(100) }).await;
         assert!(!batch.events.is_empty(), "the first event must be returned regardless of size");
-        seen.extend(identities(&batch.events));
+        seen.extend(event_ids(&batch.events));
         assert!(!batch.complete || seen.len() == inserted.len(), "a read truncated by bytes must be incomplete");
         reads += 1;
     }
@@ -45,7 +45,7 @@ pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHar
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     for id in inserted {
         let batch = read(&mut *lane, ReadRequest { max_bytes: 1, ..forward(100) }).await;
-        assert_eq!(identities(&batch.events), [id]);
+        assert_eq!(event_ids(&batch.events), [id]);
     }
 }
 
@@ -71,7 +71,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     open_below.insert(event("slow", 1)).await;
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let events = read_all(&mut *lane).await;
-    assert_eq!(identities(&events), inserted);
+    assert_eq!(event_ids(&events), inserted);
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
@@ -85,7 +85,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     }
     // IDs are tracked per lane, so a new lane returns the unsettled event.
     let mut second = super::open(&*store, &ownership).await;
-    assert_eq!(identities(&read_all(&mut *second).await), inserted[1..]);
+    assert_eq!(event_ids(&read_all(&mut *second).await), inserted[1..]);
 }
 
 /// An evicted event is omitted from forward reads, and returned once by a read of its key.
@@ -104,7 +104,7 @@ pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHa
     }
     for expected in [vec![dropped.envelope.event_id], Vec::new()] {
         let batch = read_keys(&mut *lane, vec![dropped.key], 0, dropped.envelope.id, 10).await;
-        assert_eq!(identities(&batch.events), expected);
+        assert_eq!(event_ids(&batch.events), expected);
         assert!(batch.complete && batch.covered_through == dropped.envelope.id && batch.late == 0);
     }
     open_below.rollback().await;
@@ -120,23 +120,23 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
     let first = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let rest = harness.insert((3..8).map(|number| event(if number == 5 { "b" } else { "a" }, number)).collect()).await;
     let events = read(&mut *lane, forward(2)).await.events;
-    assert_eq!(identities(&events), first);
+    assert_eq!(event_ids(&events), first);
     let (key, above) = (events[0].key, events[1].envelope.id);
     let request = || ReadRequest { unwanted: Unwanted { keys: vec![key], above }, ..forward(10) };
     let mut batch = read(&mut *lane, ReadRequest { dropped: vec![above], ..request() }).await;
-    let mut seen = identities(&batch.events);
+    let mut seen = event_ids(&batch.events);
     assert!(seen.contains(&rest[2]), "another aggregate's event must not be skipped");
     let mut through = above;
     slow.commit().await;
     for _ in 0..3 {
         through = batch.passed_over.iter().fold(through, |through, (of, id)| if *of == key { *id } else { through });
         batch = read(&mut *lane, request()).await;
-        seen.extend(identities(&batch.events));
+        seen.extend(event_ids(&batch.events));
     }
     assert!(seen.contains(&late), "an earlier event of the same aggregate must not be skipped");
     batch = read_keys(&mut *lane, vec![key], above - 1, through, 10).await;
     assert!(batch.complete && batch.events.is_sorted_by_key(|event| event.envelope.id));
-    seen.extend(identities(&batch.events));
+    seen.extend(event_ids(&batch.events));
     let mut others = [vec![first[1], late], rest].concat();
     others.sort_unstable();
     seen.sort_unstable();
@@ -157,17 +157,17 @@ pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
 
     let through = a[2].envelope.id;
     let first = read_keys(&mut *lane, vec![a[0].key], 0, through, 2).await;
-    assert_eq!(identities(&first.events), [a[0].envelope.event_id, a[1].envelope.event_id]);
+    assert_eq!(event_ids(&first.events), [a[0].envelope.event_id, a[1].envelope.event_id]);
     assert!(!first.complete && (a[1].envelope.id..through).contains(&first.covered_through));
     let second = read_keys(&mut *lane, vec![a[0].key], first.covered_through, through, 2).await;
-    assert_eq!(identities(&second.events), [a[2].envelope.event_id]);
+    assert_eq!(event_ids(&second.events), [a[2].envelope.event_id]);
     assert!(second.complete && second.covered_through == through);
 
     // Tracked events are omitted, `after` is exclusive, and an empty key list or range returns nothing.
     let both = vec![b[0].key, c[0].key];
     let last = events[11].envelope.id;
     let batch = read_keys(&mut *lane, both, b[0].envelope.id, last, 10).await;
-    assert_eq!(identities(&batch.events), b[1..].iter().map(|event| event.envelope.event_id).collect::<Vec<_>>());
+    assert_eq!(event_ids(&batch.events), b[1..].iter().map(|event| event.envelope.event_id).collect::<Vec<_>>());
     assert!(batch.complete && batch.covered_through == last);
     assert!(read_keys(&mut *lane, Vec::new(), 0, last, 10).await.events.is_empty());
     assert!(read_keys(&mut *lane, vec![a[0].key], last, last, 10).await.events.is_empty());
@@ -193,13 +193,13 @@ pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
         let mut context = Context::from_waker(Waker::noop());
         for _ in 0..polls {
             if let std::task::Poll::Ready(batch) = call.as_mut().poll(&mut context) {
-                seen.extend(identities(&batch.expect("read failed").events));
+                seen.extend(event_ids(&batch.expect("read failed").events));
                 break;
             }
             tokio::task::yield_now().await;
         }
     }
-    seen.extend(identities(&read_all(&mut *lane).await));
+    seen.extend(event_ids(&read_all(&mut *lane).await));
     assert_eq!(seen, inserted);
 }
 

@@ -8,7 +8,7 @@ use outbox_core::{
 };
 
 use super::reading::{read_keys, sweep_all};
-use super::{LEASE, StoreHarness, forward, identities, open, read, read_all, settle};
+use super::{LEASE, StoreHarness, event_ids, forward, open, read, read_all, settle};
 
 /// More rows than a filtered lane scans in one read.
 const BACKLOG: usize = 300_000;
@@ -18,7 +18,7 @@ pub(super) fn filter(aggregate_types: &[&str], event_types: &[&str]) -> Filter {
     filter.event_types(event_types.iter().copied()).expect("valid patterns")
 }
 
-fn of(aggregate_type: &str, aggregate_id: &str, event_type: &str) -> NewEvent {
+fn new_event(aggregate_type: &str, aggregate_id: &str, event_type: &str) -> NewEvent {
     NewEvent::new(aggregate_type, aggregate_id, event_type, Payload::raw_json("{}"))
 }
 
@@ -28,19 +28,19 @@ fn two_routes() -> Routes {
         .expect("valid routes")
 }
 
-async fn try_own(store: &dyn Store, routes: &Routes, name: &str) -> Acquisition {
+async fn try_acquire(store: &dyn Store, routes: &Routes, name: &str) -> Acquisition {
     let selection = routes.selection(name).expect("the route exists");
     store.acquire(&selection, LEASE).await.expect("acquire failed")
 }
 
-async fn own(store: &dyn Store, routes: &Routes, name: &str) -> Ownership {
-    try_own(store, routes, name).await.owned().expect("a free route must be acquirable")
+async fn acquire(store: &dyn Store, routes: &Routes, name: &str) -> Ownership {
+    try_acquire(store, routes, name).await.owned().expect("a free route must be acquirable")
 }
 
 /// Creates a relay, acquires the named route and opens a lane.
 async fn reader(harness: &dyn StoreHarness, routes: &Routes, name: &str) -> (Arc<dyn Store>, Box<dyn Lane>) {
     let store = harness.relay().await;
-    let ownership = own(&*store, routes, name).await;
+    let ownership = acquire(&*store, routes, name).await;
     let lane = open(&*store, &ownership).await;
     (store, lane)
 }
@@ -81,21 +81,21 @@ pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarn
     for aggregate_type in aggregate_types {
         names.extend(event_types.iter().map(|event_type| (aggregate_type, *event_type)));
     }
-    let events = names.iter().map(|(aggregate_type, event_type)| of(aggregate_type, "1", event_type)).collect();
+    let events = names.iter().map(|(aggregate_type, event_type)| new_event(aggregate_type, "1", event_type)).collect();
     let inserted = harness.insert(events).await;
-    let expected = |place: Option<usize>| {
-        let own = |(names, _): &(&(&str, &str), &EventId)| routes.place_of(names.0, names.1) == place;
-        names.iter().zip(&inserted).filter(own).map(|(_, id)| *id).collect::<Vec<_>>()
+    let expected = |index: Option<usize>| {
+        let is_match = |(names, _): &(&(&str, &str), &EventId)| routes.place_of(names.0, names.1) == index;
+        names.iter().zip(&inserted).filter(is_match).map(|(_, id)| *id).collect::<Vec<_>>()
     };
-    for (place, (name, _)) in routes.iter().enumerate() {
+    for (index, (name, _)) in routes.iter().enumerate() {
         let (_, mut lane) = reader(harness, &routes, name).await;
-        let expected = expected(Some(place));
+        let expected = expected(Some(index));
         assert!(!expected.is_empty(), "{name} matches no event");
-        assert_eq!(identities(&read_all(&mut *lane).await), expected, "{name}");
+        assert_eq!(event_ids(&read_all(&mut *lane).await), expected, "{name}");
     }
     let store = harness.relay().await;
-    let mut left_over = store.open_unrouted_lane(&routes).await.expect("open_unrouted_lane failed");
-    assert_eq!(identities(&read_all(&mut *left_over).await), expected(None));
+    let mut unrouted = store.open_unrouted_lane(&routes).await.expect("open_unrouted_lane failed");
+    assert_eq!(event_ids(&read_all(&mut *unrouted).await), expected(None));
 }
 
 /// The matching route's next read returns a late commit and its successors. No other route returns them.
@@ -104,15 +104,16 @@ pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn Store
     let (_, mut carts) = reader(harness, &routes, "carts").await;
     let (_, mut orders) = reader(harness, &routes, "orders").await;
     let mut slow = harness.begin().await;
-    let late_cart = slow.insert(of("cart", "a", "filled")).await;
-    let late_order = slow.insert(of("order", "a", "order.placed")).await;
-    let passed = harness.insert(vec![of("order", "b", "order.placed"), of("order", "b", "changed")]).await;
+    let late_cart = slow.insert(new_event("cart", "a", "filled")).await;
+    let late_order = slow.insert(new_event("order", "a", "order.placed")).await;
+    let passed =
+        harness.insert(vec![new_event("order", "b", "order.placed"), new_event("order", "b", "changed")]).await;
     assert!(read_all(&mut *carts).await.is_empty());
-    assert_eq!(identities(&read_all(&mut *orders).await), passed[..1]);
+    assert_eq!(event_ids(&read_all(&mut *orders).await), passed[..1]);
     slow.commit().await;
-    let successors = harness.insert(vec![of("order", "a", "x.placed"), of("cart", "a", "emptied")]).await;
-    assert_eq!(identities(&read(&mut *carts, forward(100)).await.events), [late_cart, successors[1]]);
-    assert_eq!(identities(&read(&mut *orders, forward(100)).await.events), [late_order, successors[0]]);
+    let successors = harness.insert(vec![new_event("order", "a", "x.placed"), new_event("cart", "a", "emptied")]).await;
+    assert_eq!(event_ids(&read(&mut *carts, forward(100)).await.events), [late_cart, successors[1]]);
+    assert_eq!(event_ids(&read(&mut *orders, forward(100)).await.events), [late_order, successors[0]]);
     for lane in [&mut carts, &mut orders] {
         for _ in 0..3 {
             assert!(read_all(&mut **lane).await.is_empty(), "an event was read twice");
@@ -123,9 +124,9 @@ pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn Store
 /// A lane skips other routes' backlog in a few reads, and does not scan it again.
 pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     let routes = two_routes();
-    let first = harness.insert(vec![of("cart", "a", "filled")]).await;
-    harness.insert((0..BACKLOG).map(|number| of("order", &number.to_string(), "order.placed")).collect()).await;
-    let last = harness.insert(vec![of("cart", "a", "emptied"), of("order", "b", "changed")]).await;
+    let first = harness.insert(vec![new_event("cart", "a", "filled")]).await;
+    harness.insert((0..BACKLOG).map(|number| new_event("order", &number.to_string(), "order.placed")).collect()).await;
+    let last = harness.insert(vec![new_event("cart", "a", "emptied"), new_event("order", "b", "changed")]).await;
     let end = harness.remaining().await.last().expect("the outbox is not empty").id;
     let (store, mut carts) = reader(harness, &routes, "carts").await;
     let (mut seen, mut reads, mut passed) = (Vec::new(), 0, 0);
@@ -140,7 +141,7 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
             break;
         }
     }
-    assert_eq!(identities(&seen), [first[0], last[0]]);
+    assert_eq!(event_ids(&seen), [first[0], last[0]]);
     assert!(reads <= 5, "{reads} reads to cross {BACKLOG} events");
     settle(&*store, &seen).await;
     // Without concurrent writers, two more reads advance the low watermark to the end of the table.
@@ -160,18 +161,19 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
 pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut orders) = reader(harness, &routes, "orders").await;
-    let events = ["a.placed", "changed", "b.placed", "changed", "c.placed"].map(|kind| of("order", "a", kind)).to_vec();
+    let events =
+        ["a.placed", "changed", "b.placed", "changed", "c.placed"].map(|kind| new_event("order", "a", kind)).to_vec();
     let inserted = harness.insert(events).await;
-    let own = [inserted[0], inserted[2], inserted[4]];
+    let matching = [inserted[0], inserted[2], inserted[4]];
     let events = read_all(&mut *orders).await;
-    assert_eq!(identities(&events), own);
+    assert_eq!(event_ids(&events), matching);
     let dropped = events.iter().map(|event| event.envelope.id).collect();
     assert!(read(&mut *orders, ReadRequest { dropped, ..forward(10) }).await.events.is_empty());
     let (key, through) = (events[0].key, events[2].envelope.id);
     let first = read_keys(&mut *orders, vec![key], 0, through, 2).await;
-    assert_eq!((identities(&first.events), first.complete), (own[..2].to_vec(), false));
+    assert_eq!((event_ids(&first.events), first.complete), (matching[..2].to_vec(), false));
     let second = read_keys(&mut *orders, vec![key], first.covered_through, through, 10).await;
-    assert_eq!((identities(&second.events), second.complete), (own[2..].to_vec(), true));
+    assert_eq!((event_ids(&second.events), second.complete), (matching[2..].to_vec(), true));
 }
 
 /// A sweep finds the events that its route's reads missed, and ignores other routes' events.
@@ -179,9 +181,9 @@ pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
     let mut gap = harness.begin().await;
-    gap.insert(of("cart", "a", "filled")).await;
-    gap.insert(of("order", "a", "x.placed")).await;
-    harness.insert((0..20).map(|number| of(["cart", "order"][number % 2], "a", "x.placed")).collect()).await;
+    gap.insert(new_event("cart", "a", "filled")).await;
+    gap.insert(new_event("order", "a", "x.placed")).await;
+    harness.insert((0..20).map(|number| new_event(["cart", "order"][number % 2], "a", "x.placed")).collect()).await;
     gap.rollback().await;
     let events = read_all(&mut *carts).await;
     assert_eq!(events.len(), 10);
@@ -190,11 +192,11 @@ pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
     }
     assert_eq!(sweep_all(&mut *carts).await, [], "a sweep must ignore other routes' events");
     let hidden = events[0].envelope.id - 2;
-    if harness.insert_with_id(hidden, of("cart", "a", "filled")).await.is_none() {
+    if harness.insert_with_id(hidden, new_event("cart", "a", "filled")).await.is_none() {
         println!("NOT CLAIMED: a_sweep_keeps_to_its_route (ids can't be chosen)");
         return;
     }
-    harness.insert_with_id(hidden + 1, of("order", "a", "x.placed")).await;
+    harness.insert_with_id(hidden + 1, new_event("order", "a", "x.placed")).await;
     assert_eq!(sweep_all(&mut *carts).await, [(hidden, events[0].key)]);
 }
 
@@ -204,19 +206,19 @@ pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
     let store = harness.relay().await;
     let mut lane = store.open_unrouted_lane(&routes).await.expect("open_unrouted_lane failed");
     let mut slow = harness.begin().await;
-    let late = slow.insert(of("order", "a", "changed")).await;
-    let inserted = harness.insert(vec![of("cart", "a", "filled"), of("stock", "a", "counted")]).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), inserted[1..]);
+    let late = slow.insert(new_event("order", "a", "changed")).await;
+    let inserted = harness.insert(vec![new_event("cart", "a", "filled"), new_event("stock", "a", "counted")]).await;
+    assert_eq!(event_ids(&read_all(&mut *lane).await), inserted[1..]);
     slow.commit().await;
     let found: Vec<Claimed> = read_all(&mut *lane).await;
-    assert_eq!(identities(&found), [late]);
+    assert_eq!(event_ids(&found), [late]);
     let (id, key) = (found[0].envelope.id, found[0].key);
     let again = || ReadRequest {
         scope: ReadScope::Keys { keys: vec![key], after: id - 1, through: id },
         dropped: vec![id],
         ..forward(1)
     };
-    assert_eq!(identities(&read(&mut *lane, again()).await.events), [late]);
+    assert_eq!(event_ids(&read(&mut *lane, again()).await.events), [late]);
     harness.delete_event(id).await;
     assert!(read(&mut *lane, again()).await.events.is_empty());
 }
@@ -225,10 +227,10 @@ pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
 pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
-    let carts = own(&*first, &routes, "carts").await;
-    assert_eq!(try_own(&*second, &routes, "carts").await.owned(), None, "another relay owns every bucket");
-    let orders = own(&*second, &routes, "orders").await;
-    assert_eq!(try_own(&*first, &routes, "orders").await.owned(), None, "another relay owns every bucket");
+    let carts = acquire(&*first, &routes, "carts").await;
+    assert_eq!(try_acquire(&*second, &routes, "carts").await.owned(), None, "another relay owns every bucket");
+    let orders = acquire(&*second, &routes, "orders").await;
+    assert_eq!(try_acquire(&*first, &routes, "orders").await.owned(), None, "another relay owns every bucket");
     assert!(
         first.renew(&carts, &Condition::default()).await.expect("renew failed").is_held()
             && second.renew(&orders, &Condition::default()).await.expect("renew failed").is_held()
@@ -238,7 +240,7 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
         second.renew(&orders, &Condition::default()).await.expect("renew failed").is_held(),
         "releasing one route must not affect another"
     );
-    own(&*second, &routes, "carts").await;
+    acquire(&*second, &routes, "carts").await;
 }
 
 /// While any active route has an owner, a relay with different or reordered routes acquires nothing, not even a free
@@ -246,20 +248,20 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
 pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
-    let (carts, orders) = (own(&*first, &routes, "carts").await, own(&*first, &routes, "orders").await);
-    let turned = Routes::new([("orders", filter(&["order"], &["*.placed"])), ("carts", filter(&["cart"], &[]))]);
+    let (carts, orders) = (acquire(&*first, &routes, "carts").await, acquire(&*first, &routes, "orders").await);
+    let reordered = Routes::new([("orders", filter(&["order"], &["*.placed"])), ("carts", filter(&["cart"], &[]))]);
     let narrower = Routes::new([("carts", filter(&["cart"], &["x"])), ("orders", filter(&["order"], &["*.placed"]))]);
     let others = [
         Routes::everything("all"),
         Routes::everything("carts"),
-        turned.expect("valid routes"),
+        reordered.expect("valid routes"),
         narrower.expect("valid routes"),
     ];
     let in_force = || Acquisition::OtherRoutes { in_force: Some(routes.clone()) };
     let refused = async |why: &str| {
         for other in &others {
             for (name, _) in other.iter() {
-                assert_eq!(try_own(&*second, other, name).await, in_force(), "{why}: {name} of {other:?}");
+                assert_eq!(try_acquire(&*second, other, name).await, in_force(), "{why}: {name} of {other:?}");
             }
         }
     };
@@ -267,24 +269,24 @@ pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     first.release(&carts).await.expect("release failed");
     refused("one is owned").await;
     // A relay with the active routes can still acquire one.
-    let carts = own(&*second, &routes, "carts").await;
+    let carts = acquire(&*second, &routes, "carts").await;
     first.release(&orders).await.expect("release failed");
     refused("the other one is owned").await;
     second.release(&carts).await.expect("release failed");
-    own(&*second, &others[0], "all").await;
+    acquire(&*second, &others[0], "all").await;
     let in_force = Acquisition::OtherRoutes { in_force: Some(others[0].clone()) };
-    assert_eq!(try_own(&*first, &routes, "carts").await, in_force, "the former routes must now wait");
+    assert_eq!(try_acquire(&*first, &routes, "carts").await, in_force, "the former routes must now wait");
 }
 
 /// A relay with different routes waits until all leases of crashed owners have expired.
 pub async fn other_routes_wait_for_the_end_of_leases(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
-    own(&*first, &routes, "carts").await;
-    own(&*first, &routes, "orders").await;
+    acquire(&*first, &routes, "carts").await;
+    acquire(&*first, &routes, "orders").await;
     harness.end_leases("carts").await;
     let all = Routes::everything("all");
-    assert!(matches!(try_own(&*second, &all, "all").await, Acquisition::OtherRoutes { .. }));
+    assert!(matches!(try_acquire(&*second, &all, "all").await, Acquisition::OtherRoutes { .. }));
     harness.end_leases("orders").await;
-    own(&*second, &all, "all").await;
+    acquire(&*second, &all, "all").await;
 }

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 use outbox_core::{Store, rfc3339_micros};
 use tokio::task::JoinSet;
 
-use super::{ROUTE, StoreHarness, event, identities, read_all, reader};
+use super::{ROUTE, StoreHarness, event, event_ids, read_all, reader};
 
 /// Calls `promote` once and returns the number of events promoted.
 async fn promote(store: &dyn Store) -> u64 {
@@ -24,7 +24,7 @@ pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dy
     assert!(read_all(&mut *lane).await.is_empty(), "events must be invisible until promoted");
     while promote(&*store).await > 0 {}
     let promoted = read_all(&mut *lane).await;
-    assert_eq!(identities(&promoted), [ids[1], ids[0], ids[3]]);
+    assert_eq!(event_ids(&promoted), [ids[1], ids[0], ids[3]]);
     let created: Vec<_> = promoted.iter().map(|event| rfc3339_micros(event.envelope.created_at)).collect();
     assert_eq!(created, [ago(30), ago(20), ago(20)].map(rfc3339_micros), "`created_at` must be the due time");
 }
@@ -44,10 +44,10 @@ pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn Stor
         let relay = harness.relay().await;
         promoting.spawn(async move {
             // An empty result can also mean that another relay is promoting, so stop only after 20 in a row.
-            let (mut promoted, mut in_vain) = (0, 0);
-            while in_vain < 20 {
+            let (mut promoted, mut empty_calls) = (0, 0);
+            while empty_calls < 20 {
                 let moved = promote(&*relay).await;
-                in_vain = if moved == 0 { in_vain + 1 } else { 0 };
+                empty_calls = if moved == 0 { empty_calls + 1 } else { 0 };
                 promoted += moved;
                 tokio::task::yield_now().await;
             }

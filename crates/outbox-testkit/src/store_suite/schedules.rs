@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outbox_core::{Claimed, EventId, Lane, NewEvent, Payload, ReadRequest, Routes, Selection, Store};
 
 use super::routes::filter;
-use super::{LEASE, OpenTransaction, ROUTE, StoreHarness, event, forward, identities, read, settle};
+use super::{LEASE, OpenTransaction, ROUTE, StoreHarness, event, event_ids, forward, read, settle};
 
 const SEEDS: u64 = 12;
 const STEPS: usize = 150;
@@ -47,7 +47,7 @@ async fn run(harness: &dyn StoreHarness, routes: &Routes) {
 }
 
 /// Creates an event. Every third aggregate is a cart, which has its own route in the two-route check.
-fn of_aggregate(name: &str, aggregate: usize, number: usize) -> NewEvent {
+fn aggregate_event(name: &str, aggregate: usize, number: usize) -> NewEvent {
     match aggregate % 3 {
         1 => NewEvent::new("cart", name, "order.changed", Payload::raw_json("{}")),
         _ => event(name, number),
@@ -132,7 +132,7 @@ impl<'a> Schedule<'a> {
                 let number = writer.written.len();
                 let id = writer
                     .transaction
-                    .insert(of_aggregate(&format!("{}-{aggregate}", self.seed), aggregate, number))
+                    .insert(aggregate_event(&format!("{}-{aggregate}", self.seed), aggregate, number))
                     .await;
                 writer.written.push((aggregate, id));
             }
@@ -151,26 +151,26 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    async fn read(&mut self, place: usize, limit: usize) -> bool {
-        let reader = &mut self.readers[place];
+    async fn read(&mut self, index: usize, limit: usize) -> bool {
+        let reader = &mut self.readers[index];
         let request = ReadRequest { forget: std::mem::take(&mut reader.forget), ..forward(limit) };
         let batch = read(&mut *reader.lane, request).await;
         for Claimed { envelope, .. } in &batch.events {
-            let own = reader.selection.takes(&envelope.aggregate_type, &envelope.event_type);
-            assert!(own, "seed {}: {} belongs to another route", self.seed, envelope.id);
+            let is_match = reader.selection.takes(&envelope.aggregate_type, &envelope.event_type);
+            assert!(is_match, "seed {}: {} belongs to another route", self.seed, envelope.id);
         }
         self.read.extend(batch.events.iter().cloned());
-        let nothing = batch.events.is_empty() && batch.complete;
-        self.unsettled.extend(batch.events.into_iter().map(|event| (place, event)));
-        nothing
+        let is_drained = batch.events.is_empty() && batch.complete;
+        self.unsettled.extend(batch.events.into_iter().map(|event| (index, event)));
+        is_drained
     }
 
     async fn settle_some(&mut self) {
         let count = self.below(self.unsettled.len() + 1);
-        let (places, confirmed): (Vec<_>, Vec<_>) = self.unsettled.drain(..count).unzip();
+        let (indices, confirmed): (Vec<_>, Vec<_>) = self.unsettled.drain(..count).unzip();
         settle(self.store, &confirmed).await;
-        for (place, event) in places.into_iter().zip(confirmed) {
-            self.readers[place].forget.push(event.envelope.id);
+        for (index, event) in indices.into_iter().zip(confirmed) {
+            self.readers[index].forget.push(event.envelope.id);
         }
     }
 
@@ -181,25 +181,25 @@ impl<'a> Schedule<'a> {
                 self.read(0, 1).await;
             }
         }
-        for place in 0..self.readers.len() {
-            let mut quiet = 0;
-            while quiet < 3 {
-                quiet = if self.read(place, 5).await { quiet + 1 } else { 0 };
+        for index in 0..self.readers.len() {
+            let mut empty_reads = 0;
+            while empty_reads < 3 {
+                empty_reads = if self.read(index, 5).await { empty_reads + 1 } else { 0 };
             }
         }
         let unsettled: Vec<_> = self.unsettled.drain(..).map(|(_, event)| event).collect();
         settle(self.store, &unsettled).await;
 
         let seed = self.seed;
-        let read = identities(&self.read);
+        let read = event_ids(&self.read);
         let distinct: BTreeSet<_> = read.iter().copied().collect();
         assert_eq!(distinct.len(), read.len(), "seed {seed}: an event was read twice");
         let committed: BTreeSet<_> = self.committed.values().flatten().copied().collect();
         assert_eq!(distinct, committed, "seed {seed}: the events read differ from those committed");
         for (aggregate, expected) in &self.committed {
             let name = format!("{seed}-{aggregate}");
-            let of_it = self.read.iter().filter(|event| event.envelope.aggregate_id == name).cloned();
-            assert_eq!(identities(&of_it.collect::<Vec<_>>()), *expected, "seed {seed}: order of {name}");
+            let events = self.read.iter().filter(|event| event.envelope.aggregate_id == name).cloned();
+            assert_eq!(event_ids(&events.collect::<Vec<_>>()), *expected, "seed {seed}: order of {name}");
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use outbox_core::Lane;
 
-use super::{StoreHarness, event, forward, identities, read, read_all, reader, settle};
+use super::{StoreHarness, event, event_ids, forward, read, read_all, reader, settle};
 
 /// An uncommitted event is invisible, and concurrent reads do not cause it to be missed.
 pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
@@ -12,7 +12,7 @@ pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
     assert!(read_all(&mut *lane).await.is_empty());
     assert!(read_all(&mut *lane).await.is_empty());
     transaction.commit().await;
-    assert_eq!(identities(&read_all(&mut *lane).await), [id]);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), [id]);
 }
 
 /// An event is never returned if its transaction rolls back.
@@ -21,7 +21,7 @@ pub async fn nothing_is_visible_after_a_rollback(harness: &dyn StoreHarness) {
     let mut transaction = harness.begin().await;
     transaction.insert(event("a", 1)).await;
     let after = harness.insert(vec![event("a", 2)]).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), after);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), after);
     transaction.rollback().await;
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
@@ -36,12 +36,12 @@ pub async fn a_late_commit_is_read_next_in_order_with_its_successor(harness: &dy
     let late = slow.insert(event("a", 1)).await;
     let passed = harness.insert(vec![event("b", 1)]).await;
     let first = read(&mut *lane, forward(100)).await;
-    assert_eq!((identities(&first.events), first.late), (passed, 0));
+    assert_eq!((event_ids(&first.events), first.late), (passed, 0));
     slow.commit().await;
     let successor = harness.insert(vec![event("a", 2)]).await[0];
 
     let next = read(&mut *lane, forward(100)).await;
-    assert_eq!(identities(&next.events), [late, successor]);
+    assert_eq!(event_ids(&next.events), [late, successor]);
     assert_eq!(next.late, 1);
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
@@ -60,14 +60,14 @@ pub async fn a_transaction_open_for_long_is_read_after_its_commit(harness: &dyn 
         let mut request = forward(100);
         request.forget = std::mem::take(&mut forget);
         let batch = read(&mut *lane, request).await;
-        assert_eq!((identities(&batch.events), batch.late), (inserted, 0), "round {round}");
+        assert_eq!((event_ids(&batch.events), batch.late), (inserted, 0), "round {round}");
         settle(&*store, &batch.events).await;
         forget = batch.events.iter().map(|event| event.envelope.id).collect();
     }
     slow.commit().await;
     let batch = read(&mut *lane, forward(100)).await;
-    assert_eq!((identities(&batch.events), batch.late), (vec![late], 1));
-    assert_quiet(&mut *lane).await;
+    assert_eq!((event_ids(&batch.events), batch.late), (vec![late], 1));
+    assert_no_more_events(&mut *lane).await;
 }
 
 /// A long transaction's events, interleaved with others, are each read once and in order.
@@ -76,23 +76,23 @@ pub async fn a_late_transaction_of_several_events_is_read_whole(harness: &dyn St
     let mut slow = harness.begin().await;
     let first = slow.insert(event("a", 1)).await;
     let passed = harness.insert(vec![event("b", 1)]).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), passed);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), passed);
     let second = slow.insert(event("a", 2)).await;
     let passed = harness.insert(vec![event("b", 2)]).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), passed);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), passed);
     let third = slow.insert(event("a", 3)).await;
     slow.commit().await;
 
     // The row limit truncates the look-back, so the watermark must not advance past the events not yet returned.
     let mut seen = Vec::new();
     for _ in 0..8 {
-        seen.extend(identities(&read(&mut *lane, forward(1)).await.events));
+        seen.extend(event_ids(&read(&mut *lane, forward(1)).await.events));
     }
     assert_eq!(seen, [first, second, third]);
-    assert_quiet(&mut *lane).await;
+    assert_no_more_events(&mut *lane).await;
 }
 
-async fn assert_quiet(lane: &mut dyn Lane) {
+async fn assert_no_more_events(lane: &mut dyn Lane) {
     for _ in 0..3 {
         assert!(read_all(lane).await.is_empty(), "an event was read twice");
     }

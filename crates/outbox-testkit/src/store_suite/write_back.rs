@@ -7,7 +7,7 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use super::{ROUTE, StoreHarness, StoredRetry, confirmed, event, identities, open, read_all, reader, settle};
+use super::{ROUTE, StoreHarness, StoredRetry, confirmed, event, event_ids, open, read_all, reader, settle};
 
 const DELAY: Duration = Duration::from_secs(3600);
 
@@ -24,13 +24,13 @@ fn change(event: &Claimed, attempts: u32, change: Change) -> WriteBack {
     }
 }
 
-fn stranger() -> EventId {
+fn unknown_event_id() -> EventId {
     EventId::from_uuid(Uuid::now_v7())
 }
 
 async fn state(store: &dyn Store, event: &Claimed) -> RetryState {
-    let asked = [(event.envelope.id, event.envelope.event_id)];
-    store.retry_states(ROUTE, &asked).await.expect("retry_states failed")[0]
+    let requested = [(event.envelope.id, event.envelope.event_id)];
+    store.retry_states(ROUTE, &requested).await.expect("retry_states failed")[0]
 }
 
 /// Settling deletes only the given events.
@@ -51,7 +51,7 @@ pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
     let wait = change(&events[0], 1, Change::Retry { delay: DELAY });
     store.write_back(&ownership, &[wait]).await.expect("write_back failed");
     let wrong = [
-        Confirmed { event_id: stranger(), retried: true, ..confirmed(&events[0]) },
+        Confirmed { event_id: unknown_event_id(), retried: true, ..confirmed(&events[0]) },
         Confirmed { id: events[0].envelope.id, ..confirmed(&events[1]) },
         Confirmed { id: i64::MAX, ..confirmed(&events[1]) },
     ];
@@ -121,7 +121,7 @@ pub async fn a_retry_waits_for_its_delay(harness: &dyn StoreHarness) {
 
     let mut second = open(&*store, &ownership).await;
     let again = read_all(&mut *second).await;
-    assert_eq!(identities(&again), identities(&events), "waiting events must be read to hold back their aggregates");
+    assert_eq!(event_ids(&again), event_ids(&events), "waiting events must be read to hold back their aggregates");
     assert_waits(again[0].retrying, 3);
     assert_eq!(again[1].retrying, Some(Retrying { attempts: 1, crashes: 0, blocked: false, due_in: Duration::ZERO }));
     assert_eq!(again[2].retrying, None);
@@ -177,9 +177,9 @@ pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
     harness.clear_retry(events[1].envelope.id).await;
     harness.delete_event(events[2].envelope.id).await;
 
-    let mut asked: Vec<_> = events.iter().map(|event| (event.envelope.id, event.envelope.event_id)).collect();
-    asked.push((events[3].envelope.id, stranger()));
-    let states = store.retry_states(ROUTE, &asked).await.expect("retry_states failed");
+    let mut requested: Vec<_> = events.iter().map(|event| (event.envelope.id, event.envelope.event_id)).collect();
+    requested.push((events[3].envelope.id, unknown_event_id()));
+    let states = store.retry_states(ROUTE, &requested).await.expect("retry_states failed");
     assert_eq!(states.len(), 5, "expected one state per requested event");
     assert_eq!(
         states[0],
@@ -205,9 +205,13 @@ pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness)
     let charges = [charge(&events[0], 0, 1), charge(&events[1], 3, 2), charge(&events[2], 0, 1)];
     let statuses = store.write_back(&ownership, &charges).await.expect("write_back failed");
     assert_eq!(statuses, [WriteBackStatus::Done; 3]);
-    let told: Vec<_> = read_all(&mut *open(&*store, &ownership).await).await.iter().map(|e| e.retrying).collect();
-    let told: Vec<_> = told.into_iter().flatten().map(|told| (told.attempts, told.crashes, told.blocked)).collect();
-    assert_eq!(told, [(0, 1, false), (3, 2, false), (0, 1, false)]);
+    let reported: Vec<_> = read_all(&mut *open(&*store, &ownership).await).await.iter().map(|e| e.retrying).collect();
+    let reported: Vec<_> = reported
+        .into_iter()
+        .flatten()
+        .map(|reported| (reported.attempts, reported.crashes, reported.blocked))
+        .collect();
+    assert_eq!(reported, [(0, 1, false), (3, 2, false), (0, 1, false)]);
     assert_waits(read_all(&mut *open(&*store, &ownership).await).await[1].retrying, 3);
 
     harness.delete_event(events[2].envelope.id).await;
@@ -243,13 +247,13 @@ pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn St
 
     harness.end_leases(ROUTE).await;
     let second = harness.relay().await;
-    let ownership = super::own(&*second).await;
+    let ownership = super::acquire(&*second).await;
     let again = read_all(&mut *open(&*second, &ownership).await).await;
-    assert_eq!(identities(&again), inserted, "a blocked event must be read to hold back its aggregate");
-    let told = again[0].retrying.expect("expected a blocked event");
-    assert_eq!((told.attempts, told.crashes, told.blocked), (2, 3, true));
-    let RetryState::Waiting(told) = state(&*second, &events[0]).await else { panic!("expected a blocked event") };
-    assert!(told.blocked);
+    assert_eq!(event_ids(&again), inserted, "a blocked event must be read to hold back its aggregate");
+    let reported = again[0].retrying.expect("expected a blocked event");
+    assert_eq!((reported.attempts, reported.crashes, reported.blocked), (2, 3, true));
+    let RetryState::Waiting(reported) = state(&*second, &events[0]).await else { panic!("expected a blocked event") };
+    assert!(reported.blocked);
     harness.unblock(block.id).await;
     let free = Retrying { attempts: 0, crashes: 0, blocked: false, due_in: Duration::ZERO };
     assert_eq!(state(&*second, &events[0]).await, RetryState::Waiting(free));
@@ -303,8 +307,8 @@ pub async fn a_change_is_by_id_and_identity(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
     let changes = [
-        WriteBack { event_id: stranger(), ..change(&events[0], 1, Change::Dead) },
-        WriteBack { event_id: stranger(), ..change(&events[1], 1, Change::Retry { delay: DELAY }) },
+        WriteBack { event_id: unknown_event_id(), ..change(&events[0], 1, Change::Dead) },
+        WriteBack { event_id: unknown_event_id(), ..change(&events[1], 1, Change::Retry { delay: DELAY }) },
     ];
     let statuses = store.write_back(&ownership, &changes).await.expect("write_back failed");
     assert_eq!(statuses, [WriteBackStatus::Gone; 2]);
@@ -323,12 +327,12 @@ pub async fn many_changes_have_one_status_each(harness: &dyn StoreHarness) {
     let mut changes = Vec::new();
     let mut expected = Vec::new();
     for (number, event) in events.iter().enumerate().rev() {
-        let (what, status) = match number % 3 {
+        let (action, status) = match number % 3 {
             0 => (Change::Retry { delay: DELAY }, WriteBackStatus::Done),
             1 => (Change::Dead, WriteBackStatus::Done),
             _ => (Change::Dead, WriteBackStatus::Gone),
         };
-        changes.push(change(event, 1, what));
+        changes.push(change(event, 1, action));
         expected.push(status);
     }
     let gone: Vec<_> = events.iter().skip(2).step_by(3).cloned().collect();

@@ -23,7 +23,7 @@ fn forward() -> ReadRequest {
     }
 }
 
-async fn own(store: &MemoryStore) -> (Ownership, Box<dyn Lane>) {
+async fn acquire(store: &MemoryStore) -> (Ownership, Box<dyn Lane>) {
     let ownership = store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap().owned().unwrap();
     let lane = store.open_lane(&ownership).await.unwrap();
     (ownership, lane)
@@ -49,7 +49,7 @@ async fn refused_call_has_no_effect_but_lost_response_commits() {
 async fn failed_or_cancelled_read_returns_its_events_again() {
     let store = MemoryStore::new();
     let first = insert(&store, "a");
-    let (_, mut lane) = own(&store).await;
+    let (_, mut lane) = acquire(&store).await;
     store.script(Call::Read, Fault::FailAfterWork(StoreErrorKind::Unavailable));
     lane.read(forward()).await.unwrap_err();
     assert_eq!(lane.read(forward()).await.unwrap().events[0].envelope.id, first.id);
@@ -71,7 +71,7 @@ async fn outage_affects_only_one_relay() {
     let other = store.another_relay();
     store.set_down(StoreErrorKind::Unavailable);
     store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap_err();
-    let (ownership, _) = own(&other).await;
+    let (ownership, _) = acquire(&other).await;
     assert_eq!(ownership.owner, other.owner_id());
     assert_eq!(store.view(|view| view.owner("r")), Some(other.owner_id()));
     store.set_up();
@@ -84,7 +84,7 @@ async fn outage_affects_only_one_relay() {
 async fn lane_reports_restart_until_reopened() {
     let store = MemoryStore::new();
     insert(&store, "a");
-    let (ownership, mut lane) = own(&store).await;
+    let (ownership, mut lane) = acquire(&store).await;
     lane.read(forward()).await.unwrap();
     store.truncate();
     let again = insert(&store, "a");
@@ -101,7 +101,7 @@ async fn lane_reports_restart_until_reopened() {
 async fn read_reports_defect_of_invalid_row() {
     let store = MemoryStore::new();
     store.insert_defective(&NewEvent::new("order", "a", "x", Payload::raw_json("{}")), "headers are no object");
-    let (_, mut lane) = own(&store).await;
+    let (_, mut lane) = acquire(&store).await;
     let batch = lane.read(forward()).await.unwrap();
     assert_eq!(batch.events[0].defect.as_deref(), Some("headers are no object"));
 }
@@ -116,7 +116,7 @@ async fn wait_until_returns_once_predicate_holds() {
     insert(&store, "b");
     seen.await.unwrap();
     store.script(Call::Renew, Fault::Delay(Duration::from_millis(1)));
-    let (ownership, _) = own(&store).await;
+    let (ownership, _) = acquire(&store).await;
     assert!(store.renew(&ownership, &Condition::default()).await.unwrap().is_held());
     store.wait_until(|view| view.calls(Call::Renew) == 1).await;
 }

@@ -54,7 +54,7 @@ struct Shared {
 impl InMemory {
     fn new_publisher(&self, publisher: MemoryPublisher) -> Arc<dyn Publisher> {
         let publisher = match self.shared.lock().unwrap().fault {
-            Fault::Latency(way) => publisher.with_latency(2 * way),
+            Fault::Latency(one_way) => publisher.with_latency(2 * one_way),
             _ => publisher,
         };
         let shared = Arc::clone(&self.shared);
@@ -70,7 +70,7 @@ impl InMemory {
             publisher.set_down();
         }
         shared.publishers.push(Arc::clone(&publisher));
-        Arc::new(Remembering { publisher, shared: Arc::clone(&self.shared) })
+        Arc::new(RecordingPublisher { publisher, shared: Arc::clone(&self.shared) })
     }
 }
 
@@ -136,7 +136,7 @@ fn arrived(message: &Delivered, sent: &Envelope) -> Arrived {
 
 /// Wraps a memory publisher to record complete envelopes and to fail the health check during `Fault::Blackhole`.
 #[derive(Debug)]
-struct Remembering {
+struct RecordingPublisher {
     publisher: Arc<MemoryPublisher>,
     shared: Arc<Mutex<Shared>>,
 }
@@ -148,7 +148,7 @@ impl std::fmt::Debug for Shared {
 }
 
 #[async_trait]
-impl Publisher for Remembering {
+impl Publisher for RecordingPublisher {
     fn capabilities(&self) -> Capabilities {
         self.publisher.capabilities()
     }
@@ -158,8 +158,8 @@ impl Publisher for Remembering {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let whole = events.iter().map(|event| (event.event_id, event.clone()));
-        self.shared.lock().unwrap().sent.extend(whole);
+        let envelopes = events.iter().map(|event| (event.event_id, event.clone()));
+        self.shared.lock().unwrap().sent.extend(envelopes);
         self.publisher.publish(events).await
     }
 

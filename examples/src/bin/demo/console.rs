@@ -71,7 +71,7 @@ pub(crate) async fn run(database: &str, seed: u64) -> Result<Infallible, Failure
     let (started, mut random, mut announced) = (Instant::now(), fastrand::Rng::with_seed(seed), false);
     let mut order = 1_000;
     loop {
-        relay.must_run().map_err(|failure| format!("{failure}\n{}", relay.log_tail()))?;
+        relay.ensure_running().map_err(|failure| format!("{failure}\n{}", relay.log_tail()))?;
         if !announced && is_listening(port) {
             println!("\nConsole: http://127.0.0.1:{port}/ui/\nPress Ctrl-C to stop.");
             announced = true;

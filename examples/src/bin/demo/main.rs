@@ -25,7 +25,7 @@ use tokio::task::JoinHandle;
 
 use self::args::Args;
 use self::relay::{Relay, Target, WINDOW};
-use self::report::{Seen, report};
+use self::report::{Results, report};
 
 /// Enough writers to contend for the same order, while staying well below the default `max_connections`.
 const WRITERS: usize = 40;
@@ -35,10 +35,10 @@ const WRITER_CONNECTIONS: u32 = 40;
 const ORDERS: i64 = 400;
 
 /// How often progress is checked.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The demo fails if nothing is committed or received for this long.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn main() -> ExitCode {
     let args = Args::parse();
@@ -58,11 +58,11 @@ fn run(args: &Args) -> Result<bool, Failure> {
     let (server, database);
     let url = if args.capture {
         server = Postgres::start(Options::default().with_setting("wal_level", "logical"))?;
-        say(started, "PostgreSQL started with wal_level = logical");
+        print_progress(started, "PostgreSQL started with wal_level = logical");
         server.url()
     } else {
         database = postgres::test_database("demo")?;
-        say(started, &format!("database {}", database.name));
+        print_progress(started, &format!("database {}", database.name));
         database.url.clone()
     };
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
@@ -87,15 +87,15 @@ async fn with_broker(args: &Args, database: &str, started: Instant) -> Result<bo
     }
     let micros = std::time::UNIX_EPOCH.elapsed()?.as_micros();
     let Some(destination) = args.broker.create(&format!("outbox-demo-{}-{micros}", std::process::id())).await? else {
-        say(started, "broker: none, the relay writes JSON lines to its standard output");
+        print_progress(started, "broker: none, the relay writes JSON lines to its standard output");
         return demo(args, database, None, started).await;
     };
-    say(started, &format!("broker: {}, {}", args.broker.name(), destination.describe()));
+    print_progress(started, &format!("broker: {}, {}", args.broker.name(), destination.describe()));
     let outcome = demo(args, database, Some(destination.as_ref()), started).await;
     let removed = destination.remove().await;
-    let held = outcome?;
+    let passed = outcome?;
     removed?;
-    Ok(held)
+    Ok(passed)
 }
 
 async fn demo(
@@ -108,21 +108,21 @@ async fn demo(
     let target = Target { broker: args.broker, settings };
     let arrivals = Arrivals::default();
     let mut relay = Relay::prepare(database, &target, args.custom_relay, arrivals.clone()).await?;
-    say(started, "migrated");
+    print_progress(started, "migrated");
     if args.capture {
         let mut conn = PgConnection::connect(database).await?;
         legacy_outbox::create_table(&mut conn).await?;
         relay.enable_capture(&mut conn).await?;
-        say(started, "capturing public.outboxevent; writers delete each row right after inserting it");
+        print_progress(started, "capturing public.outboxevent; writers delete each row right after inserting it");
     }
     let outcome = watch(args, database, destination, &arrivals, &mut relay, started).await;
     match outcome {
-        Ok(seen) => {
-            let held = report(&seen);
-            if !held {
+        Ok(results) => {
+            let passed = report(&results);
+            if !passed {
                 println!("\nThe relay's log ends:\n{}", relay.log_tail());
             }
-            Ok(held)
+            Ok(passed)
         }
         Err(failure) => Err(format!("{failure}\nThe relay's log ends:\n{}", relay.log_tail()).into()),
     }
@@ -136,9 +136,12 @@ async fn watch(
     arrivals: &Arrivals,
     relay: &mut Relay,
     started: Instant,
-) -> Result<Seen, Failure> {
+) -> Result<Results, Failure> {
     relay.start()?;
-    say(started, if args.custom_relay { "relay started: custom-relay" } else { "relay started: outbox-relay run" });
+    print_progress(
+        started,
+        if args.custom_relay { "relay started: custom-relay" } else { "relay started: outbox-relay run" },
+    );
     let consumer = match destination {
         Some(destination) => Some(tokio::spawn(destination.consume(arrivals.clone()).await?)),
         None => None,
@@ -148,22 +151,24 @@ async fn watch(
     let events = usize::try_from(args.events)?;
     let load = Load { events, writers: WRITERS, orders: ORDERS, seed: args.seed };
     let committed = Arc::new(AtomicUsize::new(0));
-    say(started, &format!("{WRITERS} writers over {ORDERS} orders, {events} events"));
+    print_progress(started, &format!("{WRITERS} writers over {ORDERS} orders, {events} events"));
     let table = if args.capture { Table::Legacy } else { Table::Events };
     let writers = tokio::spawn(writers::run_on(table, pool.clone(), load, Arc::clone(&committed)));
-    let mut crowd = Crowd { writers, committed, arrivals, relay, consumer, kills: 0 };
-    let journal = crowd.until_all_arrived(events, usize::from(args.kill), started).await?;
-    let (kills, consumer) = (crowd.kills, crowd.consumer.take());
-    drop(crowd);
+    let mut workload = Workload { writers, committed, arrivals, relay, consumer, kills: 0 };
+    let journal = workload.until_all_arrived(events, usize::from(args.kill), started).await?;
+    let (kills, consumer) = (workload.kills, workload.consumer.take());
+    drop(workload);
     relay.stop().await?;
     if let (Some(destination), Some(consumer)) = (destination, consumer) {
         destination.end().await?;
-        tokio::time::timeout(PATIENCE, consumer).await.map_err(|_| "the consumer did not come to the end")???;
+        tokio::time::timeout(STALL_TIMEOUT, consumer)
+            .await
+            .map_err(|_| "the consumer did not come to the end")???;
     }
-    say(started, "relay stopped, consumer has read everything");
+    print_progress(started, "relay stopped, consumer has read everything");
     let left = left(&pool).await?;
     pool.close().await;
-    Ok(Seen {
+    Ok(Results {
         journal,
         arrivals: arrivals.to_vec(),
         unreadable: arrivals.unreadable(),
@@ -171,12 +176,12 @@ async fn watch(
         // A killed relay can truncate a line of output, but not a broker message.
         unreadable_allowed: if destination.is_none() { kills } else { 0 },
         kills,
-        copies_allowed: kills * WINDOW,
+        duplicates_allowed: kills * WINDOW,
     })
 }
 
 /// The writers, relay and consumer of a running demo.
-struct Crowd<'a> {
+struct Workload<'a> {
     writers: JoinHandle<Result<Journal, outbox_examples::orders::OrderError>>,
     committed: Arc<AtomicUsize>,
     arrivals: &'a Arrivals,
@@ -185,39 +190,41 @@ struct Crowd<'a> {
     kills: usize,
 }
 
-impl Crowd<'_> {
+impl Workload<'_> {
     /// Monitors progress and performs the scheduled kills until all committed events arrive.
     async fn until_all_arrived(&mut self, events: usize, kills: usize, started: Instant) -> Result<Journal, Failure> {
         let mut journal: Option<Journal> = None;
-        let (mut last, mut moved_at, mut said_at) = ((0, 0), Instant::now(), Instant::now());
+        let (mut last, mut progressed_at, mut printed_at) = ((0, 0), Instant::now(), Instant::now());
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
-            self.relay.must_run()?;
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.relay.ensure_running()?;
             if let Some(ended) = self.consumer.take_if(|consumer| consumer.is_finished()) {
                 ended.await??;
                 return Err("the consumer ended by itself".into());
             }
             let now = (self.committed.load(Relaxed), self.arrivals.distinct());
             if now != last {
-                (last, moved_at) = (now, Instant::now());
-            } else if moved_at.elapsed() > PATIENCE {
-                return Err(
-                    format!("nothing happened for {PATIENCE:?}: {} committed, {} delivered", now.0, now.1).into()
-                );
+                (last, progressed_at) = (now, Instant::now());
+            } else if progressed_at.elapsed() > STALL_TIMEOUT {
+                return Err(format!(
+                    "nothing happened for {STALL_TIMEOUT:?}: {} committed, {} delivered",
+                    now.0, now.1
+                )
+                .into());
             }
-            if said_at.elapsed() >= Duration::from_secs(1) {
-                say(started, &format!("{} committed, {} delivered", now.0, now.1));
-                said_at = Instant::now();
+            if printed_at.elapsed() >= Duration::from_secs(1) {
+                print_progress(started, &format!("{} committed, {} delivered", now.0, now.1));
+                printed_at = Instant::now();
             }
             if self.kills < kills && now.1 >= events * (self.kills + 1) / (kills + 1) {
                 self.kills += 1;
                 self.relay.kill().await?;
-                say(started, &format!("relay killed ({} of {kills}) and started again", self.kills));
+                print_progress(started, &format!("relay killed ({} of {kills}) and started again", self.kills));
                 self.relay.start()?;
             }
             if journal.is_none() && self.writers.is_finished() {
                 journal = Some((&mut self.writers).await??);
-                say(started, "all writers are done");
+                print_progress(started, "all writers are done");
             }
             if let Some(done) = journal.take_if(|journal| self.has_all(journal)) {
                 return Ok(done);
@@ -231,7 +238,7 @@ impl Crowd<'_> {
     }
 }
 
-impl Drop for Crowd<'_> {
+impl Drop for Workload<'_> {
     fn drop(&mut self) {
         self.writers.abort();
     }
@@ -243,6 +250,6 @@ async fn left(pool: &PgPool) -> Result<i64, Failure> {
     Ok(sqlx::query_scalar(sql).fetch_one(pool).await?)
 }
 
-fn say(started: Instant, what: &str) {
-    println!("{:>6.1} s  {what}", started.elapsed().as_secs_f64());
+fn print_progress(started: Instant, message: &str) {
+    println!("{:>6.1} s  {message}", started.elapsed().as_secs_f64());
 }

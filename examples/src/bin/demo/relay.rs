@@ -18,7 +18,7 @@ use crate::broker::BrokerKind;
 pub(crate) const WINDOW: usize = 2000;
 
 /// Longer than the relay's shutdown grace period of 20 s.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How much of the relay's log is shown on failure.
 const LOG_LINES: usize = 20;
@@ -73,7 +73,7 @@ impl Relay {
         let launch = &mut relay.launch;
         launch.reads_stdout = target.broker == BrokerKind::Stdout;
         if custom {
-            launch.program = beside_us("custom-relay")?;
+            launch.program = sibling_binary("custom-relay")?;
             launch.arguments = vec![database.to_owned(), target.broker.name().to_owned()];
             launch.arguments.extend(target.settings.iter().map(|(_, value)| value.clone()));
         }
@@ -126,7 +126,7 @@ impl Relay {
     }
 
     /// Fails if the process has exited unexpectedly.
-    pub(crate) fn must_run(&mut self) -> Result<(), Failure> {
+    pub(crate) fn ensure_running(&mut self) -> Result<(), Failure> {
         let Some(running) = &mut self.running else { return Err("the relay was not started".into()) };
         match running.child.try_wait()? {
             None => Ok(()),
@@ -147,8 +147,8 @@ impl Relay {
         if let Some(identity) = running.child.id().and_then(Identity::of) {
             identity.signal("TERM")?;
         }
-        let ended = tokio::time::timeout(STOP_LIMIT, running.child.wait()).await;
-        let status = ended.map_err(|_| format!("the relay did not stop within {STOP_LIMIT:?}"))??;
+        let ended = tokio::time::timeout(STOP_TIMEOUT, running.child.wait()).await;
+        let status = ended.map_err(|_| format!("the relay did not stop within {STOP_TIMEOUT:?}"))??;
         if !status.success() {
             return Err(format!("the relay did not stop cleanly ({status})").into());
         }
@@ -206,11 +206,11 @@ fn configuration(database: &str, target: &Target) -> Result<String, Failure> {
 fn outbox_relay() -> Result<PathBuf, Failure> {
     match std::env::var_os("OUTBOX_RELAY_BIN") {
         Some(path) => Ok(path.into()),
-        None => beside_us("outbox-relay"),
+        None => sibling_binary("outbox-relay"),
     }
 }
 
-fn beside_us(name: &str) -> Result<PathBuf, Failure> {
+fn sibling_binary(name: &str) -> Result<PathBuf, Failure> {
     let own = std::env::current_exe()?;
     let path = own.parent().unwrap_or(Path::new(".")).join(name);
     if path.is_file() {

@@ -9,7 +9,7 @@ use outbox_examples::writers::Journal;
 use outbox_testkit::history::{History, Verdict};
 
 /// The results of a run.
-pub(crate) struct Seen {
+pub(crate) struct Results {
     pub(crate) journal: Journal,
     pub(crate) arrivals: Vec<Arrival>,
     /// The number of invalid messages.
@@ -19,39 +19,39 @@ pub(crate) struct Seen {
     pub(crate) left: i64,
     pub(crate) kills: usize,
     /// The number of duplicates allowed because of kills.
-    pub(crate) copies_allowed: usize,
+    pub(crate) duplicates_allowed: usize,
 }
 
 /// Prints the report and returns whether all checks passed.
-pub(crate) fn report(seen: &Seen) -> bool {
-    let verdict = judge(seen);
-    let rolled_back = seen.journal.rolled_back.len();
+pub(crate) fn report(results: &Results) -> bool {
+    let verdict = judge(results);
+    let rolled_back = results.journal.rolled_back.len();
     println!();
     row("committed", &verdict.committed);
     row("delivered", &verdict.delivered);
-    row("duplicates", &format!("{}{}", verdict.duplicates, allowed(seen)));
+    row("duplicates", &format!("{}{}", verdict.duplicates, allowed(results)));
     row("lost", &verdict.lost);
     row("rolled back", &rolled_back);
     row("invented (rolled back or unknown, but delivered)", &verdict.invented);
     row("order violations", &verdict.order_violations);
-    row("left in the outbox", &seen.left);
-    if seen.kills > 0 {
-        row("relay killed", &seen.kills);
+    row("left in the outbox", &results.left);
+    if results.kills > 0 {
+        row("relay killed", &results.kills);
     }
-    if seen.unreadable + seen.unreadable_allowed > 0 {
-        row("lines cut short by a kill, or otherwise no event", &seen.unreadable);
+    if results.unreadable + results.unreadable_allowed > 0 {
+        row("lines cut short by a kill, or otherwise no event", &results.unreadable);
     }
-    if let Some(rate) = throughput(seen) {
+    if let Some(rate) = throughput(results) {
         row("throughput", &format!("{rate:.0} events/s"));
     }
-    let (since_commit, since_begin) = latencies(seen);
+    let (since_commit, since_begin) = latencies(results);
     row("latency p50 / p99, from the commit's return", &percentiles(since_commit));
     row("latency p50 / p99, from the transaction's begin", &percentiles(since_begin));
     println!(
         "\n  Measured here, by one clock, until the consumer had the event. Writers keep transactions open for 0 to"
     );
     println!("  20 ms, one in a hundred for 1 to 2 s: that is part of the second latency and bounds the throughput.\n");
-    let problems = problems(seen, &verdict);
+    let problems = problems(results, &verdict);
     if problems.is_empty() {
         println!("Everything holds.");
     } else {
@@ -60,36 +60,36 @@ pub(crate) fn report(seen: &Seen) -> bool {
     problems.is_empty()
 }
 
-fn judge(seen: &Seen) -> Verdict {
+fn judge(results: &Results) -> Verdict {
     let mut history = History::default();
-    for written in &seen.journal.committed {
+    for written in &results.journal.committed {
         history.committed(written.event, &written.order.to_string(), written.version);
     }
-    for event in &seen.journal.rolled_back {
+    for event in &results.journal.rolled_back {
         history.rolled_back(*event);
     }
-    history.judge(seen.arrivals.iter().map(|arrival| arrival.event))
+    history.judge(results.arrivals.iter().map(|arrival| arrival.event))
 }
 
-fn problems(seen: &Seen, verdict: &Verdict) -> Vec<String> {
+fn problems(results: &Results, verdict: &Verdict) -> Vec<String> {
     let mut problems = Vec::new();
     if !verdict.holds() {
         problems.push("what arrived is not what was committed".to_owned());
     }
-    if verdict.duplicates > seen.copies_allowed {
-        problems.push(format!("{} copies, at most {} are excused", verdict.duplicates, seen.copies_allowed));
+    if verdict.duplicates > results.duplicates_allowed {
+        problems.push(format!("{} copies, at most {} are excused", verdict.duplicates, results.duplicates_allowed));
     }
-    if seen.unreadable > seen.unreadable_allowed {
-        problems.push(format!("{} messages could not be read", seen.unreadable));
+    if results.unreadable > results.unreadable_allowed {
+        problems.push(format!("{} messages could not be read", results.unreadable));
     }
-    if seen.left != 0 {
-        problems.push(format!("{} events are left in the outbox or dead", seen.left));
+    if results.left != 0 {
+        problems.push(format!("{} events are left in the outbox or dead", results.left));
     }
     problems
 }
 
-fn allowed(seen: &Seen) -> String {
-    if seen.kills == 0 { String::new() } else { format!(" (up to {} excused by kills)", seen.copies_allowed) }
+fn allowed(results: &Results) -> String {
+    if results.kills == 0 { String::new() } else { format!(" (up to {} excused by kills)", results.duplicates_allowed) }
 }
 
 fn row(name: &str, value: &dyn std::fmt::Display) {
@@ -97,20 +97,20 @@ fn row(name: &str, value: &dyn std::fmt::Display) {
 }
 
 /// Events per second, measured from the first commit to the last delivery.
-fn throughput(seen: &Seen) -> Option<f64> {
-    let first = seen.journal.committed.iter().map(|written| written.committed_at).min()?;
-    let last = seen.arrivals.iter().map(|arrival| arrival.at).max()?;
+fn throughput(results: &Results) -> Option<f64> {
+    let first = results.journal.committed.iter().map(|written| written.committed_at).min()?;
+    let last = results.arrivals.iter().map(|arrival| arrival.at).max()?;
     let seconds = last.saturating_duration_since(first).as_secs_f64();
-    let count = u32::try_from(seen.journal.committed.len()).unwrap_or(u32::MAX);
+    let count = u32::try_from(results.journal.committed.len()).unwrap_or(u32::MAX);
     (seconds > 0.0).then(|| f64::from(count) / seconds)
 }
 
-fn latencies(seen: &Seen) -> (Vec<Duration>, Vec<Duration>) {
-    let mut first: HashMap<EventId, Instant> = HashMap::with_capacity(seen.arrivals.len());
-    for arrival in &seen.arrivals {
+fn latencies(results: &Results) -> (Vec<Duration>, Vec<Duration>) {
+    let mut first: HashMap<EventId, Instant> = HashMap::with_capacity(results.arrivals.len());
+    for arrival in &results.arrivals {
         first.entry(arrival.event).or_insert(arrival.at);
     }
-    let arrived = seen.journal.committed.iter().filter_map(|written| Some((written, *first.get(&written.event)?)));
+    let arrived = results.journal.committed.iter().filter_map(|written| Some((written, *first.get(&written.event)?)));
     // An event can arrive before its writer's commit returns, which counts as zero latency.
     let since = |(written, at): (&outbox_examples::writers::Committed, Instant)| {
         (at.saturating_duration_since(written.committed_at), at.saturating_duration_since(written.began_at))
