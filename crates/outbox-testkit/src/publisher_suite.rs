@@ -119,7 +119,10 @@ pub struct Arrived {
     pub body: Bytes,
 }
 
-/// Runs all checks of the publisher suite: expands to one `#[tokio::test]` for each, named as the check.
+/// Generates one `#[tokio::test]` for each check of the publisher suite.
+///
+/// Each test is named after the behaviour that it checks. To find its check function, search this documentation for the
+/// test's name. Results are recorded under the name of the check function.
 ///
 /// The argument is the path of an `async fn() -> Option<H>`, or of a function that returns such a future, with
 /// `H: PublisherHarness`, called once for each check. `None` means that the broker is unavailable, which the function
@@ -135,44 +138,46 @@ macro_rules! publisher_suite {
     ($setup:path) => {
         $crate::publisher_suite! { @tests $setup;
             delivery {
-                everything_arrives_with_its_id_bytes_and_headers
-                outcomes_are_in_the_order_of_the_batch
-                an_empty_batch_does_no_io
-                a_batch_beyond_the_brokers_limits_is_cut
-                awaited_calls_keep_order
-                order_within_a_batch_is_as_declared
-                an_ordered_batch_stores_a_prefix
-                a_second_copy_is_treated_as_declared
-                calls_run_side_by_side
+                delivers_id_payload_and_headers_unchanged => everything_arrives_with_its_id_bytes_and_headers,
+                outcomes_match_batch_order => outcomes_are_in_the_order_of_the_batch,
+                empty_batch_performs_no_io => an_empty_batch_does_no_io,
+                batch_exceeding_broker_limits_is_split => a_batch_beyond_the_brokers_limits_is_cut,
+                sequential_publishes_preserve_order => awaited_calls_keep_order,
+                batch_order_matches_declared_capability => order_within_a_batch_is_as_declared,
+                ordered_batch_stores_prefix_of_each_aggregate => an_ordered_batch_stores_a_prefix,
+                deduplication_matches_declared_capability => a_second_copy_is_treated_as_declared,
+                concurrent_publishes_deliver_every_event => calls_run_side_by_side,
             }
             refusals {
-                an_oversize_event_is_rejected_and_its_neighbours_are_sent
-                an_unknown_destination_is_misconfigured
-                full_topic_does_not_affect_other_topics
-                a_system_header_wins
+                oversized_event_is_rejected_without_failing_batch
+                    => an_oversize_event_is_rejected_and_its_neighbours_are_sent,
+                missing_destination_returns_misconfigured => an_unknown_destination_is_misconfigured,
+                full_topic_does_not_affect_other_topics => full_topic_does_not_affect_other_topics,
+                event_headers_cannot_override_system_headers => a_system_header_wins,
             }
             faults {
-                a_broker_that_is_away_is_unavailable
-                a_broker_that_goes_away_is_never_a_success
-                a_cut_reply_is_unconfirmed
-                a_broker_that_hangs_is_unconfirmed_in_time
-                a_slow_broker_still_confirms
-                it_recovers_without_being_rebuilt
-                an_outage_blames_no_event
+                unreachable_broker_returns_unavailable => a_broker_that_is_away_is_unavailable,
+                lost_connection_is_never_reported_as_success => a_broker_that_goes_away_is_never_a_success,
+                lost_acknowledgement_returns_unconfirmed => a_cut_reply_is_unconfirmed,
+                unresponsive_broker_times_out_as_unconfirmed => a_broker_that_hangs_is_unconfirmed_in_time,
+                publish_succeeds_with_high_latency => a_slow_broker_still_confirms,
+                publisher_reconnects_after_network_faults => it_recovers_without_being_rebuilt,
+                outage_is_not_reported_as_event_failure => an_outage_blames_no_event,
             }
             lifecycle {
-                capabilities_are_as_claimed
-                a_dropped_call_does_no_harm
-                a_closed_publisher_is_unavailable
-                close_flushes
-                no_secret_is_shown
+                declared_capabilities_match_documentation => capabilities_are_as_claimed,
+                cancelled_publish_does_not_affect_later_calls => a_dropped_call_does_no_harm,
+                closed_publisher_returns_unavailable => a_closed_publisher_is_unavailable,
+                close_flushes_in_flight_events => close_flushes,
+                errors_and_debug_output_redact_secrets => no_secret_is_shown,
             }
         }
     };
-    (@tests $setup:path; $($module:ident { $($check:ident)+ })+) => {
+    // Each entry is `test name => check function`. The function names are public API, so they are listed separately.
+    (@tests $setup:path; $($module:ident { $($test:ident => $check:ident,)+ })+) => {
         $($(
             #[::tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $check() {
+            async fn $test() {
                 if let Some(harness) = $setup().await {
                     let check = $crate::publisher_suite::$module::$check(&harness);
                     let (package, module) = (env!("CARGO_PKG_NAME"), module_path!());

@@ -10,6 +10,7 @@ use super::{
 };
 
 /// Every event arrives once, with its ID, payload and headers unchanged.
+#[doc(alias = "delivers_id_payload_and_headers_unchanged")]
 pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn PublisherHarness) {
     let mut batch = events(4);
     batch[0].payload = Payload::raw_json("{ \"a\" : 1.10, \"a\":\t12345678901234567890 }");
@@ -44,6 +45,7 @@ pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn Publ
 }
 
 /// A failure is reported at the event's own index, wherever it is in the batch.
+#[doc(alias = "outcomes_match_batch_order")]
 pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else {
         return not_claimed("a largest event, so none that surely fails");
@@ -59,6 +61,7 @@ pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarne
 }
 
 /// An empty batch returns an empty report, even while the broker is unavailable.
+#[doc(alias = "empty_batch_performs_no_io")]
 pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     if !harness.set_fault(Fault::Refuse).await {
@@ -68,6 +71,7 @@ pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
 }
 
 /// A batch that exceeds the broker's count and byte limits is split and delivered.
+#[doc(alias = "batch_exceeding_broker_limits_is_split")]
 pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut batch = events(2500);
@@ -93,6 +97,7 @@ pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHar
 }
 
 /// An aggregate's events arrive in order if each is published after the previous one is acknowledged.
+#[doc(alias = "sequential_publishes_preserve_order")]
 pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch: Vec<_> = (1..=50).map(|number| event("one", number)).collect();
@@ -104,6 +109,7 @@ pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
 
 /// If batch order is declared, an aggregate's events in one call arrive in order, and none is sent after a failure.
 /// Otherwise the relay never puts two events of an aggregate in one call.
+#[doc(alias = "batch_order_matches_declared_capability")]
 pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness) {
     if !harness.claims().keeps_order_in_batch {
         return not_claimed("order within a batch");
@@ -135,6 +141,7 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
 
 /// If deduplication is declared, a repeated event ID is dropped; otherwise it is delivered. It is reported as a
 /// duplicate only if reporting is declared.
+#[doc(alias = "deduplication_matches_declared_capability")]
 pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch = [event("one", 1)];
@@ -151,6 +158,7 @@ pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness
 }
 
 /// Concurrent calls of different sizes each return their own outcomes.
+#[doc(alias = "concurrent_publishes_deliver_every_event")]
 pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batches: Vec<_> = (0..40).map(|call| events(if call % 10 == 0 { 120 } else { 3 })).collect();
@@ -168,6 +176,7 @@ pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
 
 /// [`Publisher::publish_in_order`](outbox_core::Publisher::publish_in_order) acknowledges a prefix of each aggregate's
 /// events and stores nothing else. An oversized event ends its aggregate's prefix and affects no other aggregate.
+#[doc(alias = "ordered_batch_stores_prefix_of_each_aggregate")]
 pub async fn an_ordered_batch_stores_a_prefix(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut pending: Vec<_> =

@@ -17,6 +17,7 @@ use super::{
 
 /// Eight relays rebalance concurrently. No bucket ever has two owners, every bucket ends up owned, and tokens increase
 /// with each change of owner.
+#[doc(alias = "concurrent_rebalance_keeps_one_owner_per_bucket")]
 pub async fn each_bucket_has_one_owner_among_many_relays(harness: &dyn StoreHarness) {
     let barrier = Arc::new(Barrier::new(8));
     let mut joining = JoinSet::new();
@@ -89,6 +90,7 @@ async fn rebalance(store: &dyn Store, ownership: Ownership) -> Ownership {
 }
 
 /// Buckets are rebalanced when a relay joins or leaves, and each relay learns the member count and its share.
+#[doc(alias = "buckets_are_balanced_across_relays")]
 pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
     let (first, second, third) = (harness.relay().await, harness.relay().await, harness.relay().await);
     let mut a = join(&*first).await;
@@ -117,6 +119,7 @@ pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
 
 /// A crash-looping relay takes nothing from healthy ones: a new relay neither counts towards shares nor takes their
 /// buckets, unless it is the only one.
+#[doc(alias = "new_relay_takes_no_buckets_from_established_relay")]
 pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let mut a = join(&*first).await;
@@ -143,6 +146,7 @@ pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
 
 /// A released bucket can be acquired with a newer token. The former owner is fenced for that bucket only, and its
 /// delayed release has no effect, even after it reacquires the bucket.
+#[doc(alias = "released_buckets_are_acquirable_and_fence_former_owner")]
 pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHarness) {
     harness.insert((0..200).map(|number| event(&number.to_string(), 1)).collect()).await;
     let (first, before, mut lane) = reader(harness).await;
@@ -174,6 +178,7 @@ pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHar
 
 /// A lane returns only the events of its buckets. After gaining buckets, it returns their unknown events in order from
 /// the start, and no known events.
+#[doc(alias = "acquired_bucket_is_read_from_the_start")]
 pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..300).map(|number| event(&(number % 100).to_string(), number)).collect()).await;
     let store = harness.relay().await;
@@ -215,6 +220,7 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
 }
 
 /// Buckets acquired by a call whose response was lost are available only to that relay.
+#[doc(alias = "buckets_are_reacquired_after_lost_response")]
 pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let a = join(&*first).await;
@@ -244,6 +250,7 @@ fn assert_newer(now: &Ownership, before: &Ownership) {
 }
 
 /// A second relay waits for the lease to expire, takes over, and reads all unsettled events from ID zero.
+#[doc(alias = "expired_lease_allows_takeover")]
 pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..10).map(|number| event("a", number)).collect()).await;
     let (first, before, mut lane) = reader(harness).await;
@@ -268,6 +275,7 @@ pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarnes
 }
 
 /// Renewing an expired lease atomically either restores the ownership or reports it as lost.
+#[doc(alias = "renewal_extends_lease_or_reports_loss")]
 pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let ownership = acquire(&*first).await;
@@ -286,6 +294,7 @@ pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
 }
 
 /// After a release, another relay takes over immediately and finds every event, with no attempts counted.
+#[doc(alias = "release_allows_immediate_takeover_without_using_attempts")]
 pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("b", 1), event("a", 2)]).await;
     let (first, before, mut lane) = reader(harness).await;
@@ -307,6 +316,7 @@ pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn 
 }
 
 /// A former owner's write-backs are fenced: they create no retry row or dead letter, and the event remains.
+#[doc(alias = "write_with_stale_fencing_token_is_rejected")]
 pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (first, stale, mut lane) = reader(harness).await;
@@ -327,6 +337,7 @@ pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
 }
 
 /// An acknowledgement after a takeover still deletes its event, which was delivered.
+#[doc(alias = "former_owner_can_delete_acknowledged_events")]
 pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (first, _, mut lane) = reader(harness).await;
@@ -340,6 +351,7 @@ pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
 }
 
 /// A release after a takeover does not affect the new owner.
+#[doc(alias = "former_owner_cannot_release_route")]
 pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
     let stale = acquire(&*first).await;
@@ -352,6 +364,7 @@ pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
 }
 
 /// Unclean exits accumulate until an owner releases the route or survives the events that it took over.
+#[doc(alias = "unclean_exits_are_counted_until_release_or_reset")]
 pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn StoreHarness) {
     let relay = harness.relay().await;
     let mut owned = acquire(&*relay).await;
@@ -389,6 +402,7 @@ fn deaths(ownership: &Ownership) -> Vec<u32> {
 }
 
 /// A former owner cannot reset the current owner's count of unclean exits.
+#[doc(alias = "former_owner_cannot_reset_unclean_exit_count")]
 pub async fn a_stale_owner_can_not_forget_deaths(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
     let stale = acquire(&*first).await;

@@ -9,6 +9,7 @@ use outbox_core::{EventId, Lane, NewEvent, Payload, ReadBatch, ReadRequest, Read
 use super::{ROUTE, StoreHarness, event, event_ids, forward, read, read_all, reader, settle};
 
 /// Pages respect the requested size, and together contain the backlog in ID order.
+#[doc(alias = "read_respects_id_order_and_row_limit")]
 pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     let inserted = harness.insert((0..25).map(|number| event(names[number % 3], number)).collect()).await;
@@ -25,6 +26,7 @@ pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHar
 }
 
 /// Batches respect the byte limit, and a larger event is returned alone.
+#[doc(alias = "byte_limit_always_allows_one_event")]
 pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHarness) {
     let of_size = |bytes: usize| NewEvent::new("order", "a", "order.changed", json_of(bytes));
     let mut events: Vec<_> = (0..10).map(|_| of_size(10_000)).collect();
@@ -54,6 +56,7 @@ fn json_of(bytes: usize) -> Payload {
 }
 
 /// Reading an empty outbox succeeds and reports a complete read.
+#[doc(alias = "empty_outbox_returns_empty_batch")]
 pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let batch = read(&mut *lane, forward(10)).await;
@@ -65,6 +68,7 @@ pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
 }
 
 /// A lane does not return an event twice, even when the look-back covers it.
+#[doc(alias = "lane_does_not_return_event_twice")]
 pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let mut open_below = harness.begin().await;
@@ -89,6 +93,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
 }
 
 /// An evicted event is omitted from forward reads, and returned once by a read of its key.
+#[doc(alias = "evicted_event_is_reloaded_only_by_key")]
 pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     // An open transaction holds back the low watermark, so that the look-back covers the evicted event.
@@ -113,6 +118,7 @@ pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHa
 
 /// Forward reads may skip only unwanted events, not other keys or earlier late commits of the same key. A read by key
 /// returns the skipped events. No event is returned twice.
+#[doc(alias = "skipped_events_are_returned_by_key_read")]
 pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
@@ -145,6 +151,7 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
 }
 
 /// A read by key returns only those keys' unknown events in the range, paged in ID order.
+#[doc(alias = "read_by_key_filters_and_paginates")]
 pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     harness.insert((0..12).map(|number| event(names[number % 3], number)).collect()).await;
@@ -184,6 +191,7 @@ pub(super) async fn read_keys(
 }
 
 /// The events of a cancelled read are returned by a later read.
+#[doc(alias = "cancelled_read_loses_no_events")]
 pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (_, _, mut lane) = reader(harness).await;
@@ -204,6 +212,7 @@ pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
 }
 
 /// After complete reads, a sweep reports neither tracked nor settled events.
+#[doc(alias = "sweep_ignores_tracked_and_settled_events")]
 pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;
     harness.insert((0..30).map(|number| event("a", number)).collect()).await;
@@ -216,6 +225,7 @@ pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) 
 }
 
 /// A sweep finds an event inserted below the low watermark, and reports its key.
+#[doc(alias = "sweep_finds_event_below_low_watermark")]
 pub async fn a_sweep_finds_what_reads_can_not(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut gap = harness.begin().await;

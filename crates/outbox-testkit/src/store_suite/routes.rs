@@ -47,6 +47,7 @@ async fn reader(harness: &dyn StoreHarness, routes: &Routes, name: &str) -> (Arc
 
 /// Each event is read once, by the first matching route or otherwise by the unrouted lane, for a range of filters and
 /// names.
+#[doc(alias = "event_goes_to_first_matching_route")]
 pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarness) {
     let routes = Routes::new([
         ("exact", filter(&["order"], &["placed", "paid"])),
@@ -99,6 +100,7 @@ pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarn
 }
 
 /// The matching route's next read returns a late commit and its successors. No other route returns them.
+#[doc(alias = "late_commit_is_read_in_order_by_matching_route")]
 pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
@@ -122,6 +124,7 @@ pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn Store
 }
 
 /// A lane skips other routes' backlog in a few reads, and does not scan it again.
+#[doc(alias = "backlog_of_other_routes_is_scanned_once")]
 pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let first = harness.insert(vec![new_event("cart", "a", "filled")]).await;
@@ -158,6 +161,7 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
 }
 
 /// If a filter splits an aggregate, a read by key returns only the route's own events.
+#[doc(alias = "read_by_key_applies_route_filter")]
 pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut orders) = reader(harness, &routes, "orders").await;
@@ -177,6 +181,7 @@ pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
 }
 
 /// A sweep finds the events that its route's reads missed, and ignores other routes' events.
+#[doc(alias = "sweep_applies_route_filter")]
 pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
@@ -201,6 +206,7 @@ pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
 }
 
 /// The unrouted lane finds unmatched events, including late commits, and detects their removal.
+#[doc(alias = "unrouted_lane_returns_unmatched_events")]
 pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let store = harness.relay().await;
@@ -224,6 +230,7 @@ pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
 }
 
 /// Relays with the same routes share them, and each route is owned independently.
+#[doc(alias = "routes_are_owned_independently")]
 pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
@@ -245,6 +252,7 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
 
 /// While any active route has an owner, a relay with different or reordered routes acquires nothing, not even a free
 /// or new route. The response contains the active routes.
+#[doc(alias = "changed_route_config_waits_for_all_releases")]
 pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
@@ -279,6 +287,7 @@ pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
 }
 
 /// A relay with different routes waits until all leases of crashed owners have expired.
+#[doc(alias = "changed_route_config_waits_for_lease_expiry")]
 pub async fn other_routes_wait_for_the_end_of_leases(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);

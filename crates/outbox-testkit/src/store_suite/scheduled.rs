@@ -14,6 +14,7 @@ async fn promote(store: &dyn Store) -> u64 {
 }
 
 /// Events are promoted only when due, in due-time order regardless of insertion order.
+#[doc(alias = "only_due_events_are_promoted_in_due_order")]
 pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;
     let now = SystemTime::now();
@@ -30,6 +31,7 @@ pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dy
 }
 
 /// With concurrent promoters, each event is promoted once and every aggregate stays in order.
+#[doc(alias = "concurrent_relays_promote_each_event_once_in_order")]
 pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn StoreHarness) {
     const EVENTS: usize = 1_500;
     const RELAYS: usize = 4;
