@@ -38,6 +38,7 @@ pub struct Verdict {
     /// Committed events that never arrived.
     pub lost: usize,
     /// Distinct events that arrived but were rolled back or never recorded.
+    #[doc(alias = "phantom")]
     pub invented: usize,
     /// Duplicate deliveries of committed events.
     pub duplicates: usize,
@@ -76,6 +77,7 @@ impl History {
 
     /// Checks the deliveries, given in arrival order and including duplicates.
     #[must_use]
+    #[doc(alias = "check")]
     pub fn judge(&self, arrivals: impl IntoIterator<Item = EventId>) -> Verdict {
         let mut verdict =
             Verdict { committed: self.committed.len(), contradictory: self.contradictory.len(), ..Verdict::default() };

@@ -35,9 +35,11 @@ pub const EVENT_TYPE: &str = "changed";
 pub const FULL_EVENT_TYPE: &str = "full";
 
 /// The timeout for any single step. A publisher with bounded waits returns much sooner.
+#[doc(alias = "timeout")]
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// How long [`PublisherHarness::impatient`] may take to time out, including connecting.
+#[doc(alias = "short_timeout")]
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
 /// The one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way trips.
@@ -47,6 +49,7 @@ const HIGH_LATENCY: Duration = Duration::from_millis(100);
 #[async_trait]
 pub trait PublisherHarness: Send + Sync {
     /// The capabilities that the adapter documents.
+    #[doc(alias = "declared_capabilities")]
     fn claims(&self) -> Capabilities;
 
     /// The non-payload bytes that count towards the size limit in [`claims`](Self::claims). Default zero.
@@ -59,9 +62,11 @@ pub trait PublisherHarness: Send + Sync {
     async fn publisher(&self) -> Arc<dyn Publisher>;
 
     /// Like [`publisher`](Self::publisher), with timeouts well within [`IMPATIENCE`].
+    #[doc(alias = "with_short_timeouts")]
     async fn impatient(&self) -> Arc<dyn Publisher>;
 
     /// Creates a publisher for a nonexistent destination. `None` reports the dependent checks as *not claimed*.
+    #[doc(alias = "with_missing_destination")]
     async fn lost(&self) -> Option<Arc<dyn Publisher>>;
 
     /// A publisher whose broker applies backpressure to events of [`FULL_EVENT_TYPE`]. If the publisher has several
@@ -83,6 +88,7 @@ pub trait PublisherHarness: Send + Sync {
     }
 
     /// Returns all deliveries in order, once there are at least `count` or [`PATIENCE`] has elapsed.
+    #[doc(alias = "received_messages")]
     async fn arrived(&self, count: usize) -> Vec<Arrived>;
 
     /// Injects a fault between all publishers and the broker. [`Fault::None`] clears it and closes affected

@@ -76,6 +76,7 @@ impl StoreView<'_> {
 
     /// The total number of rows scanned by forward reads, including rows of other routes.
     #[must_use]
+    #[doc(alias = "rows_scanned")]
     pub const fn looked_at(&self) -> u64 {
         self.tables.rows_scanned
     }
@@ -95,6 +96,7 @@ impl StoreView<'_> {
 
     /// The number of consecutive owners that stopped without releasing the route and left events pending.
     #[must_use]
+    #[doc(alias = "unclean_exits")]
     pub fn deaths(&self, route: &str) -> u32 {
         self.tables.owners.deaths(route)
     }
