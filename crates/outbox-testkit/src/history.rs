@@ -9,21 +9,21 @@ use std::fmt;
 
 use outbox_core::EventId;
 
-/// How many examples of each fault a verdict holds: enough to start looking, few enough to read.
+/// The maximum number of examples that a [`Verdict`] keeps for each kind of violation.
 pub const MAX_EXAMPLES: usize = 5;
 
-/// The producers' commits and rollbacks. Order within an aggregate is given by *places*: numbers that increase with
-/// each commit, such as the version of the aggregate's locked row. Gaps are allowed.
+/// The producers' commits and rollbacks. Order within an aggregate is given by a position that increases with each
+/// commit, such as the version of the aggregate's locked row. Gaps are allowed.
 #[derive(Debug, Clone, Default)]
 pub struct History {
-    committed: HashMap<EventId, Step>,
+    committed: HashMap<EventId, Position>,
     rolled_back: HashSet<EventId>,
     aggregates: HashMap<String, usize>,
     contradictory: HashSet<EventId>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Step {
+struct Position {
     aggregate: usize,
     place: i64,
 }
@@ -38,6 +38,7 @@ pub struct Verdict {
     /// Committed events that never arrived.
     pub lost: usize,
     /// Distinct events that arrived but were rolled back or never recorded.
+    #[doc(alias = "phantom")]
     pub invented: usize,
     /// Duplicate deliveries of committed events.
     pub duplicates: usize,
@@ -54,12 +55,12 @@ pub struct Verdict {
 }
 
 impl History {
-    /// Records a committed event and its place in its aggregate.
+    /// Records a committed event and its position within its aggregate.
     pub fn committed(&mut self, event: EventId, aggregate: &str, place: i64) {
         let next = self.aggregates.len();
         let aggregate = *self.aggregates.entry(aggregate.to_owned()).or_insert(next);
         match self.committed.entry(event) {
-            Entry::Vacant(entry) => drop(entry.insert(Step { aggregate, place })),
+            Entry::Vacant(entry) => drop(entry.insert(Position { aggregate, place })),
             Entry::Occupied(_) => drop(self.contradictory.insert(event)),
         }
         if self.rolled_back.contains(&event) {
@@ -76,18 +77,19 @@ impl History {
 
     /// Checks the deliveries, given in arrival order and including duplicates.
     #[must_use]
+    #[doc(alias = "check")]
     pub fn judge(&self, arrivals: impl IntoIterator<Item = EventId>) -> Verdict {
         let mut verdict =
             Verdict { committed: self.committed.len(), contradictory: self.contradictory.len(), ..Verdict::default() };
         let mut seen = HashSet::with_capacity(self.committed.len());
-        // The latest place that has arrived, by aggregate.
+        // The highest position delivered so far for each aggregate.
         let mut latest: Vec<Option<i64>> = vec![None; self.aggregates.len()];
         for event in arrivals {
             let first = seen.insert(event);
-            let Some(step) = self.committed.get(&event) else {
+            let Some(position) = self.committed.get(&event) else {
                 if first {
                     verdict.invented += 1;
-                    keep(&mut verdict.invented_examples, || event);
+                    push_example(&mut verdict.invented_examples, || event);
                 }
                 continue;
             };
@@ -96,12 +98,12 @@ impl History {
                 continue;
             }
             verdict.delivered += 1;
-            let latest = &mut latest[step.aggregate];
-            if latest.is_some_and(|latest| latest > step.place) {
+            let latest = &mut latest[position.aggregate];
+            if latest.is_some_and(|latest| latest > position.place) {
                 verdict.order_violations += 1;
-                keep(&mut verdict.order_examples, || (self.aggregate(step.aggregate), event));
+                push_example(&mut verdict.order_examples, || (self.aggregate(position.aggregate), event));
             } else {
-                *latest = Some(step.place);
+                *latest = Some(position.place);
             }
         }
         verdict.lost = verdict.committed - verdict.delivered;
@@ -126,8 +128,8 @@ impl Verdict {
         self.lost == 0 && self.invented == 0 && self.order_violations == 0 && self.contradictory == 0
     }
 
-    /// Like [`holds`](Self::holds), with a limit on duplicates. Expect none without faults, and one window for each
-    /// relay that lost acknowledgements.
+    /// Like [`holds`](Self::holds), with a limit on duplicates. Expect none without faults, and up to one in-flight
+    /// window of duplicates for each relay that lost acknowledgements.
     #[must_use]
     pub const fn holds_with(&self, max_copies: usize) -> bool {
         self.holds() && self.duplicates <= max_copies
@@ -158,7 +160,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-fn keep<T>(examples: &mut Vec<T>, example: impl FnOnce() -> T) {
+fn push_example<T>(examples: &mut Vec<T>, example: impl FnOnce() -> T) {
     if examples.len() < MAX_EXAMPLES {
         examples.push(example());
     }
@@ -184,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn arrivals_are_counted_by_what_is_wrong_with_them() {
+    fn verdict_counts_lost_phantom_duplicate_and_reordered_events() {
         // (lost, invented, duplicates, order violations)
         let check = |arrivals: &[u128], expected: (usize, usize, usize, usize)| {
             let verdict = history().judge(arrivals.iter().map(|&event| id(event)));
@@ -199,15 +201,15 @@ mod tests {
         check(&[4, 1, 5, 2, 3], (0, 0, 0, 0)); // aggregates are independent
         check(&[], (5, 0, 0, 0));
         check(&[1, 2, 4, 5], (1, 0, 0, 0));
-        check(&[1, 2, 3, 4, 5, 9, 9, 7], (0, 2, 0, 0)); // rolled back, and never heard of; once each
-        check(&[1, 2, 1, 3, 3, 4, 5], (0, 0, 2, 0)); // copies have no order
+        check(&[1, 2, 3, 4, 5, 9, 9, 7], (0, 2, 0, 0)); // one rolled-back and one unknown event, each counted once
+        check(&[1, 2, 1, 3, 3, 4, 5], (0, 0, 2, 0)); // duplicates are not order violations
         check(&[2, 1, 3, 4, 5], (0, 0, 0, 1));
-        check(&[3, 1, 2, 5, 4], (0, 0, 0, 3)); // each that was overtaken
+        check(&[3, 1, 2, 5, 4], (0, 0, 0, 3)); // every late event counts as a violation
         check(&[2, 3, 1, 1, 9], (2, 1, 1, 1));
     }
 
     #[test]
-    fn an_order_is_judged_by_places_and_not_by_the_order_of_telling() {
+    fn order_is_checked_by_position_not_recording_order() {
         let mut history = History::default();
         history.committed(id(1), "a", 2);
         history.committed(id(2), "a", 1);
@@ -216,10 +218,10 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_contradicts_itself_never_holds() {
-        let check = |tell: fn(&mut History)| {
+    fn contradictory_history_fails_the_check() {
+        let check = |record: fn(&mut History)| {
             let mut history = history();
-            tell(&mut history);
+            record(&mut history);
             let verdict = history.judge([1, 2, 3, 4, 5].map(id));
             assert!(!verdict.holds());
             assert_eq!(verdict.contradictory, 1);
@@ -232,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_few_and_name_what_is_wrong() {
+    fn verdict_lists_bounded_examples_of_each_violation() {
         let mut history = History::default();
         for event in 0..100 {
             history.committed(id(event), "a", i64::try_from(event).unwrap());

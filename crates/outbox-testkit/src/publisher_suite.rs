@@ -35,18 +35,21 @@ pub const EVENT_TYPE: &str = "changed";
 pub const FULL_EVENT_TYPE: &str = "full";
 
 /// The timeout for any single step. A publisher with bounded waits returns much sooner.
+#[doc(alias = "timeout")]
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
 /// How long [`PublisherHarness::impatient`] may take to time out, including connecting.
+#[doc(alias = "short_timeout")]
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
-/// How far away a slow broker is, in each direction: another continent. Opening a connection takes a dozen ways.
-const FAR: Duration = Duration::from_millis(100);
+/// The one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way trips.
+const HIGH_LATENCY: Duration = Duration::from_millis(100);
 
 /// Provides a fresh destination for one check. A panic in these methods is a harness failure, not a publisher failure.
 #[async_trait]
 pub trait PublisherHarness: Send + Sync {
     /// The capabilities that the adapter documents.
+    #[doc(alias = "declared_capabilities")]
     fn claims(&self) -> Capabilities;
 
     /// The non-payload bytes that count towards the size limit in [`claims`](Self::claims). Default zero.
@@ -55,17 +58,19 @@ pub trait PublisherHarness: Send + Sync {
         0
     }
 
-    /// A new publisher to the destination, which takes all events of [`AGGREGATE_TYPE`] and [`EVENT_TYPE`].
+    /// Creates a publisher for the destination, which must accept all events of [`AGGREGATE_TYPE`] and [`EVENT_TYPE`].
     async fn publisher(&self) -> Arc<dyn Publisher>;
 
     /// Like [`publisher`](Self::publisher), with timeouts well within [`IMPATIENCE`].
+    #[doc(alias = "with_short_timeouts")]
     async fn impatient(&self) -> Arc<dyn Publisher>;
 
-    /// A publisher to a destination that does not exist. `None`: not claimed.
+    /// Creates a publisher for a nonexistent destination. `None` reports the dependent checks as *not claimed*.
+    #[doc(alias = "with_missing_destination")]
     async fn lost(&self) -> Option<Arc<dyn Publisher>>;
 
-    /// A publisher whose broker applies backpressure to events of [`FULL_EVENT_TYPE`]. If the publisher has several topics,
-    /// [`EVENT_TYPE`] goes to a healthy one. The default, `None`, skips the check.
+    /// A publisher whose broker applies backpressure to events of [`FULL_EVENT_TYPE`]. If the publisher has several
+    /// topics, [`EVENT_TYPE`] goes to a healthy one. The default, `None`, skips the check.
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
         None
     }
@@ -83,6 +88,7 @@ pub trait PublisherHarness: Send + Sync {
     }
 
     /// Returns all deliveries in order, once there are at least `count` or [`PATIENCE`] has elapsed.
+    #[doc(alias = "received_messages")]
     async fn arrived(&self, count: usize) -> Vec<Arrived>;
 
     /// Injects a fault between all publishers and the broker. [`Fault::None`] clears it and closes affected
@@ -111,15 +117,18 @@ pub enum Fault {
 /// A message consumed from the broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Arrived {
-    /// The event ID as consumers read it.
+    /// The event ID, as a consumer reads it from the message.
     pub event_id: String,
-    /// All headers, the event's own and those of the wire format.
+    /// All headers, both those set by the producer and those added by the message format.
     pub headers: BTreeMap<String, String>,
-    /// The body.
+    /// The message body.
     pub body: Bytes,
 }
 
-/// Runs all checks of the publisher suite: expands to one `#[tokio::test]` for each, named as the check.
+/// Generates one `#[tokio::test]` for each check of the publisher suite.
+///
+/// Each test is named after the behaviour that it checks. To find its check function, search this documentation for the
+/// test's name. Results are recorded under the name of the check function.
 ///
 /// The argument is the path of an `async fn() -> Option<H>`, or of a function that returns such a future, with
 /// `H: PublisherHarness`, called once for each check. `None` means that the broker is unavailable, which the function
@@ -135,44 +144,46 @@ macro_rules! publisher_suite {
     ($setup:path) => {
         $crate::publisher_suite! { @tests $setup;
             delivery {
-                everything_arrives_with_its_id_bytes_and_headers
-                outcomes_are_in_the_order_of_the_batch
-                an_empty_batch_does_no_io
-                a_batch_beyond_the_brokers_limits_is_cut
-                awaited_calls_keep_order
-                order_within_a_batch_is_as_declared
-                an_ordered_batch_stores_a_prefix
-                a_second_copy_is_treated_as_declared
-                calls_run_side_by_side
+                delivers_id_payload_and_headers_unchanged => everything_arrives_with_its_id_bytes_and_headers,
+                outcomes_match_batch_order => outcomes_are_in_the_order_of_the_batch,
+                empty_batch_performs_no_io => an_empty_batch_does_no_io,
+                batch_exceeding_broker_limits_is_split => a_batch_beyond_the_brokers_limits_is_cut,
+                sequential_publishes_preserve_order => awaited_calls_keep_order,
+                batch_order_matches_declared_capability => order_within_a_batch_is_as_declared,
+                ordered_batch_stores_prefix_of_each_aggregate => an_ordered_batch_stores_a_prefix,
+                deduplication_matches_declared_capability => a_second_copy_is_treated_as_declared,
+                concurrent_publishes_deliver_every_event => calls_run_side_by_side,
             }
             refusals {
-                an_oversize_event_is_rejected_and_its_neighbours_are_sent
-                an_unknown_destination_is_misconfigured
-                full_topic_does_not_affect_other_topics
-                a_system_header_wins
+                oversized_event_is_rejected_without_failing_batch
+                    => an_oversize_event_is_rejected_and_its_neighbours_are_sent,
+                missing_destination_returns_misconfigured => an_unknown_destination_is_misconfigured,
+                full_topic_does_not_affect_other_topics => full_topic_does_not_affect_other_topics,
+                event_headers_cannot_override_system_headers => a_system_header_wins,
             }
             faults {
-                a_broker_that_is_away_is_unavailable
-                a_broker_that_goes_away_is_never_a_success
-                a_cut_reply_is_unconfirmed
-                a_broker_that_hangs_is_unconfirmed_in_time
-                a_slow_broker_still_confirms
-                it_recovers_without_being_rebuilt
-                an_outage_blames_no_event
+                unreachable_broker_returns_unavailable => a_broker_that_is_away_is_unavailable,
+                lost_connection_is_never_reported_as_success => a_broker_that_goes_away_is_never_a_success,
+                lost_acknowledgement_returns_unconfirmed => a_cut_reply_is_unconfirmed,
+                unresponsive_broker_times_out_as_unconfirmed => a_broker_that_hangs_is_unconfirmed_in_time,
+                publish_succeeds_with_high_latency => a_slow_broker_still_confirms,
+                publisher_reconnects_after_network_faults => it_recovers_without_being_rebuilt,
+                outage_is_not_reported_as_event_failure => an_outage_blames_no_event,
             }
             lifecycle {
-                capabilities_are_as_claimed
-                a_dropped_call_does_no_harm
-                a_closed_publisher_is_unavailable
-                close_flushes
-                no_secret_is_shown
+                declared_capabilities_match_documentation => capabilities_are_as_claimed,
+                cancelled_publish_does_not_affect_later_calls => a_dropped_call_does_no_harm,
+                closed_publisher_returns_unavailable => a_closed_publisher_is_unavailable,
+                close_flushes_in_flight_events => close_flushes,
+                errors_and_debug_output_redact_secrets => no_secret_is_shown,
             }
         }
     };
-    (@tests $setup:path; $($module:ident { $($check:ident)+ })+) => {
+    // Each entry is `test name => check function`. The function names are public API, so they are listed separately.
+    (@tests $setup:path; $($module:ident { $($test:ident => $check:ident,)+ })+) => {
         $($(
             #[::tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $check() {
+            async fn $test() {
                 if let Some(harness) = $setup().await {
                     let check = $crate::publisher_suite::$module::$check(&harness);
                     let (package, module) = (env!("CARGO_PKG_NAME"), module_path!());
@@ -183,7 +194,7 @@ macro_rules! publisher_suite {
     };
 }
 
-/// An event with a body that tells its number.
+/// Creates an event with `number` as its row ID and in its payload.
 fn event(aggregate_id: &str, number: i64) -> Envelope {
     Envelope::new(
         number,
@@ -193,16 +204,16 @@ fn event(aggregate_id: &str, number: i64) -> Envelope {
     .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_micros(1_709_251_199_999_999))
 }
 
-/// Events of as many aggregates.
+/// Creates `count` events, each for a different aggregate.
 fn events(count: i64) -> Vec<Envelope> {
     (1..=count).map(|number| event(&format!("aggregate-{number}"), number)).collect()
 }
 
-/// Gives an event a payload that makes it as large as this, by what the broker counts.
+/// Replaces the payload so that the event's size, including the broker's overhead, is exactly `bytes`.
 fn fill(harness: &dyn PublisherHarness, event: &mut Envelope, bytes: usize) {
     event.payload = Payload::bytes("x", "text/plain");
-    let beside = harness.overhead(event);
-    let payload = bytes.checked_sub(beside).expect("the largest event has room for a payload");
+    let overhead = harness.overhead(event);
+    let payload = bytes.checked_sub(overhead).expect("the size limit must exceed the overhead");
     event.payload = Payload::bytes(vec![b'x'; payload], "text/plain");
 }
 
@@ -219,22 +230,22 @@ fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
     arrived.iter().map(|message| message.event_id.clone()).collect()
 }
 
-/// Publishes within [`PATIENCE`].
+/// Publishes a batch, and panics if the call takes longer than [`PATIENCE`].
 async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
     publish_within(PATIENCE, publisher, events).await
 }
 
 async fn publish_within(limit: Duration, publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
     let report = tokio::time::timeout(limit, publisher.publish(events)).await;
-    let report = report.unwrap_or_else(|_| panic!("publish took longer than {limit:?}: a wait is not bounded"));
-    assert_eq!(report.len(), events.len(), "one slot for each event");
+    let report = report.unwrap_or_else(|_| panic!("publish took longer than {limit:?}: a timeout is missing"));
+    assert_eq!(report.len(), events.len(), "the report must have one outcome per event");
     report.into_outcomes(events.len())
 }
 
-/// Publishes and expects success for each.
+/// Publishes a batch and asserts that every event is acknowledged.
 async fn publish_all(publisher: &dyn Publisher, events: &[Envelope]) {
     for (index, outcome) in publish(publisher, events).await.into_iter().enumerate() {
-        assert_eq!(outcome.expect("the broker is well"), Receipt::confirmed(), "event {index}");
+        assert_eq!(outcome.expect("publishing to a healthy broker failed"), Receipt::confirmed(), "event {index}");
     }
 }
 
@@ -250,25 +261,25 @@ fn assert_all(outcomes: &[Outcome], kind: ErrorKind) {
     }
 }
 
-/// Publishes an event again and again until it is confirmed, as a relay does, and expects that within [`PATIENCE`].
+/// Retries an event until it is acknowledged, as a relay does. Panics after [`PATIENCE`].
 async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
     let batch = std::slice::from_ref(event);
-    let again = async {
+    let retries = async {
         loop {
             let outcome = publish(publisher, batch).await.remove(0);
             match outcome {
                 Ok(_) => return,
-                Err(error) => assert!(is_passing(&error), "neither success nor a passing trouble: {}", error.report()),
+                Err(error) => assert!(is_transient(&error), "expected a transient error: {}", error.report()),
             }
-            // A relay probes before it sends again; here it also keeps the loop from spinning.
+            // A relay runs a health check before it retries. Here the check also keeps the loop from spinning.
             let _ = publisher.check().await;
             tokio::task::yield_now().await;
         }
     };
-    let in_time = tokio::time::timeout(PATIENCE, again).await;
-    assert!(in_time.is_ok(), "not confirmed within {PATIENCE:?} after the fault was mended");
+    let in_time = tokio::time::timeout(PATIENCE, retries).await;
+    assert!(in_time.is_ok(), "not confirmed within {PATIENCE:?} after the fault was cleared");
 }
 
-fn is_passing(error: &PublishError) -> bool {
+fn is_transient(error: &PublishError) -> bool {
     matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Throttled | ErrorKind::Unconfirmed)
 }

@@ -1,4 +1,4 @@
-//! Webhooks: an HTTP server that accepts only signed requests.
+//! A webhook consumer: an HTTP server that accepts only signed requests.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -21,14 +21,14 @@ const SECRET_CHARACTERS: usize = 32;
 
 /// An in-process HTTP endpoint.
 pub struct Webhook {
-    // Taken by the first consumer.
+    // Moved into the server by the first call to `consume`.
     listener: std::sync::Mutex<Option<TcpListener>>,
     address: SocketAddr,
     secret: String,
     end: CancellationToken,
 }
 
-/// Omits the secret.
+/// Omits the signing secret.
 impl std::fmt::Debug for Webhook {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Webhook").field("address", &self.address).finish_non_exhaustive()
@@ -107,14 +107,14 @@ mod tests {
     const BODY: &str = "{}";
 
     #[tokio::test]
-    async fn what_is_not_signed_by_the_secret_is_refused_and_no_event() {
+    async fn request_with_invalid_signature_is_rejected() {
         let webhook = Webhook::create().await.unwrap();
         let arrivals = Arrivals::default();
         let reading = tokio::spawn(webhook.consume(arrivals.clone()).await.unwrap());
-        let stranger = Webhook::create().await.unwrap().secret;
-        for (secret, status) in [(&stranger, "401"), (&webhook.secret, "204"), (&stranger, "401")] {
-            let answer = post(webhook.address, secret).await;
-            assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
+        let wrong_secret = Webhook::create().await.unwrap().secret;
+        for (secret, status) in [(&wrong_secret, "401"), (&webhook.secret, "204"), (&wrong_secret, "401")] {
+            let response = post(webhook.address, secret).await;
+            assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
         }
         webhook.end().await.unwrap();
         reading.await.unwrap().unwrap();
@@ -132,8 +132,8 @@ mod tests {
         );
         let mut connection = TcpStream::connect(to).await.unwrap();
         connection.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        connection.read_to_string(&mut response).await.unwrap();
+        response
     }
 }

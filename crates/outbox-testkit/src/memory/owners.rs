@@ -1,4 +1,4 @@
-//! Who shares a route, and who owns which of its buckets. Each method is one atomic statement.
+//! Route membership, leases and bucket ownership. Each method is one atomic statement.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,20 +7,20 @@ use outbox_core::{Acquisition, Buckets, Ownership, Renewal, Routes, Selection, S
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// The tables `relays` and `buckets`.
+/// The in-memory equivalent of the `relays` and `buckets` tables.
 #[derive(Debug, Default)]
 pub(super) struct Owners {
     routes: BTreeMap<String, Route>,
-    /// Grows with each relay that joins: who comes before whom.
+    /// Incremented on each join, to order relays by seniority.
     joined: u64,
 }
 
 #[derive(Debug, Default)]
 struct Route {
     members: BTreeMap<Uuid, Member>,
-    /// Who took a bucket last, `None` once it was given back, and its token.
+    /// Each bucket's latest owner, or `None` after a release, and its fencing token.
     buckets: BTreeMap<u16, (Option<Uuid>, i64)>,
-    /// Owners in a row that ended without giving the bucket back, where there were any.
+    /// For each bucket, the number of consecutive owners that stopped without releasing it. Absent if zero.
     deaths: BTreeMap<u16, u32>,
 }
 
@@ -28,15 +28,15 @@ struct Route {
 struct Member {
     lease_end: Instant,
     joined: u64,
-    began: Instant,
-    /// Until then it counts among those that share the route; `None` while it is new.
+    started_at: Instant,
+    /// The relay counts towards shares until this time. `None` while it is too new to count.
     shares_until: Option<Instant>,
-    /// All routes of this relay.
+    /// The relay's complete route configuration.
     routes: Routes,
 }
 
 impl Route {
-    /// Members whose lease has ended are gone, and what they own is free.
+    /// Removes members whose lease has expired, which frees their buckets.
     fn expire(&mut self, now: Instant) {
         self.members.retain(|_, member| member.lease_end > now);
     }
@@ -59,20 +59,20 @@ impl Route {
     }
 
     fn free<'a>(&'a self, ownership: &'a Ownership, now: Instant) -> impl Iterator<Item = u16> + 'a {
-        let of_nobody = move |owner: &Option<Uuid>| match owner {
+        let is_unowned = move |owner: &Option<Uuid>| match owner {
             Some(owner) => self.members.get(owner).is_none_or(|member| member.lease_end <= now),
             None => true,
         };
         let is_free = move |(bucket, (owner, _)): &(&u16, &(Option<Uuid>, i64))| {
             let unknown = *owner == Some(ownership.owner) && !ownership.tokens.contains_key(*bucket);
-            unknown || (*owner != Some(ownership.owner) && of_nobody(owner))
+            unknown || (*owner != Some(ownership.owner) && is_unowned(owner))
         };
         self.buckets.iter().filter(is_free).map(|(bucket, _)| *bucket)
     }
 
-    /// A relay that was a member begins anew. In the real store each run has an id of its own, and what the run before
-    /// owned is free when its lease has ended; here it is free at once.
-    fn bury(&mut self, owner: Uuid) {
+    /// Frees the buckets of a relay that rejoins, and counts an unclean exit for each. With PostgreSQL, each run has a
+    /// new ID and the previous run's buckets become free when its lease expires; here they are freed immediately.
+    fn free_after_restart(&mut self, owner: Uuid) {
         for (bucket, row) in self.buckets.iter_mut().filter(|(_, row)| row.0 == Some(owner)) {
             row.0 = None;
             *self.deaths.entry(*bucket).or_default() += 1;
@@ -81,7 +81,7 @@ impl Route {
 
     fn take(&mut self, mut ownership: Ownership, now: Instant) -> Acquisition {
         let missing = self.standing(&ownership, now).share.saturating_sub(ownership.tokens.len());
-        // Buckets from a lost response come first, even beyond the share.
+        // Buckets acquired by a call whose response was lost are taken first, even if they exceed the share.
         let (mut taken, unowned): (Vec<u16>, Vec<u16>) =
             self.free(&ownership, now).partition(|bucket| self.buckets[bucket].0 == Some(ownership.owner));
         taken.extend(unowned.iter().take(missing.saturating_sub(taken.len())));
@@ -102,7 +102,7 @@ impl Route {
 }
 
 impl Owners {
-    /// Who owns how many buckets of the route under a lease that has not ended.
+    /// Counts the route's buckets owned by each relay with an unexpired lease.
     pub(super) fn shares(&self, route: &str, now: Instant) -> BTreeMap<Uuid, usize> {
         let mut shares = BTreeMap::new();
         let Some(route) = self.routes.get(route) else { return shares };
@@ -114,8 +114,8 @@ impl Owners {
         shares
     }
 
-    /// The routes of relays at work that are not these.
-    fn others_at_work(&mut self, routes: &Routes, now: Instant) -> Option<Routes> {
+    /// Returns the route configuration of a live bucket owner, if it differs from `routes`.
+    fn conflicting_routes(&mut self, routes: &Routes, now: Instant) -> Option<Routes> {
         for route in self.routes.values_mut() {
             route.expire(now);
         }
@@ -126,9 +126,9 @@ impl Owners {
         owners.into_iter().find(|other| *other != routes).cloned()
     }
 
-    /// A relay that is a member already begins anew.
+    /// Joins the route and takes free buckets. If the relay is already a member, it is treated as restarted.
     pub(super) fn acquire(&mut self, selection: &Selection, owner: Uuid, lease: Duration, now: Instant) -> Acquisition {
-        if let Some(in_force) = self.others_at_work(selection.routes(), now) {
+        if let Some(in_force) = self.conflicting_routes(selection.routes(), now) {
             return Acquisition::OtherRoutes { in_force: Some(in_force) };
         }
         self.joined += 1;
@@ -136,9 +136,9 @@ impl Owners {
         if route.buckets.is_empty() {
             route.buckets = Buckets::ALL.iter().map(|bucket| (bucket, (None, 0))).collect();
         }
-        route.bury(owner);
+        route.free_after_restart(owner);
         let (joined, routes) = (self.joined, selection.routes().clone());
-        let member = Member { lease_end: now + lease, joined, began: now, shares_until: None, routes };
+        let member = Member { lease_end: now + lease, joined, started_at: now, shares_until: None, routes };
         route.members.insert(owner, member);
         let joining =
             Ownership { selection: selection.clone(), owner, lease, tokens: BTreeMap::new(), deaths: BTreeMap::new() };
@@ -146,7 +146,7 @@ impl Owners {
     }
 
     pub(super) fn take_more(&mut self, ownership: &Ownership, now: Instant) -> Acquisition {
-        if let Some(in_force) = self.others_at_work(ownership.selection.routes(), now) {
+        if let Some(in_force) = self.conflicting_routes(ownership.selection.routes(), now) {
             return Acquisition::OtherRoutes { in_force: Some(in_force) };
         }
         match self.member(ownership) {
@@ -155,13 +155,13 @@ impl Owners {
         }
     }
 
-    /// The route of which this is a member, as it knows itself: one that has begun anew since is another.
+    /// Returns the route if the relay is still a member and has not reacquired any of these buckets with a newer token.
     fn member(&mut self, ownership: &Ownership) -> Option<&mut Route> {
         let route = self.routes.get_mut(ownership.route())?;
-        let taken_anew = |(bucket, token): (&u16, &i64)| {
+        let is_reacquired = |(bucket, token): (&u16, &i64)| {
             route.buckets.get(bucket).is_some_and(|row| row.0 == Some(ownership.owner) && row.1 != *token)
         };
-        let is_member = route.members.contains_key(&ownership.owner) && !ownership.tokens.iter().any(taken_anew);
+        let is_member = route.members.contains_key(&ownership.owner) && !ownership.tokens.iter().any(is_reacquired);
         is_member.then_some(route)
     }
 
@@ -169,7 +169,7 @@ impl Owners {
         let Some(route) = self.member(ownership) else { return Renewal::Lost };
         if let Some(member) = route.members.get_mut(&ownership.owner) {
             member.lease_end = now + ownership.lease;
-            if member.shares_until.is_some() || now >= member.began + ownership.lease / 3 {
+            if member.shares_until.is_some() || now >= member.started_at + ownership.lease / 3 {
                 member.shares_until = Some(now + ownership.lease / 2);
             }
         }
@@ -206,7 +206,7 @@ impl Owners {
         }
     }
 
-    /// The most owners in a row of one of the route's buckets that ended without giving it back.
+    /// The highest count of consecutive unclean exits among the route's buckets.
     pub(super) fn deaths(&self, route: &str) -> u32 {
         self.routes.get(route).and_then(|route| route.deaths.values().copied().max()).unwrap_or(0)
     }
@@ -223,7 +223,7 @@ impl Owners {
         }
     }
 
-    /// Whether this ownership's token of the bucket is the last one.
+    /// Whether `ownership` holds the bucket's latest fencing token.
     pub(super) fn is_current(&self, ownership: &Ownership, bucket: u16) -> bool {
         let last = self.routes.get(ownership.route()).and_then(|route| route.buckets.get(&bucket));
         last.map(|(_, token)| token) == ownership.tokens.get(&bucket)

@@ -1,4 +1,4 @@
-//! The committed state, as tests look at it.
+//! The read-only view of a memory store that tests assert on.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -7,14 +7,14 @@ use outbox_core::Buckets;
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use super::connection::Connection;
 use super::faults::Call;
-use super::store::Relay;
 use super::tables::{DeadLetter, Inserted, RetryRow, Tables};
 
 /// The committed state of a [`MemoryStore`](super::MemoryStore) at one moment.
 pub struct StoreView<'a> {
     pub(super) tables: &'a Tables,
-    pub(super) relay: &'a Relay,
+    pub(super) connection: &'a Connection,
     pub(super) now: Instant,
 }
 
@@ -25,26 +25,26 @@ impl StoreView<'_> {
         self.tables.rows.len()
     }
 
-    /// Their ids, in order.
+    /// The row IDs of the stored events, in ascending order.
     #[must_use]
     pub fn ids(&self) -> Vec<i64> {
         self.tables.rows.keys().copied().collect()
     }
 
-    /// Whether this event is still there.
+    /// Whether the event with this row ID is still stored.
     #[must_use]
     pub fn contains(&self, id: i64) -> bool {
         self.tables.rows.contains_key(&id)
     }
 
-    /// All events, in order.
+    /// The row and event IDs of the stored events, in row ID order.
     #[must_use]
     pub fn inserted(&self) -> Vec<Inserted> {
         let rows = self.tables.rows.values();
         rows.map(|row| Inserted { id: row.envelope.id, event_id: row.envelope.event_id }).collect()
     }
 
-    /// The retry rows, by id.
+    /// The retry rows, in row ID order.
     #[must_use]
     pub fn retries(&self) -> Vec<RetryRow> {
         self.tables.retries.values().cloned().collect()
@@ -68,7 +68,7 @@ impl StoreView<'_> {
         &self.tables.dead
     }
 
-    /// How many events were settled since the store was made.
+    /// The number of events settled since the store was created.
     #[must_use]
     pub const fn settled(&self) -> u64 {
         self.tables.settled
@@ -76,8 +76,9 @@ impl StoreView<'_> {
 
     /// The total number of rows scanned by forward reads, including rows of other routes.
     #[must_use]
+    #[doc(alias = "rows_scanned")]
     pub const fn looked_at(&self) -> u64 {
-        self.tables.looked_at
+        self.tables.rows_scanned
     }
 
     /// The relay that holds an unexpired lease on the whole route, if any.
@@ -95,17 +96,18 @@ impl StoreView<'_> {
 
     /// The number of consecutive owners that stopped without releasing the route and left events pending.
     #[must_use]
+    #[doc(alias = "unclean_exits")]
     pub fn deaths(&self, route: &str) -> u32 {
         self.tables.owners.deaths(route)
     }
 
-    /// How often this relay has made this call.
+    /// The number of calls of this kind made by this relay.
     #[must_use]
     pub fn calls(&self, call: Call) -> u64 {
-        self.relay.calls(call)
+        self.connection.calls(call)
     }
 
-    /// The database's clock.
+    /// The current time on the database clock.
     #[must_use]
     pub const fn now(&self) -> Instant {
         self.now
@@ -122,7 +124,7 @@ impl fmt::Debug for StoreView<'_> {
             .field("retries", &self.tables.retries.len())
             .field("dead_letters", &self.tables.dead.len())
             .field("open_writers", &self.tables.holders.len())
-            .field("relay", self.relay)
+            .field("relay", self.connection)
             .finish_non_exhaustive()
     }
 }

@@ -10,6 +10,7 @@ use super::{
 };
 
 /// Every event arrives once, with its ID, payload and headers unchanged.
+#[doc(alias = "delivers_id_payload_and_headers_unchanged")]
 pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn PublisherHarness) {
     let mut batch = events(4);
     batch[0].payload = Payload::raw_json("{ \"a\" : 1.10, \"a\":\t12345678901234567890 }");
@@ -26,8 +27,8 @@ pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn Publ
     assert_eq!(sorted(arrived_ids(&arrived)), sorted(ids(&batch)));
     for sent in &batch {
         let id = sent.event_id.to_string();
-        let message = arrived.iter().find(|message| message.event_id == id).expect("it arrived, see above");
-        assert_eq!(message.body, sent.payload.data(), "the body byte for byte");
+        let message = arrived.iter().find(|message| message.event_id == id).expect("the IDs were compared above");
+        assert_eq!(message.body, sent.payload.data(), "the body must be unchanged");
         let system = [
             ("event-id", id.as_str()),
             ("event-type", &sent.event_type),
@@ -44,6 +45,7 @@ pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn Publ
 }
 
 /// A failure is reported at the event's own index, wherever it is in the batch.
+#[doc(alias = "outcomes_match_batch_order")]
 pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else {
         return not_claimed("a largest event, so none that surely fails");
@@ -59,6 +61,7 @@ pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarne
 }
 
 /// An empty batch returns an empty report, even while the broker is unavailable.
+#[doc(alias = "empty_batch_performs_no_io")]
 pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     if !harness.set_fault(Fault::Refuse).await {
@@ -68,13 +71,14 @@ pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
 }
 
 /// A batch that exceeds the broker's count and byte limits is split and delivered.
+#[doc(alias = "batch_exceeding_broker_limits_is_split")]
 pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut batch = events(2500);
     for event in batch.iter_mut().step_by(50) {
         event.payload = Payload::bytes(vec![b'x'; 60_000], "text/plain");
     }
-    // A call is bounded in time, so a publisher may return the unsent rest as throttled. The relay then submits it again.
+    // A call has a deadline, so a publisher may report the unsent events as throttled. The relay then retries them.
     let mut unsent = batch.clone();
     while !unsent.is_empty() {
         let outcomes = publish(&*publisher, &unsent).await;
@@ -93,6 +97,7 @@ pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHar
 }
 
 /// An aggregate's events arrive in order if each is published after the previous one is acknowledged.
+#[doc(alias = "sequential_publishes_preserve_order")]
 pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch: Vec<_> = (1..=50).map(|number| event("one", number)).collect();
@@ -104,6 +109,7 @@ pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
 
 /// If batch order is declared, an aggregate's events in one call arrive in order, and none is sent after a failure.
 /// Otherwise the relay never puts two events of an aggregate in one call.
+#[doc(alias = "batch_order_matches_declared_capability")]
 pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness) {
     if !harness.claims().keeps_order_in_batch {
         return not_claimed("order within a batch");
@@ -130,27 +136,29 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
     let outcomes = publish(&*publisher, &batch).await;
     assert!(outcomes[0].is_ok() && outcomes[1].is_err() && outcomes[2].is_err(), "{outcomes:?}");
     let arrived = arrived_ids(&harness.arrived(61).await);
-    assert!(!arrived.contains(&batch[2].event_id.to_string()), "sent after an earlier one of its aggregate failed");
+    assert!(!arrived.contains(&batch[2].event_id.to_string()), "event sent after its predecessor failed");
 }
 
 /// If deduplication is declared, a repeated event ID is dropped; otherwise it is delivered. It is reported as a
 /// duplicate only if reporting is declared.
+#[doc(alias = "deduplication_matches_declared_capability")]
 pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch = [event("one", 1)];
     publish_all(&*publisher, &batch).await;
-    let again = publish(&*publisher, &batch).await.remove(0).expect("a copy is no error");
+    let again = publish(&*publisher, &batch).await.remove(0).expect("a duplicate must not fail");
     let marker = [event("two", 2)];
     publish_all(&*publisher, &marker).await;
     let copies = if harness.claims().deduplicates { 1 } else { 2 };
     let arrived = arrived_ids(&harness.arrived(copies + 1).await);
     let id = batch[0].event_id.to_string();
     assert_eq!(arrived.iter().filter(|arrived| **arrived == id).count(), copies);
-    let told = harness.claims().reports_duplicates;
-    assert_eq!(again, if told { Receipt::duplicate() } else { Receipt::confirmed() });
+    let is_reported = harness.claims().reports_duplicates;
+    assert_eq!(again, if is_reported { Receipt::duplicate() } else { Receipt::confirmed() });
 }
 
 /// Concurrent calls of different sizes each return their own outcomes.
+#[doc(alias = "concurrent_publishes_deliver_every_event")]
 pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batches: Vec<_> = (0..40).map(|call| events(if call % 10 == 0 { 120 } else { 3 })).collect();
@@ -160,7 +168,7 @@ pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
         calls.spawn(async move { publish_all(&*publisher, &batch).await });
     }
     while let Some(call) = calls.join_next().await {
-        call.expect("each call succeeds");
+        call.expect("a concurrent call panicked");
     }
     let sent = ids(batches.iter().flatten());
     assert_eq!(sorted(arrived_ids(&harness.arrived(sent.len()).await)), sorted(sent));
@@ -168,6 +176,7 @@ pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
 
 /// [`Publisher::publish_in_order`](outbox_core::Publisher::publish_in_order) acknowledges a prefix of each aggregate's
 /// events and stores nothing else. An oversized event ends its aggregate's prefix and affects no other aggregate.
+#[doc(alias = "ordered_batch_stores_prefix_of_each_aggregate")]
 pub async fn an_ordered_batch_stores_a_prefix(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut pending: Vec<_> =

@@ -10,21 +10,23 @@ use super::{
 };
 
 /// The publisher declares its documented capabilities, and `check` succeeds against a healthy broker.
+#[doc(alias = "declared_capabilities_match_documentation")]
 pub async fn capabilities_are_as_claimed(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     assert_eq!(publisher.capabilities(), harness.claims());
-    publisher.check().await.expect("the broker is well");
-    assert!(harness.arrived(0).await.is_empty(), "a check sends no event");
+    publisher.check().await.expect("the health check of a healthy broker failed");
+    assert!(harness.arrived(0).await.is_empty(), "a health check must not send events");
 }
 
 /// Cancelling a call, as a timeout does, does not affect later outcomes.
+#[doc(alias = "cancelled_publish_does_not_affect_later_calls")]
 pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     for polls in 0..8 {
         let batch = events(150);
         let mut call = Box::pin(publisher.publish(&batch));
         for _ in 0..polls {
-            if is_ready_at_once(call.as_mut()).await {
+            if poll_once(call.as_mut()).await {
                 break;
             }
             tokio::task::yield_now().await;
@@ -35,15 +37,16 @@ pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
     publish_all(&*publisher, &kept).await;
     let arrived = arrived_ids(&harness.arrived(kept.len()).await);
     for id in ids(&kept) {
-        assert!(arrived.contains(&id), "confirmed, and yet it never arrived: {id}");
+        assert!(arrived.contains(&id), "acknowledged but not delivered: {id}");
     }
 }
 
-async fn is_ready_at_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
+async fn poll_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
     std::future::poll_fn(|cx| std::task::Poll::Ready(future.as_mut().poll(cx).is_ready())).await
 }
 
-/// `close` is idempotent. Afterwards nothing is sent, and `check` gives the reason.
+/// `close` is idempotent. Afterwards nothing is sent, and `publish` and `check` return `Unavailable`.
+#[doc(alias = "closed_publisher_returns_unavailable")]
 pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let sent = events(3);
@@ -61,6 +64,7 @@ pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
 }
 
 /// Calls in flight during `close` still return outcomes, and every reported success was delivered.
+#[doc(alias = "close_flushes_in_flight_events")]
 pub async fn close_flushes(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     publish_all(&*publisher, &events(1)).await;
@@ -71,22 +75,23 @@ pub async fn close_flushes(harness: &dyn PublisherHarness) {
     };
     tokio::task::yield_now().await;
     tokio::time::timeout(PATIENCE, publisher.close()).await.expect("close must be bounded");
-    let outcomes = call.await.expect("the call ends");
+    let outcomes = call.await.expect("the publish call panicked");
     let confirmed = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
     let arrived = arrived_ids(&harness.arrived(1 + confirmed).await);
     for (event, outcome) in batch.iter().zip(&outcomes) {
         match outcome {
-            Ok(_) => assert!(arrived.contains(&event.event_id.to_string()), "confirmed, and yet it never arrived"),
+            Ok(_) => assert!(arrived.contains(&event.event_id.to_string()), "acknowledged but not delivered"),
             Err(error) => assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.report()),
         }
     }
 }
 
 /// Neither `Debug` nor any error shows a secret or a payload.
+#[doc(alias = "errors_and_debug_output_redact_secrets")]
 pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
     const MARKER: &str = "payload-that-must-not-be-shown";
-    let mut hidden = harness.secrets();
-    hidden.push(MARKER.to_owned());
+    let mut secrets = harness.secrets();
+    secrets.push(MARKER.to_owned());
     let mut batch = events(2);
     batch[0].payload = outbox_core::Payload::bytes(MARKER, "text/plain");
     if let Some(max) = harness.claims().max_event_bytes {
@@ -95,29 +100,30 @@ pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
         partly_not_claimed("a largest event; its refusal was not looked at");
     }
     let publisher = harness.impatient().await;
-    let mut shown = vec![format!("{publisher:?}"), format!("{publisher:#?}")];
-    let mut see = |error: &PublishError| shown.extend([format!("{error:?}"), error.to_string(), error.report()]);
-    publish(&*publisher, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut see);
+    let mut output = vec![format!("{publisher:?}"), format!("{publisher:#?}")];
+    let mut record_error =
+        |error: &PublishError| output.extend([format!("{error:?}"), error.to_string(), error.report()]);
+    publish(&*publisher, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut record_error);
     if let Some(lost) = harness.lost().await {
-        publish(&*lost, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut see);
+        publish(&*lost, &batch).await.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut record_error);
         if let Err(error) = lost.check().await {
-            see(&error);
+            record_error(&error);
         }
     } else {
         partly_not_claimed("a destination that does not exist; its errors were not looked at");
     }
     if harness.set_fault(Fault::Refuse).await {
         let outcomes = publish_within(IMPATIENCE, &*publisher, &batch).await;
-        outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut see);
+        outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut record_error);
         if let Err(error) = publisher.check().await {
-            see(&error);
+            record_error(&error);
         }
     } else {
         partly_not_claimed("faults; their errors were not looked at");
     }
-    for text in shown {
-        for secret in &hidden {
-            assert!(!text.contains(secret.as_str()), "shows `{secret}`: {text}");
+    for text in output {
+        for secret in &secrets {
+            assert!(!text.contains(secret.as_str()), "output leaks `{secret}`: {text}");
         }
     }
 }

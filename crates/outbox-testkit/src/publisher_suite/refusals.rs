@@ -5,6 +5,7 @@ use outbox_core::ErrorKind;
 use super::{PublisherHarness, arrived_ids, assert_all, event, events, fill, ids, kinds, not_claimed, publish, sorted};
 
 /// An oversized event is rejected with a reason. The rest of its batch, and an event at the size limit, are delivered.
+#[doc(alias = "oversized_event_is_rejected_without_failing_batch")]
 pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else { return not_claimed("a largest event") };
     let publisher = harness.publisher().await;
@@ -16,7 +17,7 @@ pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: 
     expected[3] = Err(ErrorKind::Rejected);
     assert_eq!(kinds(&outcomes), expected);
     let report = outcomes[3].as_ref().expect_err("rejected").report();
-    assert!(report.contains(&(max + 1).to_string()), "the reason must give the figure: {report}");
+    assert!(report.contains(&(max + 1).to_string()), "the error must state the event's size: {report}");
 
     let too_large = batch.remove(3);
     let arrived = arrived_ids(&harness.arrived(batch.len()).await);
@@ -25,6 +26,7 @@ pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: 
 }
 
 /// A missing destination is reported as neither an event failure nor an outage.
+#[doc(alias = "missing_destination_returns_misconfigured")]
 pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarness) {
     let Some(publisher) = harness.lost().await else { return not_claimed("a destination that does not exist") };
     for _ in 0..2 {
@@ -33,13 +35,14 @@ pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarn
         assert_all(&outcomes, ErrorKind::Misconfigured);
         for (event, outcome) in batch.iter().zip(outcomes) {
             if let Some(topic) = outcome.expect_err("misconfigured").topic() {
-                assert_eq!(topic, publisher.topic(event), "the topic at fault must be the one that the relay knows");
+                assert_eq!(topic, publisher.topic(event), "the error's topic must match `Publisher::topic`");
             }
         }
     }
 }
 
-/// An event's own header cannot override a header of the message format.
+/// A header set by the producer cannot override a header of the message format.
+#[doc(alias = "event_headers_cannot_override_system_headers")]
 pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut forged = event("one", 1);
@@ -53,7 +56,7 @@ pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
     assert!(message.headers.values().all(|value| value != "forged"), "{:?}", message.headers);
 }
 
-/// Backpressure uses no attempt and names the topic, so that the relay pauses no other.
+/// Backpressure is reported as `Throttled` with the topic, so the relay uses no attempt and pauses only that topic.
 pub async fn full_topic_does_not_affect_other_topics(harness: &dyn PublisherHarness) {
     let Some(publisher) = harness.with_full_topic().await else { return not_claimed("a full topic") };
     let mut batch = events(3);
@@ -61,7 +64,7 @@ pub async fn full_topic_does_not_affect_other_topics(harness: &dyn PublisherHarn
     let outcomes = publish(&*publisher, &batch).await;
     let (error, topic) = (outcomes[1].as_ref().expect_err("the topic is full"), publisher.topic(&batch[1]));
     assert_eq!(error.kind(), ErrorKind::Throttled, "{error}");
-    // With a single topic, the topic is the destination.
+    // A publisher with a single topic has no other topic to check, and need not name it in the error.
     if topic != publisher.topic(&batch[0]) {
         assert_eq!(error.topic(), Some(&*topic), "{error}");
         assert!(outcomes[0].is_ok() && outcomes[2].is_ok(), "{outcomes:?}");

@@ -6,9 +6,10 @@ use std::task::{Context, Waker};
 
 use outbox_core::{EventId, Lane, NewEvent, Payload, ReadBatch, ReadRequest, ReadScope, SweepPage, Unwanted};
 
-use super::{ROUTE, StoreHarness, event, forward, identities, read, read_all, reader, settle};
+use super::{ROUTE, StoreHarness, event, event_ids, forward, read, read_all, reader, settle};
 
 /// Pages respect the requested size, and together contain the backlog in ID order.
+#[doc(alias = "read_respects_id_order_and_row_limit")]
 pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     let inserted = harness.insert((0..25).map(|number| event(names[number % 3], number)).collect()).await;
@@ -16,15 +17,16 @@ pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHar
     let mut seen: Vec<EventId> = Vec::new();
     for expected in [10, 10, 5, 0] {
         let batch = read(&mut *lane, forward(10)).await;
-        assert_eq!((batch.events.len(), batch.late), (expected, 0), "all was committed before the first read");
-        assert!(batch.complete || expected == 10, "a read that ended by no limit is complete");
-        assert!(!batch.complete || expected < 10 || seen.len() == 25, "more was there");
-        seen.extend(identities(&batch.events));
+        assert_eq!((batch.events.len(), batch.late), (expected, 0), "all events were committed before the first read");
+        assert!(batch.complete || expected == 10, "a read that reaches no limit must be complete");
+        assert!(!batch.complete || expected < 10 || seen.len() == 25, "reported complete while events remain");
+        seen.extend(event_ids(&batch.events));
     }
     assert_eq!(seen, inserted);
 }
 
 /// Batches respect the byte limit, and a larger event is returned alone.
+#[doc(alias = "byte_limit_always_allows_one_event")]
 pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHarness) {
     let of_size = |bytes: usize| NewEvent::new("order", "a", "order.changed", json_of(bytes));
     let mut events: Vec<_> = (0..10).map(|_| of_size(10_000)).collect();
@@ -34,18 +36,18 @@ pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHar
     let (mut seen, mut reads) = (Vec::new(), 0);
     while seen.len() < inserted.len() {
         let batch = read(&mut *lane, ReadRequest { max_bytes: 35_000, ..forward(100) }).await;
-        assert!(!batch.events.is_empty(), "the first event always passes");
-        seen.extend(identities(&batch.events));
-        assert!(!batch.complete || seen.len() == inserted.len(), "a read that ended by bytes is not complete");
+        assert!(!batch.events.is_empty(), "the first event must be returned regardless of size");
+        seen.extend(event_ids(&batch.events));
+        assert!(!batch.complete || seen.len() == inserted.len(), "a read truncated by bytes must be incomplete");
         reads += 1;
     }
     assert_eq!(seen, inserted);
-    assert!(reads >= 3, "{reads} reads for 300 000 bytes at 35 000 a read");
+    assert!(reads >= 3, "{reads} reads for 300,000 bytes at 35,000 per read");
 
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     for id in inserted {
         let batch = read(&mut *lane, ReadRequest { max_bytes: 1, ..forward(100) }).await;
-        assert_eq!(identities(&batch.events), [id]);
+        assert_eq!(event_ids(&batch.events), [id]);
     }
 }
 
@@ -54,28 +56,30 @@ fn json_of(bytes: usize) -> Payload {
 }
 
 /// Reading an empty outbox succeeds and reports a complete read.
+#[doc(alias = "empty_outbox_returns_empty_batch")]
 pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let batch = read(&mut *lane, forward(10)).await;
     assert!(batch.complete && batch.events.is_empty() && batch.late == 0);
     assert_eq!(lane.sweep(0).await.expect("sweep failed"), SweepPage::default());
-    store.settle(ROUTE, &[]).await.expect("settling nothing failed");
-    assert!(store.write_back(&ownership, &[]).await.expect("writing nothing back failed").is_empty());
-    assert!(store.retry_states(ROUTE, &[]).await.expect("asking for nothing failed").is_empty());
+    store.settle(ROUTE, &[]).await.expect("empty settle failed");
+    assert!(store.write_back(&ownership, &[]).await.expect("empty write_back failed").is_empty());
+    assert!(store.retry_states(ROUTE, &[]).await.expect("empty retry_states failed").is_empty());
 }
 
 /// A lane does not return an event twice, even when the look-back covers it.
+#[doc(alias = "lane_does_not_return_event_twice")]
 pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let mut open_below = harness.begin().await;
     open_below.insert(event("slow", 1)).await;
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let events = read_all(&mut *lane).await;
-    assert_eq!(identities(&events), inserted);
+    assert_eq!(event_ids(&events), inserted);
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
-    // Settled and forgotten, it stays away; what was not settled is still known.
+    // Neither the settled and forgotten event nor the one that is still tracked is returned again.
     settle(&*store, &events[..1]).await;
     let request = ReadRequest { forget: vec![events[0].envelope.id], ..forward(10) };
     assert!(read(&mut *lane, request).await.events.is_empty());
@@ -83,15 +87,16 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
-    // Memory belongs to the lane: another one knows nothing.
+    // IDs are tracked per lane, so a new lane returns the unsettled event.
     let mut second = super::open(&*store, &ownership).await;
-    assert_eq!(identities(&read_all(&mut *second).await), inserted[1..]);
+    assert_eq!(event_ids(&read_all(&mut *second).await), inserted[1..]);
 }
 
 /// An evicted event is omitted from forward reads, and returned once by a read of its key.
+#[doc(alias = "evicted_event_is_reloaded_only_by_key")]
 pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
-    // An open transaction keeps `low` down, so that the look-back comes across the dropped event.
+    // An open transaction holds back the low watermark, so that the look-back covers the evicted event.
     let mut open_below = harness.begin().await;
     open_below.insert(event("slow", 1)).await;
     harness.insert(vec![event("a", 1), event("b", 1), event("a", 2)]).await;
@@ -104,7 +109,7 @@ pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHa
     }
     for expected in [vec![dropped.envelope.event_id], Vec::new()] {
         let batch = read_keys(&mut *lane, vec![dropped.key], 0, dropped.envelope.id, 10).await;
-        assert_eq!(identities(&batch.events), expected);
+        assert_eq!(event_ids(&batch.events), expected);
         assert!(batch.complete && batch.covered_through == dropped.envelope.id && batch.late == 0);
     }
     open_below.rollback().await;
@@ -113,6 +118,7 @@ pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHa
 
 /// Forward reads may skip only unwanted events, not other keys or earlier late commits of the same key. A read by key
 /// returns the skipped events. No event is returned twice.
+#[doc(alias = "skipped_events_are_returned_by_key_read")]
 pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
@@ -120,23 +126,23 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
     let first = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let rest = harness.insert((3..8).map(|number| event(if number == 5 { "b" } else { "a" }, number)).collect()).await;
     let events = read(&mut *lane, forward(2)).await.events;
-    assert_eq!(identities(&events), first);
+    assert_eq!(event_ids(&events), first);
     let (key, above) = (events[0].key, events[1].envelope.id);
     let request = || ReadRequest { unwanted: Unwanted { keys: vec![key], above }, ..forward(10) };
     let mut batch = read(&mut *lane, ReadRequest { dropped: vec![above], ..request() }).await;
-    let mut seen = identities(&batch.events);
-    assert!(seen.contains(&rest[2]), "another aggregate's event");
+    let mut seen = event_ids(&batch.events);
+    assert!(seen.contains(&rest[2]), "another aggregate's event must not be skipped");
     let mut through = above;
     slow.commit().await;
     for _ in 0..3 {
         through = batch.passed_over.iter().fold(through, |through, (of, id)| if *of == key { *id } else { through });
         batch = read(&mut *lane, request()).await;
-        seen.extend(identities(&batch.events));
+        seen.extend(event_ids(&batch.events));
     }
-    assert!(seen.contains(&late), "an earlier event of the same aggregate");
+    assert!(seen.contains(&late), "an earlier event of the same aggregate must not be skipped");
     batch = read_keys(&mut *lane, vec![key], above - 1, through, 10).await;
     assert!(batch.complete && batch.events.is_sorted_by_key(|event| event.envelope.id));
-    seen.extend(identities(&batch.events));
+    seen.extend(event_ids(&batch.events));
     let mut others = [vec![first[1], late], rest].concat();
     others.sort_unstable();
     seen.sort_unstable();
@@ -145,6 +151,7 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
 }
 
 /// A read by key returns only those keys' unknown events in the range, paged in ID order.
+#[doc(alias = "read_by_key_filters_and_paginates")]
 pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     harness.insert((0..12).map(|number| event(names[number % 3], number)).collect()).await;
@@ -157,17 +164,17 @@ pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
 
     let through = a[2].envelope.id;
     let first = read_keys(&mut *lane, vec![a[0].key], 0, through, 2).await;
-    assert_eq!(identities(&first.events), [a[0].envelope.event_id, a[1].envelope.event_id]);
+    assert_eq!(event_ids(&first.events), [a[0].envelope.event_id, a[1].envelope.event_id]);
     assert!(!first.complete && (a[1].envelope.id..through).contains(&first.covered_through));
     let second = read_keys(&mut *lane, vec![a[0].key], first.covered_through, through, 2).await;
-    assert_eq!(identities(&second.events), [a[2].envelope.event_id]);
+    assert_eq!(event_ids(&second.events), [a[2].envelope.event_id]);
     assert!(second.complete && second.covered_through == through);
 
-    // Known events of a key do not come, an event at `after` does not come, and an empty range is no error.
+    // Tracked events are omitted, `after` is exclusive, and an empty key list or range returns nothing.
     let both = vec![b[0].key, c[0].key];
     let last = events[11].envelope.id;
     let batch = read_keys(&mut *lane, both, b[0].envelope.id, last, 10).await;
-    assert_eq!(identities(&batch.events), b[1..].iter().map(|event| event.envelope.event_id).collect::<Vec<_>>());
+    assert_eq!(event_ids(&batch.events), b[1..].iter().map(|event| event.envelope.event_id).collect::<Vec<_>>());
     assert!(batch.complete && batch.covered_through == last);
     assert!(read_keys(&mut *lane, Vec::new(), 0, last, 10).await.events.is_empty());
     assert!(read_keys(&mut *lane, vec![a[0].key], last, last, 10).await.events.is_empty());
@@ -184,6 +191,7 @@ pub(super) async fn read_keys(
 }
 
 /// The events of a cancelled read are returned by a later read.
+#[doc(alias = "cancelled_read_loses_no_events")]
 pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (_, _, mut lane) = reader(harness).await;
@@ -193,17 +201,18 @@ pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
         let mut context = Context::from_waker(Waker::noop());
         for _ in 0..polls {
             if let std::task::Poll::Ready(batch) = call.as_mut().poll(&mut context) {
-                seen.extend(identities(&batch.expect("read failed").events));
+                seen.extend(event_ids(&batch.expect("read failed").events));
                 break;
             }
             tokio::task::yield_now().await;
         }
     }
-    seen.extend(identities(&read_all(&mut *lane).await));
+    seen.extend(event_ids(&read_all(&mut *lane).await));
     assert_eq!(seen, inserted);
 }
 
 /// After complete reads, a sweep reports neither tracked nor settled events.
+#[doc(alias = "sweep_ignores_tracked_and_settled_events")]
 pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;
     harness.insert((0..30).map(|number| event("a", number)).collect()).await;
@@ -216,6 +225,7 @@ pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) 
 }
 
 /// A sweep finds an event inserted below the low watermark, and reports its key.
+#[doc(alias = "sweep_finds_event_below_low_watermark")]
 pub async fn a_sweep_finds_what_reads_can_not(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut gap = harness.begin().await;
@@ -231,7 +241,7 @@ pub async fn a_sweep_finds_what_reads_can_not(harness: &dyn StoreHarness) {
         println!("NOT CLAIMED: a_sweep_finds_what_reads_can_not (ids can't be chosen)");
         return;
     }
-    assert!(read_all(&mut *lane).await.is_empty(), "below `low` a forward read does not look");
+    assert!(read_all(&mut *lane).await.is_empty(), "a forward read must not scan below the low watermark");
     assert_eq!(sweep_all(&mut *lane).await, [(hidden, after[0].key)]);
 }
 
@@ -240,7 +250,7 @@ pub(super) async fn sweep_all(lane: &mut dyn Lane) -> Vec<(i64, u64)> {
     while let Some(after) = next {
         let page = lane.sweep(after).await.expect("sweep failed");
         found.extend(page.unknown);
-        assert!(page.next.is_none_or(|next| next > after), "a sweep must go on");
+        assert!(page.next.is_none_or(|next| next > after), "a sweep must make progress");
         next = page.next;
     }
     found

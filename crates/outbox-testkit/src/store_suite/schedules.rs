@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use outbox_core::{Claimed, EventId, Lane, NewEvent, Payload, ReadRequest, Routes, Selection, Store};
 
 use super::routes::filter;
-use super::{LEASE, OpenTransaction, ROUTE, StoreHarness, event, forward, identities, read, settle};
+use super::{LEASE, OpenTransaction, ROUTE, StoreHarness, event, event_ids, forward, read, settle};
 
 const SEEDS: u64 = 12;
 const STEPS: usize = 150;
@@ -14,21 +14,24 @@ const WRITERS: usize = 4;
 
 /// Producers lock an aggregate, insert, and commit or roll back much later, interleaved with reads of any size and with
 /// settles. Exactly the committed events are read, once each and in insertion order per aggregate.
+#[doc(alias = "random_interleavings_preserve_events_and_order")]
 pub async fn random_schedules_lose_nothing_and_keep_order(harness: &dyn StoreHarness) {
     run(harness, &Routes::everything(ROUTE)).await;
 }
 
-/// The same with two routes and a lane for each. Every event is read only by its own route.
+/// Runs the same random interleavings with two routes and a lane for each. Every event is read only by its own route.
+#[doc(alias = "random_interleavings_with_two_routes_preserve_events_and_order")]
 pub async fn random_schedules_of_two_routes_lose_nothing_and_keep_order(harness: &dyn StoreHarness) {
-    run(harness, &Routes::new([("carts", filter(&["cart"], &[])), ("rest", filter(&[], &[]))]).expect("sound")).await;
+    run(harness, &Routes::new([("carts", filter(&["cart"], &[])), ("rest", filter(&[], &[]))]).expect("valid routes"))
+        .await;
 }
 
 async fn run(harness: &dyn StoreHarness, routes: &Routes) {
     let store = harness.relay().await;
     let mut owned = Vec::new();
     for (name, _) in routes.iter() {
-        let selection = routes.selection(name).expect("its own name");
-        owned.push(store.acquire(&selection, LEASE).await.expect("acquire failed").owned().expect("free"));
+        let selection = routes.selection(name).expect("the route exists");
+        owned.push(store.acquire(&selection, LEASE).await.expect("acquire failed").owned().expect("the route is free"));
     }
     for seed in 1..=SEEDS {
         let mut readers = Vec::new();
@@ -45,8 +48,8 @@ async fn run(harness: &dyn StoreHarness, routes: &Routes) {
     }
 }
 
-/// One aggregate in three belongs to another route, where there is one.
-fn of_aggregate(name: &str, aggregate: usize, number: usize) -> NewEvent {
+/// Creates an event. Every third aggregate is a cart, which has its own route in the two-route check.
+fn aggregate_event(name: &str, aggregate: usize, number: usize) -> NewEvent {
     match aggregate % 3 {
         1 => NewEvent::new("cart", name, "order.changed", Payload::raw_json("{}")),
         _ => event(name, number),
@@ -61,7 +64,7 @@ struct Reader {
 
 struct Writer {
     transaction: Box<dyn OpenTransaction>,
-    /// Locked by this writer until it ends, with what it wrote to them.
+    /// The aggregate and ID of each inserted event. These aggregates stay locked until the transaction ends.
     written: Vec<(usize, EventId)>,
 }
 
@@ -72,10 +75,10 @@ struct Schedule<'a> {
     store: &'a dyn Store,
     readers: Vec<Reader>,
     writers: [Option<Writer>; WRITERS],
-    /// By aggregate, in insert order, which is commit order since the aggregate is locked.
+    /// Each aggregate's committed events in insertion order, which the aggregate lock makes equal to commit order.
     committed: BTreeMap<usize, Vec<EventId>>,
     read: Vec<Claimed>,
-    /// With the place of their reader.
+    /// Events that were read but not yet settled, each with the index of its reader.
     unsettled: Vec<(usize, Claimed)>,
 }
 
@@ -94,12 +97,12 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    /// Xorshift: the same schedule for the same seed on every machine.
+    /// Returns a random number below `bound`. Xorshift makes the schedule for a seed the same on every machine.
     fn below(&mut self, bound: usize) -> usize {
         self.random ^= self.random << 13;
         self.random ^= self.random >> 7;
         self.random ^= self.random << 17;
-        // The remainder fits: `bound` was a usize.
+        // The conversion cannot fail, because the remainder is below `bound`.
         usize::try_from(self.random % (bound as u64)).unwrap_or(0)
     }
 
@@ -126,12 +129,12 @@ impl<'a> Schedule<'a> {
             let aggregate = self.below(AGGREGATES);
             let others = self.writers.iter().flatten().flat_map(|writer| &writer.written);
             let locked = others.map(|(aggregate, _)| *aggregate).any(|locked| locked == aggregate);
-            // A real producer would wait for the lock; here it comes again in a later step.
+            // A real producer would wait for the lock; this one skips the step instead.
             if !locked {
                 let number = writer.written.len();
                 let id = writer
                     .transaction
-                    .insert(of_aggregate(&format!("{}-{aggregate}", self.seed), aggregate, number))
+                    .insert(aggregate_event(&format!("{}-{aggregate}", self.seed), aggregate, number))
                     .await;
                 writer.written.push((aggregate, id));
             }
@@ -150,26 +153,26 @@ impl<'a> Schedule<'a> {
         }
     }
 
-    async fn read(&mut self, place: usize, limit: usize) -> bool {
-        let reader = &mut self.readers[place];
+    async fn read(&mut self, index: usize, limit: usize) -> bool {
+        let reader = &mut self.readers[index];
         let request = ReadRequest { forget: std::mem::take(&mut reader.forget), ..forward(limit) };
         let batch = read(&mut *reader.lane, request).await;
         for Claimed { envelope, .. } in &batch.events {
-            let own = reader.selection.takes(&envelope.aggregate_type, &envelope.event_type);
-            assert!(own, "seed {}: {} is of another route", self.seed, envelope.id);
+            let is_match = reader.selection.takes(&envelope.aggregate_type, &envelope.event_type);
+            assert!(is_match, "seed {}: {} belongs to another route", self.seed, envelope.id);
         }
         self.read.extend(batch.events.iter().cloned());
-        let nothing = batch.events.is_empty() && batch.complete;
-        self.unsettled.extend(batch.events.into_iter().map(|event| (place, event)));
-        nothing
+        let is_drained = batch.events.is_empty() && batch.complete;
+        self.unsettled.extend(batch.events.into_iter().map(|event| (index, event)));
+        is_drained
     }
 
     async fn settle_some(&mut self) {
         let count = self.below(self.unsettled.len() + 1);
-        let (places, confirmed): (Vec<_>, Vec<_>) = self.unsettled.drain(..count).unzip();
+        let (indices, confirmed): (Vec<_>, Vec<_>) = self.unsettled.drain(..count).unzip();
         settle(self.store, &confirmed).await;
-        for (place, event) in places.into_iter().zip(confirmed) {
-            self.readers[place].forget.push(event.envelope.id);
+        for (index, event) in indices.into_iter().zip(confirmed) {
+            self.readers[index].forget.push(event.envelope.id);
         }
     }
 
@@ -180,25 +183,25 @@ impl<'a> Schedule<'a> {
                 self.read(0, 1).await;
             }
         }
-        for place in 0..self.readers.len() {
-            let mut quiet = 0;
-            while quiet < 3 {
-                quiet = if self.read(place, 5).await { quiet + 1 } else { 0 };
+        for index in 0..self.readers.len() {
+            let mut empty_reads = 0;
+            while empty_reads < 3 {
+                empty_reads = if self.read(index, 5).await { empty_reads + 1 } else { 0 };
             }
         }
         let unsettled: Vec<_> = self.unsettled.drain(..).map(|(_, event)| event).collect();
         settle(self.store, &unsettled).await;
 
         let seed = self.seed;
-        let read = identities(&self.read);
+        let read = event_ids(&self.read);
         let distinct: BTreeSet<_> = read.iter().copied().collect();
         assert_eq!(distinct.len(), read.len(), "seed {seed}: an event was read twice");
         let committed: BTreeSet<_> = self.committed.values().flatten().copied().collect();
-        assert_eq!(distinct, committed, "seed {seed}: what was read is not what was committed");
+        assert_eq!(distinct, committed, "seed {seed}: the events read differ from those committed");
         for (aggregate, expected) in &self.committed {
             let name = format!("{seed}-{aggregate}");
-            let of_it = self.read.iter().filter(|event| event.envelope.aggregate_id == name).cloned();
-            assert_eq!(identities(&of_it.collect::<Vec<_>>()), *expected, "seed {seed}: order of {name}");
+            let events = self.read.iter().filter(|event| event.envelope.aggregate_id == name).cloned();
+            assert_eq!(event_ids(&events.collect::<Vec<_>>()), *expected, "seed {seed}: order of {name}");
         }
     }
 }

@@ -2,9 +2,10 @@
 
 use outbox_core::Lane;
 
-use super::{StoreHarness, event, forward, identities, read, read_all, reader, settle};
+use super::{StoreHarness, event, event_ids, forward, read, read_all, reader, settle};
 
 /// An uncommitted event is invisible, and concurrent reads do not cause it to be missed.
+#[doc(alias = "uncommitted_event_is_invisible")]
 pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut transaction = harness.begin().await;
@@ -12,16 +13,17 @@ pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
     assert!(read_all(&mut *lane).await.is_empty());
     assert!(read_all(&mut *lane).await.is_empty());
     transaction.commit().await;
-    assert_eq!(identities(&read_all(&mut *lane).await), [id]);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), [id]);
 }
 
-/// An event of a transaction that was rolled back, or dropped, never appears.
+/// An event is never returned if its transaction rolls back.
+#[doc(alias = "rolled_back_event_is_never_read")]
 pub async fn nothing_is_visible_after_a_rollback(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut transaction = harness.begin().await;
     transaction.insert(event("a", 1)).await;
     let after = harness.insert(vec![event("a", 2)]).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), after);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), after);
     transaction.rollback().await;
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
@@ -30,25 +32,27 @@ pub async fn nothing_is_visible_after_a_rollback(harness: &dyn StoreHarness) {
 }
 
 /// If reads pass an uncommitted ID, the next read after the commit returns that event and its successor in order.
+#[doc(alias = "late_commit_is_read_before_its_successor")]
 pub async fn a_late_commit_is_read_next_in_order_with_its_successor(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
     let late = slow.insert(event("a", 1)).await;
     let passed = harness.insert(vec![event("b", 1)]).await;
     let first = read(&mut *lane, forward(100)).await;
-    assert_eq!((identities(&first.events), first.late), (passed, 0));
+    assert_eq!((event_ids(&first.events), first.late), (passed, 0));
     slow.commit().await;
     let successor = harness.insert(vec![event("a", 2)]).await[0];
 
     let next = read(&mut *lane, forward(100)).await;
-    assert_eq!(identities(&next.events), [late, successor]);
+    assert_eq!(event_ids(&next.events), [late, successor]);
     assert_eq!(next.late, 1);
     for _ in 0..3 {
         assert!(read_all(&mut *lane).await.is_empty());
     }
 }
 
-/// Many events are read, settled and forgotten while one transaction stays open; its commit is in the next read.
+/// A transaction stays open while many other events are read and settled. The first read after its commit returns it.
+#[doc(alias = "long_transaction_is_read_after_commit")]
 pub async fn a_transaction_open_for_long_is_read_after_its_commit(harness: &dyn StoreHarness) {
     const ROUNDS: usize = 20;
     let (store, _, mut lane) = reader(harness).await;
@@ -60,39 +64,40 @@ pub async fn a_transaction_open_for_long_is_read_after_its_commit(harness: &dyn 
         let mut request = forward(100);
         request.forget = std::mem::take(&mut forget);
         let batch = read(&mut *lane, request).await;
-        assert_eq!((identities(&batch.events), batch.late), (inserted, 0), "round {round}");
+        assert_eq!((event_ids(&batch.events), batch.late), (inserted, 0), "round {round}");
         settle(&*store, &batch.events).await;
         forget = batch.events.iter().map(|event| event.envelope.id).collect();
     }
     slow.commit().await;
     let batch = read(&mut *lane, forward(100)).await;
-    assert_eq!((identities(&batch.events), batch.late), (vec![late], 1));
-    assert_quiet(&mut *lane).await;
+    assert_eq!((event_ids(&batch.events), batch.late), (vec![late], 1));
+    assert_no_more_events(&mut *lane).await;
 }
 
 /// A long transaction's events, interleaved with others, are each read once and in order.
+#[doc(alias = "all_events_of_late_commit_are_read_in_order")]
 pub async fn a_late_transaction_of_several_events_is_read_whole(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
     let first = slow.insert(event("a", 1)).await;
     let passed = harness.insert(vec![event("b", 1)]).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), passed);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), passed);
     let second = slow.insert(event("a", 2)).await;
     let passed = harness.insert(vec![event("b", 2)]).await;
-    assert_eq!(identities(&read_all(&mut *lane).await), passed);
+    assert_eq!(event_ids(&read_all(&mut *lane).await), passed);
     let third = slow.insert(event("a", 3)).await;
     slow.commit().await;
 
-    // The limit cuts the look-back: what it left out must not be passed.
+    // The row limit truncates the look-back, so the watermark must not advance past the events not yet returned.
     let mut seen = Vec::new();
     for _ in 0..8 {
-        seen.extend(identities(&read(&mut *lane, forward(1)).await.events));
+        seen.extend(event_ids(&read(&mut *lane, forward(1)).await.events));
     }
     assert_eq!(seen, [first, second, third]);
-    assert_quiet(&mut *lane).await;
+    assert_no_more_events(&mut *lane).await;
 }
 
-async fn assert_quiet(lane: &mut dyn Lane) {
+async fn assert_no_more_events(lane: &mut dyn Lane) {
     for _ in 0..3 {
         assert!(read_all(lane).await.is_empty(), "an event was read twice");
     }

@@ -7,7 +7,7 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use super::{ROUTE, StoreHarness, StoredRetry, confirmed, event, identities, open, read_all, reader, settle};
+use super::{ROUTE, StoreHarness, StoredRetry, confirmed, event, event_ids, open, read_all, reader, settle};
 
 const DELAY: Duration = Duration::from_secs(3600);
 
@@ -24,16 +24,17 @@ fn change(event: &Claimed, attempts: u32, change: Change) -> WriteBack {
     }
 }
 
-fn stranger() -> EventId {
+fn unknown_event_id() -> EventId {
     EventId::from_uuid(Uuid::now_v7())
 }
 
 async fn state(store: &dyn Store, event: &Claimed) -> RetryState {
-    let asked = [(event.envelope.id, event.envelope.event_id)];
-    store.retry_states(ROUTE, &asked).await.expect("retry_states failed")[0]
+    let requested = [(event.envelope.id, event.envelope.event_id)];
+    store.retry_states(ROUTE, &requested).await.expect("retry_states failed")[0]
 }
 
 /// Settling deletes only the given events.
+#[doc(alias = "settle_deletes_only_given_events")]
 pub async fn a_settled_event_is_gone(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..5).map(|number| event("a", number)).collect()).await;
     let (store, _, mut lane) = reader(harness).await;
@@ -44,6 +45,7 @@ pub async fn a_settled_event_is_gone(harness: &dyn StoreHarness) {
 }
 
 /// Settling a different event with the same row ID, as after a restore, deletes nothing.
+#[doc(alias = "settle_requires_matching_row_id_and_event_id")]
 pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -51,16 +53,17 @@ pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
     let wait = change(&events[0], 1, Change::Retry { delay: DELAY });
     store.write_back(&ownership, &[wait]).await.expect("write_back failed");
     let wrong = [
-        Confirmed { event_id: stranger(), retried: true, ..confirmed(&events[0]) },
+        Confirmed { event_id: unknown_event_id(), retried: true, ..confirmed(&events[0]) },
         Confirmed { id: events[0].envelope.id, ..confirmed(&events[1]) },
         Confirmed { id: i64::MAX, ..confirmed(&events[1]) },
     ];
     store.settle(ROUTE, &wrong).await.expect("settle failed");
     assert_eq!(harness.remaining().await.len(), 2);
-    assert_eq!(harness.retries().await.len(), 1, "the retry row belongs to the event that is still there");
+    assert_eq!(harness.retries().await.len(), 1, "the stored event must keep its retry row");
 }
 
 /// Settling is idempotent, with or without history, because its response can be lost.
+#[doc(alias = "settle_is_idempotent")]
 pub async fn settling_twice_is_no_error(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("a", 2), event("a", 3)]).await;
     let (store, _, mut lane) = reader(harness).await;
@@ -78,6 +81,7 @@ pub async fn settling_twice_is_no_error(harness: &dyn StoreHarness) {
 
 /// A locked row does not prevent other deletions, and is deleted once the lock is released. It keeps its retry row
 /// until then.
+#[doc(alias = "settle_skips_and_reports_locked_rows")]
 pub async fn a_locked_event_is_told_and_holds_up_no_other(harness: &dyn StoreHarness) {
     harness.insert((0..5).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -107,6 +111,7 @@ pub async fn a_locked_event_is_told_and_holds_up_no_other(harness: &dyn StoreHar
 }
 
 /// A retry is due after its delay on the database clock. A new lane returns the remaining delay and the attempts used.
+#[doc(alias = "retry_is_due_after_its_delay")]
 pub async fn a_retry_waits_for_its_delay(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1), event("c", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -117,15 +122,15 @@ pub async fn a_retry_waits_for_its_delay(harness: &dyn StoreHarness) {
     ];
     let statuses = store.write_back(&ownership, &wait).await.expect("write_back failed");
     assert_eq!(statuses, [WriteBackStatus::Done; 2]);
-    assert!(read_all(&mut *lane).await.is_empty(), "the lane knows its waiting events");
+    assert!(read_all(&mut *lane).await.is_empty(), "the lane must keep tracking waiting events");
 
     let mut second = open(&*store, &ownership).await;
     let again = read_all(&mut *second).await;
-    assert_eq!(identities(&again), identities(&events), "waiting events are read, so that their aggregates wait");
+    assert_eq!(event_ids(&again), event_ids(&events), "waiting events must be read to hold back their aggregates");
     assert_waits(again[0].retrying, 3);
     assert_eq!(again[1].retrying, Some(Retrying { attempts: 1, crashes: 0, blocked: false, due_in: Duration::ZERO }));
     assert_eq!(again[2].retrying, None);
-    let RetryState::Waiting(retrying) = state(&*store, &events[0]).await else { panic!("it waits") };
+    let RetryState::Waiting(retrying) = state(&*store, &events[0]).await else { panic!("expected a waiting event") };
     assert_waits(Some(retrying), 3);
     assert_eq!(state(&*store, &events[2]).await, RetryState::Clear);
 }
@@ -138,6 +143,7 @@ fn assert_waits(retrying: Option<Retrying>, attempts: u32) {
 }
 
 /// Write-backs are idempotent: a repeated attempt counts once, and a later attempt replaces it.
+#[doc(alias = "repeated_retry_write_counts_one_attempt")]
 pub async fn a_repeated_retry_is_counted_once(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -153,6 +159,7 @@ pub async fn a_repeated_retry_is_counted_once(harness: &dyn StoreHarness) {
 }
 
 /// A confirmed event leaves no retry row behind.
+#[doc(alias = "settle_deletes_retry_row")]
 pub async fn settling_removes_the_retry_row(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -167,6 +174,7 @@ pub async fn settling_removes_the_retry_row(harness: &dyn StoreHarness) {
 }
 
 /// The relay detects that an operator made an event due, cleared its retry row or deleted it.
+#[doc(alias = "retry_states_reflect_operator_changes")]
 pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
     harness.insert((0..4).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -177,22 +185,23 @@ pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
     harness.clear_retry(events[1].envelope.id).await;
     harness.delete_event(events[2].envelope.id).await;
 
-    let mut asked: Vec<_> = events.iter().map(|event| (event.envelope.id, event.envelope.event_id)).collect();
-    asked.push((events[3].envelope.id, stranger()));
-    let states = store.retry_states(ROUTE, &asked).await.expect("retry_states failed");
-    assert_eq!(states.len(), 5, "one state for each, in order");
+    let mut requested: Vec<_> = events.iter().map(|event| (event.envelope.id, event.envelope.event_id)).collect();
+    requested.push((events[3].envelope.id, unknown_event_id()));
+    let states = store.retry_states(ROUTE, &requested).await.expect("retry_states failed");
+    assert_eq!(states.len(), 5, "expected one state per requested event");
     assert_eq!(
         states[0],
         RetryState::Waiting(Retrying { attempts: 2, crashes: 0, blocked: false, due_in: Duration::ZERO })
     );
     assert_eq!(states[1..3], [RetryState::Clear, RetryState::Gone]);
-    let RetryState::Waiting(untouched) = states[3] else { panic!("nobody touched it: {states:?}") };
+    let RetryState::Waiting(untouched) = states[3] else { panic!("expected an unchanged retry: {states:?}") };
     assert_waits(Some(untouched), 2);
-    assert_eq!(states[4], RetryState::Gone, "an id with another identity is another event");
+    assert_eq!(states[4], RetryState::Gone, "a different event ID must not match the row");
 }
 
 /// A crash count recorded before sending is visible to the next owner, with its delay. Resetting it keeps any attempts
 /// used.
+#[doc(alias = "crash_count_is_persisted_and_can_be_reset")]
 pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1), event("c", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -205,13 +214,17 @@ pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness)
     let charges = [charge(&events[0], 0, 1), charge(&events[1], 3, 2), charge(&events[2], 0, 1)];
     let statuses = store.write_back(&ownership, &charges).await.expect("write_back failed");
     assert_eq!(statuses, [WriteBackStatus::Done; 3]);
-    let told: Vec<_> = read_all(&mut *open(&*store, &ownership).await).await.iter().map(|e| e.retrying).collect();
-    let told: Vec<_> = told.into_iter().flatten().map(|told| (told.attempts, told.crashes, told.blocked)).collect();
-    assert_eq!(told, [(0, 1, false), (3, 2, false), (0, 1, false)]);
+    let reported: Vec<_> = read_all(&mut *open(&*store, &ownership).await).await.iter().map(|e| e.retrying).collect();
+    let reported: Vec<_> = reported
+        .into_iter()
+        .flatten()
+        .map(|reported| (reported.attempts, reported.crashes, reported.blocked))
+        .collect();
+    assert_eq!(reported, [(0, 1, false), (3, 2, false), (0, 1, false)]);
     assert_waits(read_all(&mut *open(&*store, &ownership).await).await[1].retrying, 3);
 
     harness.delete_event(events[2].envelope.id).await;
-    // The answer can be lost: said again, it changes nothing more.
+    // The response can be lost, so repeating the write-back must have no further effect.
     for _ in 0..2 {
         let acquitted: Vec<_> = events.iter().map(|event| change(event, 0, Change::Acquit)).collect();
         let statuses = store.write_back(&ownership, &acquitted).await.expect("write_back failed");
@@ -220,11 +233,12 @@ pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness)
         let due = Retrying { attempts: 3, crashes: 0, blocked: false, due_in: Duration::ZERO };
         assert_eq!(state(&*store, &events[1]).await, RetryState::Waiting(due));
         let left: Vec<_> = harness.retries().await.iter().map(|retry| (retry.id, retry.attempts)).collect();
-        assert_eq!(left, [(events[1].envelope.id, 3)], "what is gone leaves nothing");
+        assert_eq!(left, [(events[1].envelope.id, 3)], "a deleted event must leave no retry row");
     }
 }
 
 /// A blocked event keeps its position and error across a takeover. The relay detects that an operator unblocked it.
+#[doc(alias = "event_stays_blocked_until_operator_unblocks_it")]
 pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -243,13 +257,13 @@ pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn St
 
     harness.end_leases(ROUTE).await;
     let second = harness.relay().await;
-    let ownership = super::own(&*second).await;
+    let ownership = super::acquire(&*second).await;
     let again = read_all(&mut *open(&*second, &ownership).await).await;
-    assert_eq!(identities(&again), inserted, "it is read, so that its aggregate waits");
-    let told = again[0].retrying.expect("it is blocked");
-    assert_eq!((told.attempts, told.crashes, told.blocked), (2, 3, true));
-    let RetryState::Waiting(told) = state(&*second, &events[0]).await else { panic!("it is blocked") };
-    assert!(told.blocked);
+    assert_eq!(event_ids(&again), inserted, "a blocked event must be read to hold back its aggregate");
+    let reported = again[0].retrying.expect("expected a blocked event");
+    assert_eq!((reported.attempts, reported.crashes, reported.blocked), (2, 3, true));
+    let RetryState::Waiting(reported) = state(&*second, &events[0]).await else { panic!("expected a blocked event") };
+    assert!(reported.blocked);
     harness.unblock(block.id).await;
     let free = Retrying { attempts: 0, crashes: 0, blocked: false, due_in: Duration::ZERO };
     assert_eq!(state(&*second, &events[0]).await, RetryState::Waiting(free));
@@ -259,6 +273,7 @@ pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn St
 
 /// A dead letter leaves `events` and `retries`, and keeps its payload, attempts and reason. A repeated write-back
 /// reports it as gone.
+#[doc(alias = "dead_letter_keeps_payload_attempts_and_reason")]
 pub async fn a_dead_letter_is_moved_with_its_reason(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 7), event("a", 8)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -281,6 +296,7 @@ pub async fn a_dead_letter_is_moved_with_its_reason(harness: &dyn StoreHarness) 
 }
 
 /// An event deleted concurrently is reported as gone, and its retry row is removed.
+#[doc(alias = "write_back_for_deleted_event_removes_retry_row")]
 pub async fn a_change_of_what_is_gone_removes_the_left_over_retry_row(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -298,13 +314,14 @@ pub async fn a_change_of_what_is_gone_removes_the_left_over_retry_row(harness: &
 }
 
 /// A write-back for a different event with the same row ID changes nothing.
+#[doc(alias = "write_back_requires_matching_row_id_and_event_id")]
 pub async fn a_change_is_by_id_and_identity(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
     let changes = [
-        WriteBack { event_id: stranger(), ..change(&events[0], 1, Change::Dead) },
-        WriteBack { event_id: stranger(), ..change(&events[1], 1, Change::Retry { delay: DELAY }) },
+        WriteBack { event_id: unknown_event_id(), ..change(&events[0], 1, Change::Dead) },
+        WriteBack { event_id: unknown_event_id(), ..change(&events[1], 1, Change::Retry { delay: DELAY }) },
     ];
     let statuses = store.write_back(&ownership, &changes).await.expect("write_back failed");
     assert_eq!(statuses, [WriteBackStatus::Gone; 2]);
@@ -314,21 +331,22 @@ pub async fn a_change_is_by_id_and_identity(harness: &dyn StoreHarness) {
 }
 
 /// A large mixed write-back has one status for each change, in the order of the changes.
+#[doc(alias = "write_back_returns_one_status_per_change")]
 pub async fn many_changes_have_one_status_each(harness: &dyn StoreHarness) {
     const EVENTS: usize = 300;
     harness.insert((0..EVENTS).map(|number| event(&number.to_string(), number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
-    // Not in id order, and every third event is gone.
+    // The changes are in reverse ID order, and every third event is deleted first.
     let mut changes = Vec::new();
     let mut expected = Vec::new();
     for (number, event) in events.iter().enumerate().rev() {
-        let (what, status) = match number % 3 {
+        let (action, status) = match number % 3 {
             0 => (Change::Retry { delay: DELAY }, WriteBackStatus::Done),
             1 => (Change::Dead, WriteBackStatus::Done),
             _ => (Change::Dead, WriteBackStatus::Gone),
         };
-        changes.push(change(event, 1, what));
+        changes.push(change(event, 1, action));
         expected.push(status);
     }
     let gone: Vec<_> = events.iter().skip(2).step_by(3).cloned().collect();
@@ -340,6 +358,7 @@ pub async fn many_changes_have_one_status_each(harness: &dyn StoreHarness) {
 }
 
 /// If an event or its retry row is locked, that change is deferred and the others are written.
+#[doc(alias = "write_back_skips_and_reports_locked_rows")]
 pub async fn a_change_of_what_is_locked_is_told_and_holds_up_no_other(harness: &dyn StoreHarness) {
     harness.insert((0..4).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;

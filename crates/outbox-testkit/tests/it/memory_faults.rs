@@ -1,4 +1,4 @@
-//! The memory store misbehaves exactly as it is told.
+//! Tests of fault injection in the memory store.
 
 use std::time::Duration;
 
@@ -23,14 +23,14 @@ fn forward() -> ReadRequest {
     }
 }
 
-async fn own(store: &MemoryStore) -> (Ownership, Box<dyn Lane>) {
+async fn acquire(store: &MemoryStore) -> (Ownership, Box<dyn Lane>) {
     let ownership = store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap().owned().unwrap();
     let lane = store.open_lane(&ownership).await.unwrap();
     (ownership, lane)
 }
 
 #[tokio::test]
-async fn a_refused_call_does_nothing_and_a_lost_answer_did_its_work() {
+async fn refused_call_has_no_effect_but_lost_response_commits() {
     let store = MemoryStore::new();
     let events = [insert(&store, "a"), insert(&store, "b")];
     let confirmed =
@@ -46,15 +46,15 @@ async fn a_refused_call_does_nothing_and_a_lost_answer_did_its_work() {
 }
 
 #[tokio::test]
-async fn a_read_whose_answer_is_lost_is_made_again() {
+async fn failed_or_cancelled_read_returns_its_events_again() {
     let store = MemoryStore::new();
     let first = insert(&store, "a");
-    let (_, mut lane) = own(&store).await;
+    let (_, mut lane) = acquire(&store).await;
     store.script(Call::Read, Fault::FailAfterWork(StoreErrorKind::Unavailable));
     lane.read(forward()).await.unwrap_err();
     assert_eq!(lane.read(forward()).await.unwrap().events[0].envelope.id, first.id);
 
-    // Held after its snapshot and dropped: the same.
+    // A read that is cancelled after taking its snapshot is also repeated.
     let second = insert(&store, "a");
     let hold = Hold::new();
     store.script(Call::Read, Fault::HoldAfter(hold.clone()));
@@ -66,12 +66,12 @@ async fn a_read_whose_answer_is_lost_is_made_again() {
 }
 
 #[tokio::test]
-async fn an_outage_hits_one_relay_and_not_its_neighbours() {
+async fn outage_affects_only_one_relay() {
     let store = MemoryStore::new();
     let other = store.another_relay();
     store.set_down(StoreErrorKind::Unavailable);
     store.acquire(&Selection::everything("r"), Duration::from_secs(60)).await.unwrap_err();
-    let (ownership, _) = own(&other).await;
+    let (ownership, _) = acquire(&other).await;
     assert_eq!(ownership.owner, other.owner_id());
     assert_eq!(store.view(|view| view.owner("r")), Some(other.owner_id()));
     store.set_up();
@@ -81,10 +81,10 @@ async fn an_outage_hits_one_relay_and_not_its_neighbours() {
 }
 
 #[tokio::test]
-async fn a_restart_is_told_until_the_lane_is_opened_anew() {
+async fn lane_reports_restart_until_reopened() {
     let store = MemoryStore::new();
     insert(&store, "a");
-    let (ownership, mut lane) = own(&store).await;
+    let (ownership, mut lane) = acquire(&store).await;
     lane.read(forward()).await.unwrap();
     store.truncate();
     let again = insert(&store, "a");
@@ -98,16 +98,16 @@ async fn a_restart_is_told_until_the_lane_is_opened_anew() {
 }
 
 #[tokio::test]
-async fn a_defective_row_says_so() {
+async fn read_reports_defect_of_invalid_row() {
     let store = MemoryStore::new();
     store.insert_defective(&NewEvent::new("order", "a", "x", Payload::raw_json("{}")), "headers are no object");
-    let (_, mut lane) = own(&store).await;
+    let (_, mut lane) = acquire(&store).await;
     let batch = lane.read(forward()).await.unwrap();
     assert_eq!(batch.events[0].defect.as_deref(), Some("headers are no object"));
 }
 
 #[tokio::test]
-async fn a_test_waits_for_what_it_wants_to_see() {
+async fn wait_until_returns_once_predicate_holds() {
     let store = MemoryStore::new();
     let waiting = store.clone();
     let seen = tokio::spawn(async move { waiting.wait_until(|view| view.pending() == 2).await });
@@ -116,7 +116,7 @@ async fn a_test_waits_for_what_it_wants_to_see() {
     insert(&store, "b");
     seen.await.unwrap();
     store.script(Call::Renew, Fault::Delay(Duration::from_millis(1)));
-    let (ownership, _) = own(&store).await;
+    let (ownership, _) = acquire(&store).await;
     assert!(store.renew(&ownership, &Condition::default()).await.unwrap().is_held());
     store.wait_until(|view| view.calls(Call::Renew) == 1).await;
 }
