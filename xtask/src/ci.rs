@@ -21,7 +21,8 @@ const DEMOS: [&str; 6] = ["stdout", "rabbitmq", "nats", "sqs", "kafka", "webhook
 
 /// What must hold as well when three relays share the work.
 const SHARED_BY_THREE: &str = "--relays 3 --run-ignored=all -E \
-    package(outbox-tests)&test(/^(order|atomicity|retries|kills|refusals|names_and_ids|bad_events|outages)::/)";
+    package(outbox-tests)&test(/^(delivery::(order|atomicity|retries|names_and_ids)\
+    |failures::(relay_kills|outages)|brokers::(rabbitmq|bad_events))::/)";
 
 /// The store's tests, without the model checks that use no server.
 const STORE_TESTS: &str = "-E package(outbox-pg)&!test(/^(doorbell::state|reader::cursor|reader::watermark)::/)";

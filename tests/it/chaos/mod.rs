@@ -17,11 +17,11 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use self::schedule::{Fault, Schedule, Side};
-use crate::database::{Database, authority, run as run_sql};
-use crate::deadline::{pass, seconds, until, within};
-use crate::destination::{ByUrl, Destination as _, KafkaTopic, NatsStream, RabbitMqQueue};
-use crate::load::{self, Background, Load};
-use crate::relay::{Relay, RelayConfig};
+use crate::fixtures::database::{Database, authority, run as run_sql};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::destination::{ByUrl, Destination as _, KafkaTopic, NatsStream, RabbitMqQueue};
+use crate::fixtures::load::{self, Background, Load};
+use crate::fixtures::relay::{Relay, RelayConfig};
 
 /// What every change is tried with: half a minute that holds every kind of fault.
 const SEED: u64 = 90;

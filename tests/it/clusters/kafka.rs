@@ -6,8 +6,8 @@ use outbox_testkit::services::require_or_skip;
 use tokio::task::block_in_place;
 
 use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES};
-use crate::destination::{Destination as _, KafkaTopic};
-use crate::relay::RelayConfig;
+use crate::fixtures::destination::{Destination as _, KafkaTopic};
+use crate::fixtures::relay::RelayConfig;
 
 const TOPIC: &str = "orders";
 

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use outbox_core::EventId;
 
-use crate::database::{Database, number};
-use crate::deadline::{pass, seconds, until, within};
-use crate::load;
-use crate::relay::{Relay, RelayConfig};
+use crate::fixtures::database::{Database, number};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::load;
+use crate::fixtures::relay::{Relay, RelayConfig};
 
 const NODES: usize = 3;
 const STEP_LIMIT: Duration = seconds(90);

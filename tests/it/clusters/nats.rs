@@ -8,9 +8,9 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT};
-use crate::deadline::until;
-use crate::destination::{Destination as _, NatsStream};
-use crate::relay::RelayConfig;
+use crate::fixtures::deadline::until;
+use crate::fixtures::destination::{Destination as _, NatsStream};
+use crate::fixtures::relay::RelayConfig;
 
 /// The name of the stream and of its only subject.
 const STREAM: &str = "orders";

@@ -7,8 +7,8 @@ use outbox_testkit::services::require_or_skip;
 use tokio::task::block_in_place;
 
 use super::{Action, CONFIRM_TIMEOUT, Cluster};
-use crate::queue::Queue;
-use crate::relay::RelayConfig;
+use crate::fixtures::queue::Queue;
+use crate::fixtures::relay::RelayConfig;
 
 pub(super) struct RabbitMqCluster {
     nodes: Vec<RabbitMq>,

@@ -10,10 +10,10 @@ use tempfile::NamedTempFile;
 use tokio::task::block_in_place;
 use uuid::Uuid;
 
-use crate::database::Database;
-use crate::deadline::{seconds, until};
-use crate::destination::{Destination as _, KafkaTopic, header};
-use crate::relay::RelayConfig;
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::destination::{Destination as _, KafkaTopic, header};
+use crate::fixtures::relay::RelayConfig;
 
 /// Includes the start of Kafka Connect on a busy machine.
 pub(super) const TIMEOUT: Duration = seconds(240);

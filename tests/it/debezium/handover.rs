@@ -12,8 +12,8 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio_util::sync::CancellationToken;
 
 use super::fixture::{Fixture, Published, TIMEOUT};
-use crate::deadline::{pass, until, within};
-use crate::destination::header;
+use crate::fixtures::deadline::{pass, until, within};
+use crate::fixtures::destination::header;
 
 const SCHEMA: &str = "CREATE TABLE outboxevent (
     id uuid PRIMARY KEY, aggregatetype text NOT NULL, aggregateid text NOT NULL, type text NOT NULL, payload jsonb)";

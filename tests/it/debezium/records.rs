@@ -6,8 +6,8 @@ use bytes::Bytes;
 use krafka::consumer::ConsumerRecord;
 
 use super::fixture::{Fixture, TIMEOUT};
-use crate::deadline::until;
-use crate::destination::header;
+use crate::fixtures::deadline::until;
+use crate::fixtures::destination::header;
 
 const STRING_CONVERTER: &str = "org.apache.kafka.connect.storage.StringConverter";
 const JSON_CONVERTER: &str = "org.apache.kafka.connect.json.JsonConverter";

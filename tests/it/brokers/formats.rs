@@ -1,0 +1,121 @@
+//! `format` of a route: what relay processes put on the wire, as those read it for whom the format is made.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+use tokio::task::block_in_place;
+use uuid::Uuid;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::destination::{Destination as _, KafkaTopic, WebhookEndpoint, header};
+use crate::fixtures::queue::{Queue, broker};
+use crate::fixtures::relay::RelayConfig;
+use crate::fixtures::sdk::{Received, read_or_skip};
+
+const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+
+/// The same two events for each route.
+const EVENTS: &str = r#"
+    INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)
+    SELECT route, aggregate, event, payload, bytes, content_type, headers
+      FROM unnest(ARRAY['http', 'amqp']) AS route,
+           (VALUES ('zamówienie 42', 'order.placed', '{"total": 1.10, "note": "zażółć"}'::json, NULL::bytea, NULL,
+                    '{"traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01", "tenant": "blue"}'::jsonb),
+                   ('43', 'order.scanned', NULL, '\x00ff0a', 'application/x-protobuf', '{}'))
+             AS event (aggregate, event, payload, bytes, content_type, headers)"#;
+
+/// What a reader should tell of each event, by its id: from the row, and from the specification of CloudEvents.
+const EXPECTED: &str = r#"
+    SELECT json_object_agg(event_id, json_strip_nulls(json_build_object(
+             'attributes', json_build_object(
+               'specversion', '1.0', 'id', event_id, 'source', 'https://example.com/orders', 'type', event_type,
+               'subject', aggregate_id, 'partitionkey', aggregate_id, 'aggregatetype', aggregate_type,
+               'datacontenttype', coalesce(content_type, 'application/json'),
+               'time', to_char(created_at AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"'),
+               'traceparent', headers ->> 'traceparent'),
+             'data', payload, 'bytes', encode(payload_bytes, 'base64'))))
+      FROM outbox.events"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cloudevents_over_http_and_amqp_are_read_by_their_sdk() {
+    let Some(url) = broker() else { return };
+    let Some(db) = Database::shared("cloudevents").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(120), async {
+        let mut endpoint = WebhookEndpoint::own().await;
+        endpoint.make().await;
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        db.psql(EVENTS);
+        let expected: BTreeMap<String, Value> = serde_json::from_str(&db.psql(EXPECTED)).unwrap();
+
+        let config = endpoint.lead(config).with("route.0.name", "http").with("route.0.match.aggregate_type", "http");
+        let config = config.with("route.1.name", "amqp").with("route.1.rabbitmq.url", &url);
+        let mut config = config.with("route.1.rabbitmq.exchange", &queue.name);
+        for route in ["route.0", "route.1"] {
+            config = config.with(&format!("{route}.format"), "cloudevents");
+            config = config.with(&format!("{route}.cloudevents_source"), "https://example.com/orders");
+        }
+        let relay = config.start().await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        consumer.wait_for(2, seconds(30)).await;
+        assert_eq!(relay.stop().await, Some(0));
+
+        let over_http = endpoint.received().into_iter().map(|request| {
+            let text = |name: &str| request.headers[name].to_str().unwrap().to_owned();
+            let headers = request.headers.keys().map(|name| (name.to_string(), text(name.as_str()))).collect();
+            Received { protocol: "http", content_type: text("content-type"), headers, body: request.body.to_vec() }
+        });
+        let over_amqp = consumer.messages().into_iter().map(|message| Received {
+            protocol: "amqp",
+            content_type: message.content_type,
+            headers: message.headers,
+            body: message.body,
+        });
+        let received: Vec<Received> = over_http.chain(over_amqp).collect();
+        let Some(read) = block_in_place(|| read_or_skip(&received)) else { return };
+        assert_eq!(read.len(), 4);
+        let id = |event: &Value| event["attributes"]["id"].as_str().unwrap().to_owned();
+        let read: BTreeMap<String, Value> = read.into_iter().map(|event| (id(&event), event)).collect();
+        assert_eq!(read, expected);
+    })
+    .await;
+}
+
+/// As Debezium's outbox event router emits it with its defaults and `eventType` placed in a header:
+/// <https://debezium.io/documentation/reference/stable/transformations/outbox-event-router.html>
+#[tokio::test(flavor = "multi_thread")]
+async fn debezium_on_kafka_is_what_its_outbox_event_router_emits() {
+    let aggregate_type = format!("order-{}", Uuid::now_v7().simple());
+    let topic = format!("outbox.event.{aggregate_type}");
+    let Some(mut topic) = KafkaTopic::shared_as(&topic) else { return };
+    let Some(db) = Database::shared("debezium").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        topic.make().await;
+        let id = db.psql(&format!(
+            r#"INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+               VALUES ('{aggregate_type}', '42', 'order.placed', '{{"total": 1.10,  "note": "ü"}}',
+                       '{{"traceparent": "{TRACE}"}}') RETURNING event_id"#
+        ));
+        let config = topic.lead(config).with("route.0.kafka.topic", "outbox.event.{aggregate_type}");
+        let relay = config.with("route.0.format", "debezium").start().await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+
+        let records = topic.records().await;
+        assert_eq!(records.len(), 1);
+        let record = &records[0];
+        assert_eq!(record.key.as_deref(), Some(&b"42"[..]));
+        assert_eq!(record.value.as_deref(), Some(r#"{"total": 1.10,  "note": "ü"}"#.as_bytes()));
+        let id = id.lines().next().unwrap();
+        for (name, value) in [("id", id), ("eventType", "order.placed"), ("traceparent", TRACE)] {
+            assert_eq!(header(record, name).as_deref(), Some(value), "{name}");
+        }
+        // Ours says what the payload is; a consumer that came from the router does not know it.
+        assert_eq!(header(record, "content-type").as_deref(), Some("application/json"));
+        assert_eq!(record.headers.len(), 4, "{:?}", record.headers);
+    })
+    .await;
+}

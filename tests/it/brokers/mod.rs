@@ -1,0 +1,10 @@
+//! Delivery to each broker: message formats, rejected events and destination setup.
+
+mod bad_events;
+mod formats;
+mod kafka_changes;
+mod missing_destinations;
+mod nats_permissions;
+mod production;
+mod rabbitmq;
+mod round_trip;

@@ -1,0 +1,72 @@
+//! A broker that lets the relay write to a part of its subjects: the others wait and are told of, and granting the right
+//! is enough.
+
+use std::time::Duration;
+
+use outbox_testkit::services::nats::Version;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::destination::{Destination as _, NatsStream};
+use crate::fixtures::load;
+use crate::fixtures::relay::RelayConfig;
+
+const REFUSED: &str = "permissions violation";
+
+/// Whoever names no user is the operator.
+fn users(publish: &str) -> String {
+    format!(
+        "no_auth_user: operator\n\
+         authorization {{ users: [\n\
+           {{ user: operator, password: o }}\n\
+           {{ user: relay, password: r, permissions: {{ publish: [{publish}], subscribe: [\"_INBOX.>\"] }} }}\n\
+         ] }}\n"
+    )
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn subjects_without_permission_wait_until_it_is_granted() {
+    // What the report asks for, or a few probes.
+    let length = if is_full() { 300 } else { 5 };
+    let Some(mut stream) = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await else { return };
+    let Some(db) = Database::shared("permissions").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(length + 150), async {
+        stream.make().await;
+        load::prepare(&db).await;
+        load::fill_types(&db, 600, &["orders", "billing"]).await;
+        let left = async |kind: &str| {
+            db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{kind}'")).await
+        };
+        let config = stream.lead(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
+        let relay = config.start().await;
+        until(seconds(30), "the orders are delivered", async || left("orders").await == 0).await;
+        until(seconds(30), "the relay tells what is refused", async || {
+            let reason = relay.reason().await.to_lowercase();
+            reason.contains(REFUSED) && reason.contains("billing.changed")
+        })
+        .await;
+
+        // Orders go on at once all the while.
+        for _ in 0..length {
+            load::fill_types(&db, 20, &["orders"]).await;
+            until(seconds(30), "more orders are delivered", async || left("orders").await == 0).await;
+            pass(Duration::from_secs(1)).await;
+        }
+        assert!(relay.reason().await.to_lowercase().contains(REFUSED));
+        assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (300, 0, 0));
+        let log = relay.log();
+        let told = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
+        println!("refused for {length} s: {told} of {} log lines tell of it", log.len());
+        assert!((1..=3 + length / 20).contains(&(told as u64)), "{log:?}");
+
+        stream.reload(&users("\"*.orders.>\", \"*.billing.>\""));
+        until(seconds(20), "the outbox is empty", async || db.count("events").await == 0).await;
+        until(seconds(30), "the relay is ready", async || relay.reason().await.is_empty()).await;
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "nobody was charged");
+        assert_eq!(relay.stop().await, Some(0));
+        let verdict = load::history(&db).await.judge(stream.arrived().await);
+        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+    })
+    .await;
+}

@@ -1,0 +1,81 @@
+//! What relays publish through real brokers is read as the event that was enqueued, in each format.
+
+use std::time::{Duration, SystemTime};
+
+use outbox_core::{Event, NewEvent, Payload};
+use outbox_pg::Outbox;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::destination::{
+    Destination, KafkaTopic, NatsStream, RabbitMqQueue, SqsKind, SqsQueue, WebhookEndpoint,
+};
+use crate::fixtures::relay::RelayConfig;
+
+fn sent() -> [NewEvent; 2] {
+    let json = r#"{"total": 1.10,  "note": "zażółć 100%"}"#;
+    let trace = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
+    let placed = NewEvent::new("zamówienie", "42 \"a\" 50%", "order.placed", Payload::raw_json(json));
+    [
+        placed.with_header("traceparent", trace).with_header("tenant", " blue, ü"),
+        NewEvent::new("order", "43", "order.scanned", Payload::bytes(vec![0, 0xff, b'\n'], "application/x-protobuf")),
+    ]
+}
+
+/// Sends the same events through a new destination in each format that can be read back.
+async fn come_back<D: Destination>(name: &str, fresh: impl AsyncFn() -> Option<D>) {
+    let Some(db) = Database::shared(name).await else { return };
+    for format in ["plain", "cloudevents", "cloudevents-structured"] {
+        let Some(mut destination) = fresh().await else { return };
+        let Some(config) = RelayConfig::new(&db.url()) else { return };
+        within(seconds(90), async {
+            destination.make().await;
+            let (mut conn, events) = (db.connect().await, sent());
+            let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+            let created = "SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM outbox.events LIMIT 1";
+            let created = SystemTime::UNIX_EPOCH + Duration::from_micros(db.number(created).await.unsigned_abs());
+            let relay = destination.lead(config).with("route.0.format", format).start().await;
+            until(seconds(30), "the outbox is empty", async || db.count("events").await == 0).await;
+            assert_eq!(relay.stop().await, Some(0));
+
+            let received = destination.received(&format.parse().unwrap()).await;
+            assert_eq!(received.len(), events.len(), "{format}");
+            for (id, event) in ids.iter().zip(&events) {
+                let received = received.iter().find(|received| received.event_id == *id).unwrap();
+                assert_eq!(received.event_type, event.event_type(), "{format}");
+                assert_eq!(received.aggregate_type, event.aggregate_type(), "{format}");
+                assert_eq!(received.aggregate_id, event.aggregate_id(), "{format}");
+                assert_eq!(received.created_at, Some(created), "{format}");
+                let payload = event.payload().unwrap();
+                assert_eq!((&received.payload, &*received.content_type), (payload.data(), payload.content_type()));
+                assert_eq!(received.headers, event.headers(), "{format}");
+            }
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_come_back_from_rabbitmq() {
+    come_back("consuming_rabbitmq", RabbitMqQueue::shared).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_come_back_from_nats() {
+    come_back("consuming_nats", NatsStream::shared).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_come_back_from_kafka() {
+    come_back("consuming_kafka", async || KafkaTopic::shared()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_come_back_from_sqs() {
+    come_back("consuming_sqs", async || SqsQueue::shared(SqsKind::Standard)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_come_back_from_a_webhook() {
+    come_back("consuming_webhook", async || Some(WebhookEndpoint::own().await)).await;
+}

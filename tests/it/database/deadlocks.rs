@@ -1,0 +1,237 @@
+//! All that locks rows, at once: each statement locks them in one order, so none is broken off in favour of another.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, SystemTime};
+
+use async_trait::async_trait;
+use outbox_core::{
+    Capabilities, Confirmed, Envelope, ErrorKind, EventId, PublishError, PublishReport, Publisher, Store as _,
+    StoreErrorKind,
+};
+use outbox_pg::dead_letters::{self, Redriven};
+use outbox_pg::operator::{Operator, Selector};
+use outbox_pg::{
+    Outbox, Partition, PgConfig, PgStore, Retention, SchemaName, blocked, history, migrate, retention, status,
+};
+use outbox_relay::{OnDead, Route};
+use sqlx::{Connection as _, PgConnection};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, timeout_at};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::embedded::config;
+use crate::fixtures::load::{self, Load, event};
+use crate::fixtures::recorder::Recorder;
+
+const RELAYS: usize = 8;
+
+/// Refuses some of the events, until it is calm.
+#[derive(Debug)]
+struct Moody {
+    recorder: Arc<Recorder>,
+    calm: AtomicBool,
+}
+
+#[async_trait]
+impl Publisher for Moody {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::CAUTIOUS
+    }
+
+    fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
+        self.recorder.topic(event)
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        let mut report = PublishReport::unfilled(events.len());
+        for (index, event) in events.iter().enumerate() {
+            let refused = match fastrand::u8(0..20) {
+                _ if self.calm.load(Relaxed) => None,
+                0..4 => Some(ErrorKind::Failed),
+                4 => Some(ErrorKind::Rejected),
+                _ => None,
+            };
+            let outcome = match refused {
+                Some(kind) => Err(PublishError::new(kind, "in a mood")),
+                None => self.recorder.publish(std::slice::from_ref(event)).await.into_outcomes(1).remove(0),
+            };
+            report.set(index, outcome);
+        }
+        report
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        Ok(())
+    }
+
+    async fn close(&self) {}
+}
+
+/// A relay after the other, each for a few seconds; every second one dies without a word.
+async fn relays(url: String, number: usize, publisher: Arc<Moody>, end: Instant) {
+    let mut life = 0_usize;
+    while Instant::now() < end {
+        life += 1;
+        let mut config = config();
+        (config.lease, config.poll_interval, config.max_attempts) = (seconds(3), Duration::from_millis(50), 2);
+        (config.retry_initial, config.retry_max) = (Duration::from_millis(5), Duration::from_millis(20));
+        config.on_dead = if number.is_multiple_of(2) { OnDead::Block } else { OnDead::Continue };
+        let store = Arc::new(PgStore::new(&PgConfig::new(url.as_str()), "moody").unwrap().with_history());
+        let route = Route::new(config, store, Arc::clone(&publisher) as Arc<dyn Publisher>).unwrap();
+        let shutdown = CancellationToken::new();
+        let mut running = JoinSet::new();
+        running.spawn(route.run(shutdown.clone().cancelled_owned()));
+        let death = end.min(Instant::now() + Duration::from_millis(fastrand::u64(2_000..8_000)));
+        assert!(timeout_at(death, running.join_next()).await.is_err(), "a relay has ended by itself");
+        if (life + number).is_multiple_of(2) {
+            running.abort_all();
+        } else {
+            shutdown.cancel();
+            running.join_next().await.unwrap().unwrap().unwrap();
+        }
+    }
+}
+
+/// What operators and housekeeping do, one thing after the other.
+async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
+    let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
+    let mut conn = PgConnection::connect(&url).await.unwrap();
+    let store = PgStore::new(&PgConfig::new(url.as_str()), "promoting").unwrap();
+    let outbox = Outbox::default();
+    while Instant::now() < end {
+        let affected = match fastrand::u8(0..9) {
+            0 => {
+                dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 500)
+                    .await
+                    .unwrap()
+                    .affected
+            }
+            1 => blocked::retry(&mut conn, &schema, &all, &operator, 0).await.unwrap().affected,
+            2 => blocked::skip(&mut conn, &schema, &all, &operator, 0).await.unwrap().affected,
+            3 => {
+                let found = history::find(&mut conn, &schema, &all, 0, 50, seconds(10)).await.unwrap();
+                let moved = history::replay(&mut conn, &schema, &all, &operator, Redriven::SameId, &found).await;
+                moved.unwrap().unwrap_or(0) as u64
+            }
+            4 => {
+                let long_ago = SystemTime::now() - seconds(86_400);
+                match retention::purge(&mut conn, &schema, long_ago, &operator, 0).await {
+                    Ok(purged) => purged.events,
+                    // A lock that is not to be had at once is given up.
+                    Err(error)
+                        if error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("55P03")) =>
+                    {
+                        0
+                    }
+                    Err(error) => panic!("{error}"),
+                }
+            }
+            5 => {
+                let delay = Duration::from_millis(fastrand::u64(0..50));
+                for _ in 0..20 {
+                    outbox.enqueue_in(&mut conn, delay, &event(Uuid::now_v7(), "later", 1)).await.unwrap();
+                }
+                20
+            }
+            6 => store.promote("orders").await.unwrap().events,
+            7 => u64::from(migrate::status(&mut conn, &schema).await.unwrap().is_current()),
+            _ => status::status(&mut conn, &schema).await.unwrap().pending.count.rows,
+        };
+        done.fetch_add(affected, Relaxed);
+        tokio::task::yield_now().await;
+    }
+}
+
+/// Events that failed for good at one relay, while the broker has confirmed them to earlier owners of their buckets, who
+/// delete them in any order. Nobody counts on these to arrive.
+async fn confirm_late(url: String, end: Instant) {
+    const BLOCKED: &str = "
+        WITH written AS (
+          INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+          SELECT 'spent', n % 7, 'spent', '1' FROM generate_series(1, 100) AS n RETURNING *
+        )
+        INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts, blocked)
+        SELECT id, event_id, bucket, aggregate_type, aggregate_id, 1, true FROM written RETURNING id, event_id";
+    let mut conn = PgConnection::connect(&url).await.unwrap();
+    let store = || PgStore::new(&PgConfig::new(url.as_str()), "late").unwrap();
+    let (one, other) = (store(), store().with_history());
+    while Instant::now() < end {
+        let rows: Vec<(i64, Uuid)> = sqlx::query_as(BLOCKED).fetch_all(&mut conn).await.unwrap();
+        let confirmed =
+            |(id, event_id)| Confirmed { id, event_id: EventId::from_uuid(event_id), retried: true, locked: false };
+        let forwards: Vec<Confirmed> = rows.into_iter().map(confirmed).collect();
+        let mut shuffled = forwards.clone();
+        fastrand::shuffle(&mut shuffled);
+        tokio::join!(settle(&one, &forwards), settle(&other, &shuffled));
+    }
+}
+
+/// As a relay does it: a partition of the history that is made at this moment refuses rows that were on their way into the
+/// default one, and takes them the next time.
+async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
+    while let Err(error) = store.settle("orders", confirmed).await {
+        let is_moved = format!("{error:?}").contains("violates partition constraint");
+        assert!(error.kind() == StoreErrorKind::HistoryRefused && is_moved, "{error:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn whatever_is_done_at_once_nothing_deadlocks() {
+    let Some(db) = Database::shared("deadlocks").await else { return };
+    let length = if is_full() { seconds(600) } else { seconds(10) };
+    within(length + seconds(120), async {
+        load::prepare(&db).await;
+        let (recorder, end) = (Recorder::new(), Instant::now() + length);
+        let publisher = Arc::new(Moody { recorder: Arc::clone(&recorder), calm: AtomicBool::new(false) });
+        let mut working = JoinSet::new();
+        for number in 0..RELAYS {
+            working.spawn(relays(db.url(), number, Arc::clone(&publisher), end));
+        }
+        let done = Arc::new(AtomicU64::new(0));
+        for _ in 0..3 {
+            working.spawn(operate(db.url(), end, Arc::clone(&done)));
+        }
+        for _ in 0..2 {
+            working.spawn(confirm_late(db.url(), end));
+        }
+        let mut retaining = JoinSet::new();
+        for _ in 0..2 {
+            let retention = Retention::new(&PgConfig::new(db.url())).unwrap();
+            let retention = retention.with_history(seconds(86_400), Partition::Day).with_dead_letters(seconds(86_400));
+            retaining.spawn(async move { retention.run().await });
+        }
+        let mut writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(usize::MAX) });
+        while let Some(ended) = working.join_next().await {
+            ended.unwrap();
+        }
+        writers.shutdown().await;
+        retaining.shutdown().await;
+
+        // The last relay finds a calm destination, and an operator who gives nothing up.
+        publisher.calm.store(true, Relaxed);
+        let last = tokio::spawn(relays(db.url(), 1, Arc::clone(&publisher), Instant::now() + seconds(60)));
+        let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
+        until(seconds(60), "all is delivered", || async {
+            let mut conn = db.connect().await;
+            dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 1_000).await.unwrap();
+            blocked::retry(&mut conn, &schema, &all, &operator, 0).await.unwrap();
+            (db.count("events").await, db.count("dead_letters").await) == (0, 0)
+        })
+        .await;
+        last.abort();
+        let verdict = load::history(&db).await.judge(recorder.arrivals());
+        println!("{verdict}; operators changed {}", done.load(Relaxed));
+        assert!(verdict.lost == 0 && verdict.committed > 100 && done.load(Relaxed) > 100, "{verdict}");
+        // Sessions tell what they have counted at their end at the latest.
+        let sessions = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()";
+        until(seconds(20), "all sessions have ended", || async { db.number(sessions).await == 0 }).await;
+        let deadlocks = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()";
+        assert_eq!(db.number(deadlocks).await, 0);
+    })
+    .await;
+}

@@ -1,0 +1,115 @@
+//! Somebody has locked rows of the outbox, in a transaction that he has forgotten: nothing waits for it but these events.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+
+use outbox_core::Publisher;
+use outbox_pg::{PgConfig, PgStore};
+use outbox_relay::Route;
+use outbox_testkit::memory::{MemoryPublisher, Scripted};
+use tokio_util::sync::CancellationToken;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::embedded::config;
+use crate::fixtures::recorder::Recorder;
+
+/// Thousands of events are written, each by `fill`, while others are locked: these stay, and all others go.
+async fn events_go_past_locked_ones(name: &str, keeps: bool) {
+    const ROUNDS: usize = 5;
+    let Some(db) = Database::shared(name).await else { return };
+    within(seconds(60), async {
+        let fill = |events: usize| {
+            format!(
+                "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
+                 SELECT 'order', n % 100, 'changed', '1' FROM generate_series(1, {events}) AS n"
+            )
+        };
+        let (mut conn, mut reader, mut deleter) = (db.connect().await, db.connect().await, db.connect().await);
+        run(&mut conn, &fill(10)).await;
+        run(&mut reader, "BEGIN; SELECT FROM outbox.events WHERE id = 3 FOR UPDATE").await;
+        run(&mut deleter, "BEGIN; DELETE FROM outbox.events WHERE id = 7").await;
+
+        let (recorder, shutdown) = (Recorder::new(), CancellationToken::new());
+        let store = PgStore::new(&PgConfig::new(db.url()), "locked").unwrap();
+        let store = if keeps { store.with_history() } else { store };
+        let mut config = config();
+        config.window = 500;
+        let route = Route::new(config, Arc::new(store), Arc::clone(&recorder) as Arc<dyn Publisher>).unwrap();
+        let health = route.health();
+        let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+        for round in 1..=ROUNDS {
+            run(&mut conn, &fill(2_000)).await;
+            recorder.wait_distinct(10 + round * 2_000, seconds(30)).await;
+            until(seconds(30), "all others are deleted", || async { db.count("events").await == 2 }).await;
+        }
+        until(seconds(15), "it is told", || async { health.status().locked == 2 }).await;
+        assert_eq!(health.status().not_ready(), None);
+        run(&mut reader, "ROLLBACK").await;
+        run(&mut deleter, "ROLLBACK").await;
+        until(seconds(30), "these are deleted too", || async { db.count("events").await == 0 }).await;
+        shutdown.cancel();
+        running.await.unwrap().unwrap();
+        let all = 10 + ROUNDS * 2_000;
+        assert_eq!((recorder.distinct(), recorder.arrivals().len()), (all, all), "nothing was sent twice");
+        let copies = "SELECT count(DISTINCT event_id) FROM outbox.history";
+        let kept = if keeps { i64::try_from(all).unwrap() } else { 0 };
+        assert_eq!((db.number(copies).await, db.count("history").await), (kept, kept));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn thousands_of_events_go_past_two_that_are_locked() {
+    events_go_past_locked_ones("locked", false).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_is_copied_once_where_the_history_is_kept() {
+    events_go_past_locked_ones("locked_history", true).await;
+}
+
+/// An operator has changed all retries and not committed: failures of other events are written down all the same.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_open_update_of_the_retries_holds_up_only_their_events() {
+    let Some(db) = Database::shared("locked_retries").await else { return };
+    within(seconds(60), async {
+        let fill = |aggregate: &str, events: usize| {
+            format!(
+                "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
+                 SELECT 'order', '{aggregate}' || n, 'changed', '1' FROM generate_series(1, {events}) AS n"
+            )
+        };
+        // The first five events keep failing, and so keep their retry rows, until those rows are locked.
+        static IS_LOCKED: AtomicBool = AtomicBool::new(false);
+        let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| {
+            let awaits_lock = event.aggregate_id.starts_with("bad one") && !IS_LOCKED.load(Relaxed);
+            let fails = awaits_lock || event.aggregate_id.starts_with("bad") && nth <= 2;
+            if fails { Scripted::fail(outbox_core::ErrorKind::Failed) } else { Scripted::Confirm }
+        }));
+        let mut config = config();
+        (config.retry_initial, config.retry_max) = (seconds(1), seconds(1));
+        (config.window, config.max_attempts) = (100, 1_000);
+        let store = Arc::new(PgStore::new(&PgConfig::new(db.url()), "locked").unwrap());
+        let route = Route::new(config, store, Arc::clone(&publisher) as Arc<dyn Publisher>).unwrap();
+        let (health, shutdown) = (route.health(), CancellationToken::new());
+        let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+        let (mut conn, mut operator) = (db.connect().await, db.connect().await);
+        run(&mut conn, &fill("bad one ", 5)).await;
+        until(seconds(30), "they have failed", || async { db.count("retries").await == 5 }).await;
+        run(&mut operator, "BEGIN; UPDATE outbox.retries SET next_attempt_at = now()").await;
+        IS_LOCKED.store(true, Relaxed);
+        for round in 0..5 {
+            run(&mut conn, &fill(&format!("good {round} "), 300)).await;
+            run(&mut conn, &fill(&format!("bad {round} "), 10)).await;
+            until(seconds(15), "all others are delivered", || async { db.count("events").await == 5 }).await;
+        }
+        until(seconds(15), "it is told", || async { health.status().locked == 5 }).await;
+        run(&mut operator, "ROLLBACK").await;
+        until(seconds(15), "these are delivered too", || async { db.count("events").await == 0 }).await;
+        assert_eq!((db.count("retries").await, publisher.view(|view| view.copies())), (0, 0));
+        shutdown.cancel();
+        running.await.unwrap().unwrap();
+    })
+    .await;
+}

@@ -1,0 +1,96 @@
+//! What a relay needs of its database is taken away while it runs, by a person and not by a fault. It
+//! says what is missing, does little meanwhile, and goes on when it is back.
+
+use outbox_pg::{SchemaName, migrate};
+use outbox_testkit::proxy::FaultProxy;
+use tokio::time::Instant;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::load;
+use crate::fixtures::relay::RelayConfig;
+
+/// As `role`, which the database knows. `reason` is what the probe must say, `line` what the log must.
+async fn goes_on_when_it_is_back(
+    db: &Database,
+    role: &str,
+    take: &[&str],
+    (reason, line): (&str, &str),
+    back: impl AsyncFnOnce(),
+) {
+    let length = seconds(if is_full() { 60 } else { 8 });
+    load::prepare(db).await;
+    let proxy = FaultProxy::start(db.authority()).await.unwrap();
+    let url = proxy.url_for(&db.url()).replace("postgres@", &format!("{role}@"));
+    let Some(config) = RelayConfig::new(&url) else { return };
+    // The default: a renewal that fails is tried ten times a lease.
+    let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
+    relay.wait_owner(seconds(20)).await;
+    let delivers = async || {
+        load::write(&mut db.connect().await, "one").await.unwrap();
+        until(seconds(20), "an event is delivered", || async { db.count("events").await == 0 }).await;
+    };
+    delivers().await;
+    for sql in take {
+        run(&mut db.connect().await, sql).await;
+    }
+    until(seconds(20), "it tells what is missing", || async {
+        let told = relay.reason().await;
+        told.starts_with("database: ") && told.contains(reason)
+    })
+    .await;
+    let (tried, worked, begun) = (proxy.accepted(), relay.processor_time(), Instant::now());
+    pass(length).await;
+    let (tried, worked, took) = (proxy.accepted() - tried, relay.processor_time() - worked, begun.elapsed());
+    relay.wait_idle().await;
+    // An outage that began as another one is told again after 20 s.
+    until(seconds(40), "the log tells it too", || std::future::ready(relay.logged(line) > 0)).await;
+    back().await;
+    let given = Instant::now();
+    until(seconds(40), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+    println!(
+        "{reason}: {tried} connections in {took:?}, {worked:?} of the processor, {} lines; ready after {:?}",
+        relay.logged(""),
+        given.elapsed()
+    );
+    delivers().await;
+    // Once a second or less for reads and settles, for the lease, and, more rarely, for the doorbell; sooner at first.
+    assert!(tried < 10 + 3 * took.as_secs(), "{tried} connections tried in {took:?}");
+    assert!(relay.logged("") < if is_full() { 60 } else { 30 }, "{:?}", relay.log());
+    assert_eq!(relay.stop().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_tables() {
+    let Some(db) = Database::shared("no_tables").await else { return };
+    within(seconds(250), async {
+        let back = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
+        goes_on_when_it_is_back(&db, "postgres", &["DROP SCHEMA outbox CASCADE"], ("migrate up", "migrate up"), back)
+            .await;
+    })
+    .await;
+}
+
+/// The role has no other rights than those of `migrate roles`.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_right_to_connect() {
+    let Some(db) = Database::own().await else { return };
+    within(seconds(250), async {
+        let mut conn = db.connect().await;
+        run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
+        run(&mut conn, "CREATE ROLE humble LOGIN IN ROLE outbox_relay").await;
+        let name: String = sqlx::query_scalar("SELECT current_database()::text").fetch_one(&mut conn).await.unwrap();
+        let revoke = format!("REVOKE CONNECT ON DATABASE {name} FROM PUBLIC");
+        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'humble'";
+        let back = async || run(&mut db.connect().await, &format!("GRANT CONNECT ON DATABASE {name} TO PUBLIC")).await;
+        goes_on_when_it_is_back(
+            &db,
+            "humble",
+            &[&revoke, end],
+            ("lacks a privilege", "permission denied for database"),
+            back,
+        )
+        .await;
+    })
+    .await;
+}

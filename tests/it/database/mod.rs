@@ -1,0 +1,9 @@
+//! PostgreSQL failover, locks, poolers, server settings and schema changes.
+
+mod deadlocks;
+mod failover;
+mod locked_rows;
+mod lost_access;
+mod pooler;
+mod schema_changes;
+mod server_settings;

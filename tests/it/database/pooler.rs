@@ -1,0 +1,164 @@
+//! A pooler in transaction mode between everybody and the database: each transaction meets another session of the server.
+//!
+
+use futures_util::future::join_all;
+use outbox_core::EventId;
+use outbox_pg::{Doorbell, Outbox, PgConfig, SchemaName, migrate};
+use outbox_testkit::services::postgres::Pooler;
+use outbox_testkit::services::require_or_skip;
+use sqlx::postgres::PgConnectOptions;
+use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgConnection};
+use tokio::task::{JoinSet, block_in_place};
+use uuid::Uuid;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::load::event;
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// Keys that belong to a session and not to a transaction.
+const KEYS: &str = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
+                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
+struct Pooled {
+    db: Database,
+    url: String,
+    _pooler: Pooler,
+}
+
+impl Pooled {
+    async fn start(name: &str) -> Option<Self> {
+        let db = Database::shared(name).await?;
+        let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
+        let pooler = require_or_skip("pgbouncer", pooler)?;
+        let url = pooler.url_of(db.url().rsplit('/').next().unwrap());
+        Some(Self { db, url, _pooler: pooler })
+    }
+
+    /// As a service connects: PgBouncer knows no parameter `extra_float_digits`.
+    async fn connect(&self) -> PgConnection {
+        self.url.parse::<PgConnectOptions>().unwrap().extra_float_digits(None).connect().await.unwrap()
+    }
+
+    /// Commits so many events side by side, by the library and by the SQL function.
+    async fn produce(&self, events: usize) -> Vec<EventId> {
+        let mut producers = JoinSet::new();
+        for producer in 0..8 {
+            let mut conn = self.connect().await;
+            producers.spawn(async move {
+                let outbox = Outbox::default().without_named_statements();
+                let mut written = Vec::new();
+                for number in 0..events / 8 {
+                    let mut tx = conn.begin().await.unwrap();
+                    let id = Uuid::now_v7();
+                    if number.is_multiple_of(2) {
+                        let aggregate = format!("{producer}-{}", number % 5);
+                        outbox.enqueue(&mut tx, &event(id, &aggregate, 1)).await.unwrap();
+                    } else {
+                        let call = format!("SELECT outbox.enqueue('order', 'x', 'y', '1', event_id => '{id}')");
+                        run(&mut tx, &call).await;
+                    }
+                    tx.commit().await.unwrap();
+                    written.push(EventId::from_uuid(id));
+                }
+                written
+            });
+        }
+        producers.join_all().await.into_iter().flatten().collect()
+    }
+}
+
+fn text(output: &std::process::Output) -> String {
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout.clone()).unwrap()
+}
+
+async fn delivered(relays: &[&str], relay: &Relay, events: &[EventId]) {
+    until(seconds(30), "all events are delivered", || async {
+        let output = relays.iter().fold(relay.output(), |all, more| all + more);
+        events.iter().all(|id| output.contains(&id.to_string()))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn everything_works_through_a_pooler_in_transaction_mode() {
+    let Some(pooled) = Pooled::start("pooler").await else { return };
+    let Some(config) = RelayConfig::new(&pooled.url) else { return };
+    let config = config.with_short_lease().with("route.0.stdout", "{}");
+    within(seconds(150), async {
+        migrate::down(&mut pooled.connect().await, &SchemaName::default(), 0).await.unwrap();
+        text(&config.call(&["migrate", "up"]));
+        assert!(migrate::status(&mut pooled.connect().await, &SchemaName::default()).await.unwrap().is_current());
+        let said = text(&config.call(&["check", "--connect"]));
+        assert!(said.contains("warning: database.url: ") && said.contains("set database.listen_url"), "{said}");
+
+        // Polling, since no address to listen at is given. One relay dies in the middle of its work.
+        let (first, second) = (config.start().await, config.start().await);
+        let early = pooled.produce(1_600).await;
+        // What it prints behind the look at it would be found nowhere.
+        first.pause();
+        let before = first.output();
+        first.kill9().await;
+        let late = pooled.produce(1_600).await;
+        delivered(&[&before], &second, &late).await;
+        until(seconds(30), "the outbox is empty", || async { pooled.db.count("events").await == 0 }).await;
+        delivered(&[&before], &second, &early).await;
+        assert!(second.logged("set database.listen_url") == 1, "{}", second.log_text());
+
+        // What operators do.
+        let dead = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload,
+                           created_at, attempts, reason_kind, reason)
+                    SELECT n, gen_random_uuid(), 'a', 'b', 'c', '1', now(), 1, 'rejected', 'x'
+                      FROM generate_series(1, 20) AS n RETURNING event_id";
+        let rows = pooled.connect().await.fetch_all(sqlx::raw_sql(dead)).await.unwrap();
+        let ids = rows.iter().map(|row| EventId::from_uuid(sqlx::Row::get(row, 0))).collect::<Vec<_>>();
+        assert!(text(&config.call(&["status"])).contains("20"));
+        assert_eq!(text(&config.call(&["dead-letters", "list"])).lines().count(), 20);
+        text(&config.call(&["dead-letters", "show", &ids[0].to_string()]));
+        text(&config.call(&["dead-letters", "redrive", "--all", "--reason", "mended"]));
+        delivered(&[], &second, &ids).await;
+        let written = text(&config.call(&[
+            "enqueue",
+            "--aggregate-type",
+            "a",
+            "--aggregate-id",
+            "b",
+            "--event-type",
+            "c",
+            "--payload",
+            "1",
+        ]));
+        until(seconds(30), "it is delivered", || async { second.output().contains(written.trim()) }).await;
+        assert_eq!(second.stop().await, Some(0));
+
+        // As many as the pooler has sessions, or half as many, may go round with it in step.
+        let doorbell = Doorbell::new(&PgConfig::new(&pooled.url), seconds(60)).unwrap();
+        for together in [1, 2, 3, 4].repeat(10) {
+            for checked in join_all((0..together).map(|_| doorbell.check())).await {
+                assert!(checked.unwrap_err().to_string().contains("shares its session"));
+            }
+        }
+
+        // The pooler's sessions are as they were.
+        assert_eq!(pooled.db.number(KEYS).await, 0);
+        let mut conn = pooled.connect().await;
+        for _ in 0..8 {
+            let channels = "SELECT count(*) FROM pg_listening_channels()";
+            assert_eq!(sqlx::Row::get::<i64, _>(&conn.fetch_one(sqlx::raw_sql(channels)).await.unwrap(), 0), 0);
+        }
+
+        // With a direct connection to listen at, an idle relay sleeps until a commit rings.
+        let config = config.with("database.listen_url", &pooled.db.url()).with("relay.poll_interval", "60s");
+        let said = text(&config.call(&["check", "--connect"]));
+        assert!(!said.contains("polls"), "{said}");
+        let relay = config.start().await;
+        for _ in 0..3 {
+            until(seconds(20), "the relay sleeps", || async { pooled.db.number(KEYS).await == 1 }).await;
+            let events = pooled.produce(8).await;
+            delivered(&[], &relay, &events).await;
+        }
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}

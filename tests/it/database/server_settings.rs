@@ -1,0 +1,179 @@
+//! Servers as people have set them up. Each setting is the default of a database, for producers, relays and operators.
+
+use futures_util::future::join_all;
+use outbox_pg::check::Severity;
+use outbox_pg::dead_letters::{self, Redriven};
+use outbox_pg::operator::{Operator, Selector};
+use outbox_pg::{SchemaName, check, migrate, status};
+use sqlx::{Connection as _, PgConnection};
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::embedded::{Embedded, config};
+use crate::fixtures::load::{self, Background, Load};
+use crate::fixtures::recorder::Recorder;
+use crate::fixtures::relay::RelayConfig;
+
+/// Defaults that a server, a database or a role may have.
+const SETTINGS: [(&str, &[&str]); 5] = [
+    // Together they make a transaction that only reads wait for every writer.
+    ("serializable", &["default_transaction_isolation = serializable", "default_transaction_deferrable = on"]),
+    ("repeatable_read", &["default_transaction_isolation = 'repeatable read'"]),
+    ("generic_plans", &["plan_cache_mode = force_generic_plan", "row_security = off"]),
+    ("custom_plans", &["plan_cache_mode = force_custom_plan"]),
+    (
+        "formats",
+        &[
+            "bytea_output = escape",
+            "datestyle = 'German, DMY'",
+            "intervalstyle = sql_standard",
+            "timezone = 'Asia/Kolkata'",
+            "standard_conforming_strings = off",
+            "escape_string_warning = off",
+            "extra_float_digits = -10",
+            "quote_all_identifiers = on",
+            "xmloption = document",
+        ],
+    ),
+];
+
+const SHORT_TIMEOUTS: [&str; 4] = [
+    "statement_timeout = '1s'",
+    "lock_timeout = '50ms'",
+    "idle_in_transaction_session_timeout = '500ms'",
+    "timezone = 'America/St_Johns'",
+];
+
+/// Migrations, producers, two relays that share the work, and what operators do.
+async fn all_works(db: Database, name: &str) {
+    let schema = SchemaName::default();
+    // The outbox is found without a search path.
+    let url = format!("{}?options[search_path]=", db.url());
+    let mut conn = PgConnection::connect(&url).await.unwrap();
+    migrate::down(&mut conn, &schema, 0).await.unwrap();
+    migrate::up(&mut conn, &schema).await.unwrap();
+    load::prepare(&db).await;
+    let recorder = Recorder::new();
+    let first = Embedded::start(&url, config(), &recorder).await;
+    let writers = Background::start(&db.url(), 1);
+    let second = Embedded::start(&url, config(), &recorder).await;
+    load::finish(load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(100) })).await;
+    writers.stop().await;
+    // What a lock timeout refuses is rolled back whole, and written again as the writers do.
+    let enqueue = "SELECT outbox.enqueue('order', 'psql', 'x', payload_bytes => decode('00ff', 'hex'))";
+    until(seconds(20), name, || async { db.try_psql(enqueue).is_ok() }).await;
+    until(seconds(20), name, || async { db.count("events").await == 0 }).await;
+    let verdict = load::history(&db).await.judge(recorder.arrivals());
+    // That of psql is in no ledger.
+    let wrong = (verdict.lost, verdict.duplicates, verdict.order_violations, verdict.contradictory);
+    assert!(wrong == (0, 0, 0, 0) && verdict.invented == 1, "{name}: {verdict}");
+
+    let before = recorder.distinct();
+    run(
+        &mut db.connect().await,
+        "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
+                                          attempts, reason_kind, reason)
+         SELECT n, gen_random_uuid(), 'a', n, 'c', '1', now(), 1, 'rejected', 'x' FROM generate_series(1, 20) AS n",
+    )
+    .await;
+    let operator = Operator::default();
+    let all = Selector::default();
+    let redriven = dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 100).await.unwrap();
+    assert_eq!(redriven.affected, 20, "{name}");
+    recorder.wait_distinct(before + 20, seconds(20)).await;
+    let told = status::status(&mut conn, &schema).await.unwrap();
+    assert_eq!((told.retries.rows, told.dead_letters.rows), (0, 0), "{name}: nothing is charged");
+    let findings = check::facts(&mut conn, &schema).await.unwrap().findings();
+    assert!(findings.iter().all(|finding| finding.severity != Severity::Error), "{name}: {findings:?}");
+    first.stop().await;
+    second.stop().await;
+}
+
+async fn database_with(name: &str, settings: &[&str]) -> Option<Database> {
+    let db = Database::shared(&format!("settings_{name}")).await?;
+    let mut conn = db.connect().await;
+    for setting in settings {
+        let alter = format!("ALTER DATABASE %I SET {}", setting.replace('\'', "''"));
+        run(&mut conn, &format!("DO $$ BEGIN EXECUTE format('{alter}', current_database()); END $$")).await;
+    }
+    Some(db)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn defaults_of_a_server_change_nothing() {
+    let mut working = Vec::new();
+    for (name, settings) in SETTINGS {
+        let Some(db) = database_with(name, settings).await else { return };
+        working.push(all_works(db, name));
+    }
+    within(seconds(120), join_all(working)).await;
+}
+
+/// Separate from the other settings, whose blocking calls would stall this case inside a transaction.
+#[tokio::test(flavor = "multi_thread")]
+async fn short_server_timeouts_change_nothing() {
+    let Some(db) = database_with("timeouts", &SHORT_TIMEOUTS).await else { return };
+    within(seconds(120), all_works(db, "timeouts")).await;
+}
+
+/// A database in which texts are compared otherwise: as bytes, or by the rules of a language, in which a small letter may come
+/// before a large one and 10 behind 9.
+async fn all_works_with(collation: &str, name: &str, probe: &str) {
+    let Some(db) = Database::shared(&format!("collation_{name}")).await else { return };
+    let Some(beside) = Database::shared(&format!("collation_{name}_beside")).await else { return };
+    let own = db.url().rsplit('/').next().unwrap().to_owned();
+    beside.psql(&format!("DROP DATABASE \"{own}\" WITH (FORCE)"));
+    beside.psql(&format!("CREATE DATABASE \"{own}\" TEMPLATE template0 {collation}"));
+    assert_eq!(db.number(&format!("SELECT ({probe})::int::bigint")).await, 1, "{name}");
+    migrate::up(&mut db.connect().await, &SchemaName::default()).await.unwrap();
+    within(seconds(120), all_works(db, name)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_collation_c_changes_nothing() {
+    all_works_with("LOCALE 'C'", "c", "'a10' < 'a9' AND 'B' < 'a'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_collation_of_icu_changes_nothing() {
+    let Some(db) = Database::shared("collation_asked").await else { return };
+    let can = "SELECT (current_setting('server_version_num')::int >= 150000
+                       AND EXISTS (SELECT FROM pg_collation WHERE collname = 'de-x-icu'))::int::bigint";
+    if db.number(can).await == 0 {
+        println!(
+            "SKIPPED: this server makes no database with a collation of ICU: it needs PostgreSQL 15, built with ICU"
+        );
+        return;
+    }
+    let german = "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'de-u-kn-true-kf-lower'";
+    all_works_with(german, "icu", "'a10' > 'a9' AND 'a' < 'B' AND 'a' < 'A'").await;
+}
+
+/// A server ends sessions that rest: the relay takes new ones, and it is no outage.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn sessions_that_are_ended_at_rest_are_no_outage() {
+    let Some(db) = Database::shared("settings_rest").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        // While no events come it only renews, every five seconds, and finds its sessions ended. One that has rested for less
+        // than a second it uses without asking whether it is there still: the server ends them much later.
+        let config = config.with("relay.lease", "15s").with("relay.poll_interval", "60s");
+        let set = "ALTER DATABASE %I SET idle_session_timeout = ''4s''";
+        db.psql(&format!("DO $$ BEGIN EXECUTE format('{set}', current_database()); END $$"));
+        let relay = config.with("route.0.stdout", "{}").start().await;
+        relay.wait_owner(seconds(20)).await;
+        for round in 1..=3 {
+            pass(seconds(5)).await;
+            db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
+            until(seconds(30), "all arrive", || async { relay.output().lines().count() == round * 100 }).await;
+        }
+        // The figures for gauges were asked for a second time by now, 15 s after the first.
+        pass(seconds(2)).await;
+        assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
+        let troubles = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
+        assert_eq!(troubles.collect::<Vec<_>>(), [serde_json::Value::Null; 0]);
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}

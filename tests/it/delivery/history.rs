@@ -1,0 +1,271 @@
+//! Published events are kept for as long as asked: as they were, at nobody's cost, and to be sent again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use outbox_pg::{SchemaName, migrate};
+use serde_json::Value;
+use sqlx::{AssertSqlSafe, PgConnection};
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::relay::RelayConfig;
+
+/// Events of ten aggregates, of all kinds.
+const EVENTS: &str = "
+    INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)
+    SELECT 'order', n % 10, 'changed', CASE WHEN n % 3 > 0 THEN format('{\"n\":  %s.10}', n)::json END,
+           CASE WHEN n % 3 = 0 THEN decode('00ff', 'hex') END, CASE WHEN n % 6 = 0 THEN 'image/png' END,
+           CASE WHEN n % 2 = 0 THEN '{\"tenant\":  \"a\"}'::json END
+      FROM generate_series(1, 300) AS n";
+
+/// What was published long ago, in a partition of its own and in the default one, and a moment ago before there was one.
+const OLD: &str = "
+    CREATE TABLE outbox.history_20200101 PARTITION OF outbox.history
+      FOR VALUES FROM ('2020-01-01 00:00+00') TO ('2020-01-02 00:00+00');
+    INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, published_at)
+    SELECT n, gen_random_uuid(), 'old', n, 'changed', '1', now(), 0, published_at
+      FROM generate_series(-3000, -1) AS n,
+           LATERAL (SELECT CASE n % 3 WHEN 0 THEN timestamptz '2020-01-01 12:00+00' WHEN -1 THEN '2019-07-01' ELSE now() END)
+                   AS p (published_at)";
+
+/// All that a table has of these events, as text.
+async fn contents(conn: &mut PgConnection, table: &str) -> Vec<String> {
+    let columns = "event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, \
+                   created_at";
+    let sql = format!(
+        "SELECT e::text FROM (SELECT {columns} FROM outbox.{table} WHERE aggregate_type <> 'old' ORDER BY id) AS e"
+    );
+    sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_all(conn).await.unwrap()
+}
+
+/// Event ids by aggregate, in the order of their arrival.
+fn arrived(output: &str) -> BTreeMap<String, Vec<String>> {
+    let mut arrived = BTreeMap::<String, Vec<String>>::new();
+    for line in output.lines() {
+        let event: Value = serde_json::from_str(line).unwrap();
+        let text = |name: &str| event[name].as_str().unwrap().to_owned();
+        arrived.entry(text("aggregate_id")).or_default().push(text("event_id"));
+    }
+    arrived
+}
+
+/// The number of events that a command has affected.
+fn affected(config: &RelayConfig, arguments: &[&str]) -> u64 {
+    let output = config.call(&[arguments, &["--output", "json"]].concat());
+    assert!(output.status.success(), "{output:?}");
+    serde_json::from_slice::<Value>(&output.stdout).unwrap()["affected"].as_u64().unwrap()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn published_events_are_kept_dropped_and_replayed() {
+    let Some(db) = Database::shared("history").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        let mut conn = db.connect().await;
+        run(&mut conn, OLD).await;
+        run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
+        run(&mut conn, EVENTS).await;
+        let written = contents(&mut conn, "events").await;
+        // The documented role suffices.
+        let database = db.url().rsplit('/').next().unwrap().to_owned();
+        let login = format!("relay_{database}");
+        run(&mut conn, &format!("CREATE ROLE \"{login}\" LOGIN IN ROLE outbox_relay")).await;
+        let operator = config.clone().with("history.keep", "7d").with("route.0.stdout", "{}");
+        let url = db.url().replacen("postgres://postgres@", &format!("postgres://{login}@"), 1);
+        let relay = operator.clone().with("database.url", &url).start().await;
+        until(seconds(20), "all is published", || async { db.count("events").await == 0 }).await;
+        assert_eq!(contents(&mut conn, "history").await, written);
+
+        // Three thousand were there: a third is of today, and has moved to the partition of today.
+        let kept = "SELECT count(*) FROM outbox.history WHERE aggregate_type = 'old'";
+        until(seconds(20), "what is old is gone", || async { db.number(kept).await == 1_000 }).await;
+        until(seconds(20), "partitions are there for three days more", || async {
+            db.number("SELECT count(*) FROM outbox.history_partitions()").await == 4
+        })
+        .await;
+        assert_eq!(db.count("history_default").await, 0);
+        assert_eq!(relay.logged("partition maintenance failed"), 0, "{:?}", relay.log());
+
+        let first = arrived(&relay.output());
+        let replay = ["replay", "--aggregate-type", "order", "--since", "1h"];
+        assert_eq!(affected(&operator, &[&replay[..], &["--dry-run"]].concat()), 300);
+        // Two operators: each event goes once.
+        let (one, other) = tokio::task::block_in_place(|| {
+            std::thread::scope(|scope| {
+                let other = scope.spawn(|| affected(&operator, &[&replay[..], &["--rate", "150"]].concat()));
+                (affected(&operator, &replay), other.join().unwrap())
+            })
+        });
+        assert_eq!(one + other, 300);
+        until(seconds(20), "all is published again", || async {
+            relay.output().lines().count() == 600 && db.count("events").await == 0
+        })
+        .await;
+        let twice = first.into_iter().map(|(aggregate, events)| (aggregate, [events.clone(), events].concat()));
+        assert_eq!(arrived(&relay.output()), twice.collect());
+        assert_eq!(contents(&mut conn, "history").await.len(), 300);
+        assert_eq!(relay.stop().await, Some(0));
+        assert_eq!(db.number("SELECT sum(affected)::bigint FROM outbox.audit WHERE action = 'replay'").await, 300);
+        run(&mut conn, &format!("DROP ROLE \"{login}\"")).await;
+    })
+    .await;
+}
+
+/// Two relays, and one letter more than fits into two batches.
+#[tokio::test(flavor = "multi_thread")]
+async fn dead_letters_are_deleted_when_they_are_older_than_they_are_kept() {
+    let Some(db) = Database::shared("old_letters").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        let mut conn = db.connect().await;
+        let letters = "
+            INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
+                                             attempts, reason_kind, reason, died_at)
+            SELECT n, gen_random_uuid(), 'a', 'b', 'c', '1', now(), 1, 'failed', 'x',
+                   now() - CASE WHEN n % 3 = 0 THEN interval '59 minutes' ELSE interval '61 minutes' END
+              FROM generate_series(1, 3001) AS n";
+        run(&mut conn, letters).await;
+        run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
+        let login = format!("letters_{}", db.url().rsplit('/').next().unwrap());
+        run(&mut conn, &format!("CREATE ROLE \"{login}\" LOGIN IN ROLE outbox_relay")).await;
+        let url = db.url().replacen("postgres://postgres@", &format!("postgres://{login}@"), 1);
+        let config = config.with("database.url", &url).with("route.0.stdout", "{}");
+        let keeps = config.start().await;
+        let config = config.with("dead_letters.keep", "1h");
+        // The documented role may not; what is missing is told as a statement.
+        let said = || String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
+        let told = said();
+        let (_, grant) = told.split_once("cannot delete expired dead letters: ").expect(&told);
+        run(&mut conn, grant.lines().next().unwrap()).await;
+        assert!(!said().contains("dead letters"), "{}", said());
+        let relays = [config.start().await, config.start().await];
+        until(seconds(20), "what is old is gone", || async { db.count("dead_letters").await == 1_000 }).await;
+        let audit = "SELECT sum(affected)::bigint FROM outbox.audit WHERE reason = 'older than dead_letters.keep'";
+        assert_eq!(db.number(audit).await, 2_001);
+        until(seconds(10), "the relays have counted them", || async {
+            let mut removed = 0;
+            for relay in &relays {
+                let metrics = relay.scrape().await;
+                let counted = metrics.lines().find_map(|line| {
+                    line.strip_prefix("outbox_retention_removed_total{route=\"*\",state=\"dead\"} ")
+                });
+                removed += counted.unwrap().parse::<u64>().unwrap();
+            }
+            removed == 2_001
+        })
+        .await;
+        assert!(!keeps.scrape().await.contains("outbox_retention_age_seconds{"), "it keeps them for ever");
+        for relay in relays.into_iter().chain([keeps]) {
+            assert_eq!(relay.stop().await, Some(0));
+        }
+        run(&mut conn, &format!("DROP OWNED BY \"{login}\"; DROP ROLE \"{login}\"")).await;
+    })
+    .await;
+}
+
+/// The history refuses some events, then all: they are delivered once, and deleted in the end.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_history_that_refuses_events_costs_their_copies_alone() {
+    let Some(db) = Database::shared("history_refuses").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        let mut conn = db.connect().await;
+        run(&mut conn, "ALTER TABLE outbox.history ADD CONSTRAINT picky CHECK (aggregate_id <> '7')").await;
+        let config = config.with("history.keep", "7d").with("route.0.stdout", "{}");
+        let relay = config.with("relay.lease", "15s").start().await;
+        run(&mut conn, EVENTS).await;
+        until(seconds(20), "those that are refused wait for their copies", || async {
+            (db.count("events").await, db.count("history").await) == (30, 270)
+        })
+        .await;
+        assert!(relay.reason().await.is_empty(), "it is no outage");
+        run(&mut conn, "ALTER TABLE outbox.history ADD CONSTRAINT closed CHECK (attempts < 0) NOT VALID").await;
+        run(&mut conn, EVENTS).await;
+        until(seconds(20), "all arrive", || std::future::ready(relay.output().lines().count() == 600)).await;
+        let output = relay.output();
+        let events: BTreeSet<String> = arrived(&output).into_values().flatten().collect();
+        assert_eq!((events.len(), output.lines().count()), (600, 600), "no event came twice");
+        assert_eq!(relay.stop().await, Some(0));
+        assert_eq!((db.count("events").await, db.count("history").await), (0, 270));
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    })
+    .await;
+}
+
+/// Who reads an old partition, or the whole history, for long holds up nothing but its end.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_query_over_the_history_holds_up_no_event() {
+    let Some(db) = Database::shared("history_read").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        let mut conn = db.connect().await;
+        run(&mut conn, OLD).await;
+        let (mut of_old, mut of_all) = (db.connect().await, db.connect().await);
+        run(&mut of_old, "BEGIN; SELECT count(*) FROM outbox.history_20200101").await;
+        let config = config.with("history.keep", "7d").with("route.0.stdout", "{}");
+        let relay = config.start().await;
+        until(seconds(20), "the relay has tried to drop it", || async {
+            relay.logged("partition maintenance failed") > 0
+        })
+        .await;
+        run(&mut of_all, "BEGIN; SELECT count(*) FROM outbox.history").await;
+        let refused = config.call(&["purge", "--before", "7d"]);
+        assert!(String::from_utf8_lossy(&refused.stderr).contains("try again"), "{refused:?}");
+        run(&mut conn, EVENTS).await;
+        until(seconds(10), "all is published", || async { db.count("events").await == 0 }).await;
+        assert_eq!((relay.output().lines().count(), relay.stop().await), (300, Some(0)));
+        run(&mut of_all, "COMMIT").await;
+        run(&mut of_old, "COMMIT").await;
+        // The relay's backends keep their locks until they exit, and `purge` does not wait for a lock.
+        let backends = "SELECT count(*) FROM pg_stat_activity \
+                        WHERE datname = current_database() AND application_name LIKE 'outbox-relay%'";
+        until(seconds(20), "the relay's sessions have ended", || async { db.number(backends).await == 0 }).await;
+        assert_eq!(affected(&config, &["purge"]), 1_000);
+        assert_eq!(affected(&config, &["purge"]), 0);
+    })
+    .await;
+}
+
+/// Once the history has a row, further inserts wait until this session releases advisory lock 1.
+const BLOCK_AFTER_FIRST_BATCH: &str = "
+    CREATE FUNCTION public.gate() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+      IF EXISTS (SELECT FROM outbox.history) THEN PERFORM pg_advisory_xact_lock_shared(1); END IF;
+      RETURN NULL;
+    END $$;
+    CREATE TRIGGER gate BEFORE INSERT ON outbox.history FOR EACH STATEMENT EXECUTE FUNCTION public.gate();
+    SELECT pg_advisory_lock(1)";
+
+/// What was confirmed and not deleted when a relay died is sent again by the next one, and copied once.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_relay_that_is_killed_leaves_one_copy_of_each_event() {
+    const EVENTS: i64 = 20_000;
+    let Some(db) = Database::shared("history_killed").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        let fill = format!(
+            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
+             SELECT 'order', n % 500, 'changed', '1' FROM generate_series(1, {EVENTS}) AS n"
+        );
+        db.psql(&fill);
+        let config = config
+            .with("history.keep", "7d")
+            .with("route.0.stdout", "{}")
+            .with_short_lease()
+            .with("relay.window", "300");
+        let mut gate = db.connect().await;
+        run(&mut gate, BLOCK_AFTER_FIRST_BATCH).await;
+        let relay = config.start().await;
+        until(seconds(20), "it is in the middle", || async { db.count("history").await > 0 }).await;
+        relay.kill9().await;
+        assert!(db.count("events").await > 0, "it was done before it was killed");
+        run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
+        let next = config.start().await;
+        until(seconds(40), "all is published", || async { db.count("events").await == 0 }).await;
+        assert_eq!(next.stop().await, Some(0));
+        let copies = "SELECT count(*) FROM outbox.history";
+        let events = "SELECT count(DISTINCT event_id) FROM outbox.history";
+        assert_eq!((db.number(copies).await, db.number(events).await), (EVENTS, EVENTS));
+    })
+    .await;
+}

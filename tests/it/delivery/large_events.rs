@@ -1,0 +1,62 @@
+//! Events of ten megabytes: within the broker's limit, beyond what a page or a batch holds.
+
+use std::collections::BTreeMap;
+
+use outbox_core::{EventId, NewEvent, Payload};
+use outbox_pg::Outbox;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::load::event;
+use crate::fixtures::queue::{Queue, broker};
+use crate::fixtures::relay::RelayConfig;
+
+const SIZE: usize = 10_000_000;
+
+/// Far below what they are together, with what a relay needs for itself and copies on their way: `window_bytes`,
+/// `queue_bytes` and a batch by default.
+const MAX_RESIDENT: u64 = 400 * 1024 * 1024;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_of_ten_megabytes_arrive_whole_among_small_ones() {
+    let count: u32 = if is_full() { 100 } else { 12 };
+    let Some(url) = broker() else { return };
+    let Some(db) = Database::shared("large_events").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(250), async {
+        let queue = Queue::declared(&url).await;
+        let (mut conn, outbox, mut large) =
+            (db.connect().await, Outbox::default(), BTreeMap::<EventId, Vec<u8>>::new());
+        for number in 0..count {
+            // Nothing that could be compressed.
+            let mut bytes = vec![0_u8; SIZE];
+            fastrand::Rng::with_seed(u64::from(number)).fill(&mut bytes);
+            let payload = Payload::bytes(bytes.clone(), "application/octet-stream");
+            let scan = NewEvent::new("scan", (number % 5).to_string(), "scan.made", payload);
+            large.insert(outbox.enqueue(&mut conn, &scan).await.unwrap(), bytes);
+            for _ in 0..20 {
+                outbox.enqueue(&mut conn, &event(uuid::Uuid::now_v7(), "small", 1)).await.unwrap();
+            }
+        }
+        let relay = config.with_rabbitmq(&url, &queue.name).start().await;
+        let mut most = 0;
+        until(seconds(200), "all are delivered", async || {
+            most = most.max(relay.resident_bytes());
+            db.count("events").await == 0
+        })
+        .await;
+        println!("{count} events of {SIZE} bytes: the relay held {} MiB at most", most / 1024 / 1024);
+        let messages = queue.take_all().await;
+        assert_eq!(messages.len(), usize::try_from(count).unwrap() * 21);
+        for message in messages {
+            if let Some(bytes) = large.remove(&message.event) {
+                assert!(message.body == bytes, "it arrived otherwise than it was written");
+            }
+        }
+        assert!(large.is_empty());
+        assert!(most < MAX_RESIDENT, "{most} bytes");
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}

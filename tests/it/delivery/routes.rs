@@ -1,0 +1,248 @@
+//! Several routes in one relay: a destination in trouble costs the others nothing, and routes are changed without a
+//! copy or a loss.
+
+use std::time::Duration;
+
+use outbox_testkit::proxy::{FaultProxy, Mode};
+
+use crate::fixtures::database::{Database, authority};
+use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::destination::{ByUrl as _, Destination as _, NatsStream};
+use crate::fixtures::load::{self, Background};
+use crate::fixtures::queue::{Consumer, Queue, broker};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// Events of each kind in one round.
+const ROUND: i64 = 2_000;
+/// What the whole relay may grow by while more and more waits for one route.
+const MAX_GROWTH: u64 = 32 * 1024 * 1024;
+
+async fn left(db: &Database, aggregate_type: &str) -> i64 {
+    db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{aggregate_type}'")).await
+}
+
+/// The stream gets one aggregate type, the exchange everything else. No room for more than a part of a round.
+fn two_brokers(config: RelayConfig, stream: &NatsStream, takes: &str, url: &str, exchange: &str) -> RelayConfig {
+    let config = stream.lead(config).with("route.0.name", takes).with("route.0.match.aggregate_type", takes);
+    let config = config.with("route.1.name", "rest");
+    let config = config.with("route.1.rabbitmq.url", url).with("route.1.rabbitmq.exchange", exchange);
+    config.with("relay.window", "500").with("relay.queue_events", "1000")
+}
+
+/// Inserts one round of events, alternating between `types`, and waits until the orders are delivered.
+async fn round(db: &Database, types: &[&str]) {
+    load::fill_types(db, ROUND * i64::try_from(types.len()).unwrap(), types).await;
+    let newest = db.number("SELECT max(id) FROM outbox.events").await;
+    let orders = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest} AND aggregate_type = 'order'");
+    until(seconds(60), "the orders are delivered", async || db.number(&orders).await == 0).await;
+}
+
+/// Orders are delivered while carts are undeliverable, and the relay's memory stays bounded.
+async fn orders_go_on(db: &Database, relay: &Relay) {
+    let (rounds, pause) = if is_full() { (10, seconds(60)) } else { (2, Duration::ZERO) };
+    let _more = is_full().then(|| load::trickle(&db.url(), Duration::from_millis(10), 100));
+    let mut first = None;
+    for number in 1..=rounds {
+        let carts = left(db, "cart").await;
+        round(db, &["cart", "order"]).await;
+        let held = relay.resident_bytes();
+        println!("round {number}: {} KiB held, {carts} carts waited", held / 1024);
+        let first = *first.get_or_insert(held);
+        assert!(held < first + MAX_GROWTH, "{held} bytes, {first} after the first round");
+        assert_eq!((left(db, "cart").await, db.count("retries").await), (carts + ROUND, 0));
+        pass(pause).await;
+    }
+    assert_eq!(db.count("dead_letters").await, 0);
+}
+
+/// Carts to the first exchange, everything else to the second.
+fn two_routes(config: RelayConfig, carts: (&str, &str), rest: (&str, &str)) -> RelayConfig {
+    let config = config.with("route.0.name", "carts").with("route.0.match.aggregate_type", "cart");
+    let config = config.with("route.0.rabbitmq.url", carts.0).with("route.0.rabbitmq.exchange", carts.1);
+    let config = config.with("route.1.name", "rest");
+    config.with("route.1.rabbitmq.url", rest.0).with("route.1.rabbitmq.exchange", rest.1)
+}
+
+/// What `/readyz` tells of one route: whether it is ready, and as what.
+async fn route(relay: &Relay, place: usize) -> (bool, bool, String) {
+    let (_, body) = relay.probe("/readyz").await;
+    let route = &body["routes"][place];
+    let text = |name: &str| route[name].as_str().unwrap_or_default().to_owned();
+    let why = format!("{}{}", text("reason"), text("standby"));
+    (route["ready"] == true, route["owner"] == true, why)
+}
+
+async fn wait_owner(relay: &Relay, place: usize) {
+    until(seconds(20), "the relay owns the route", || async { route(relay, place).await.1 }).await;
+}
+
+fn both(consumers: [&Consumer; 2]) -> Vec<outbox_core::EventId> {
+    consumers.iter().flat_map(|consumer| consumer.events()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
+    let Some(url) = broker() else { return };
+    let Some(mut stream) = NatsStream::shared().await else { return };
+    let Some(db) = Database::shared("routes_missing").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(if is_full() { 900 } else { 200 }), async {
+        let missing = Queue::bare(&url).await;
+        stream.make().await;
+        load::prepare(&db).await;
+        let relay = stream.lead(config.clone()).start().await;
+        relay.wait_owner(seconds(20)).await;
+        round(&db, &["order"]).await;
+        assert_eq!(relay.stop().await, Some(0));
+
+        let relay = two_brokers(config, &stream, "order", &url, &missing.name).start().await;
+        wait_owner(&relay, 0).await;
+        wait_owner(&relay, 1).await;
+        orders_go_on(&db, &relay).await;
+        until(seconds(30), "the relay tells what is missing", || async {
+            let (ready, owner, reason) = route(&relay, 1).await;
+            !ready && owner && reason.contains(&missing.name)
+        })
+        .await;
+        assert_eq!(route(&relay, 0).await, (true, true, String::new()));
+
+        missing.declare_exchange().await;
+        missing.declare_queue(&[]).await;
+        let late = missing.consume().await;
+        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let history = load::history(&db).await;
+        let orders = stream.arrived().await;
+        let all = || [orders.clone(), late.events()].concat();
+        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        let verdict = history.judge(all());
+        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+        assert!(late.messages().iter().all(|message| message.headers["aggregate-type"] == "cart"));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn a_silent_broker_of_one_route_leaves_the_other_at_full_speed() {
+    let Some(url) = broker() else { return };
+    let Some(mut stream) = NatsStream::shared().await else { return };
+    let Some(db) = Database::shared("routes_silent").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(if is_full() { 900 } else { 200 }), async {
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        let proxy = FaultProxy::start(authority(&stream.url())).await.unwrap();
+        stream.make().await;
+        load::prepare(&db).await;
+        let relay = config.clone().with_rabbitmq(&url, &queue.name).start().await;
+        relay.wait_owner(seconds(20)).await;
+        round(&db, &["order"]).await;
+        assert_eq!(relay.stop().await, Some(0));
+
+        let config = two_brokers(config, &stream, "cart", &url, &queue.name);
+        let config = config.with("route.0.nats.url", &proxy.url_for(&stream.url()));
+        let relay = config.with("route.0.nats.confirm_timeout", "2s").start().await;
+        wait_owner(&relay, 0).await;
+        wait_owner(&relay, 1).await;
+        proxy.set_mode(Mode::Blackhole);
+        orders_go_on(&db, &relay).await;
+        until(seconds(60), "the silent one is noticed", || async { !route(&relay, 0).await.0 }).await;
+        assert_eq!(route(&relay, 1).await, (true, true, String::new()));
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+
+        proxy.set_mode(Mode::Pass);
+        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let history = load::history(&db).await;
+        let carts = stream.arrived().await;
+        let all = || [carts.clone(), consumer.events()].concat();
+        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        let verdict = history.judge(all());
+        assert!(verdict.holds() && verdict.duplicates <= 500, "{verdict}");
+        assert_eq!(consumer.copies(), 0, "what went well was sent once");
+    })
+    .await;
+}
+
+/// A rolling change of routes under load: the relay with the new ones stands by, ready, until the old one has stopped.
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_are_changed_without_a_copy_or_a_loss() {
+    let Some(url) = broker() else { return };
+    let Some(db) = Database::shared("routes_changed").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(150), async {
+        let (first, second) = (Queue::declared(&url).await, Queue::declared(&url).await);
+        let (first_consumer, second_consumer) = (first.consume().await, second.consume().await);
+        load::prepare(&db).await;
+        // The aggregates of the load are orders: to the second exchange before, to the first one after.
+        let old = two_routes(config, (&url, &first.name), (&url, &second.name));
+        let new = old.clone().with("route.0.match.aggregate_type", "cart,order");
+        // This lease outlasts the test, so the new relay can take over only if it is released.
+        let before = old.with("relay.lease", "1h").start().await;
+        wait_owner(&before, 0).await;
+        wait_owner(&before, 1).await;
+        let writers = Background::start(&db.url(), 6);
+        second_consumer.wait_for(100, seconds(30)).await;
+        let after = new.start().await;
+        until(seconds(30), "the new relay stands by", || async {
+            let (ready, owner, why) = route(&after, 0).await;
+            ready && !owner && why.contains(r#"`carts` matches aggregate_type = ["cart", "order"] instead of"#)
+        })
+        .await;
+        let told = || after.logged("active relays have a different route configuration");
+        until(seconds(30), "each route tells of it", || async { told() >= 2 }).await;
+        second_consumer.wait_for(second_consumer.count() + 500, seconds(30)).await;
+        assert_eq!(first_consumer.count(), 0, "the old routes are in force");
+        assert_eq!(told(), 2, "once for each route in a minute");
+        assert_eq!(before.stop().await, Some(0));
+        wait_owner(&after, 0).await;
+        wait_owner(&after, 1).await;
+        first_consumer.wait_for(501, seconds(60)).await;
+        writers.stop().await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        assert_eq!(after.stop().await, Some(0));
+        let history = load::history(&db).await;
+        let all = || both([&second_consumer, &first_consumer]);
+        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        let verdict = history.judge(all());
+        println!("{verdict}");
+        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+        assert!(first_consumer.count() > 500 && second_consumer.count() > 500, "both were in force for a while");
+        assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    })
+    .await;
+}
+
+/// Events that no route takes wait, are told of once a minute, and go when a route takes them.
+#[tokio::test(flavor = "multi_thread")]
+async fn events_without_a_route_wait_for_one() {
+    let Some(db) = Database::shared("routes_unrouted").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        load::prepare(&db).await;
+        load::fill_types(&db, 1_000, &["cart", "order"]).await;
+        let config = config.with("route.0.name", "carts").with("route.0.stdout", "{}");
+        let relay = config.clone().with("route.0.match.aggregate_type", "cart").start().await;
+        until(seconds(20), "the carts are gone", || async { left(&db, "cart").await == 0 }).await;
+        until(seconds(20), "the first of the others is told of", || async {
+            let (status, body) = relay.probe("/readyz").await;
+            let unrouted = &body["unrouted"];
+            status == 200 && unrouted["aggregate_type"] == "order" && unrouted["event_type"] == "changed"
+        })
+        .await;
+        assert_eq!(relay.logged("no route matches this event"), 1);
+        assert_eq!((relay.logged("\\\"version\\\""), left(&db, "order").await), (0, 500), "no payload is logged");
+        assert_eq!(relay.output().lines().count(), 500);
+        assert_eq!(relay.stop().await, Some(0));
+
+        let relay = config.start().await;
+        until(seconds(20), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        let (_, body) = relay.probe("/readyz").await;
+        assert!(body["unrouted"].is_null(), "{body}");
+        assert_eq!(relay.output().lines().count(), 500);
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}

@@ -1,0 +1,91 @@
+//! Runs until idle over PostgreSQL: what is committed before the call is sent when it returns, whoever writes beside it.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use outbox_core::{EventId, NewEvent, Payload};
+use outbox_pg::{Outbox, PgConfig, PgStore};
+use outbox_relay::{Relay, Rest};
+use outbox_testkit::expected::Expected;
+use outbox_testkit::memory::MemoryPublisher;
+use serde_json::json;
+use sqlx::Connection as _;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, within};
+use crate::fixtures::embedded::config;
+use crate::fixtures::load::{self, Load};
+use crate::fixtures::recorder::Recorder;
+
+fn store(db: &Database) -> Arc<PgStore> {
+    Arc::new(PgStore::new(&PgConfig::new(db.url()), "idle").unwrap())
+}
+
+/// As `docs/testing.md` has it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_is_tested_through_a_publisher_that_records() {
+    let Some(db) = Database::shared("idle_service").await else { return };
+    within(seconds(60), async {
+        let (mut conn, outbox) = (db.connect().await, Outbox::default());
+        let mut tx = conn.begin().await.unwrap();
+        let placed =
+            NewEvent::new("order", "7", "order.placed", Payload::raw_json(r#"{"order":7,"total_cents":4200}"#));
+        outbox.enqueue(&mut tx, &placed).await.unwrap();
+        let later = NewEvent::new("order", "7", "order.reminded", Payload::raw_json("{}"));
+        outbox.enqueue_in(&mut tx, seconds(3600), &later).await.unwrap();
+        let due = NewEvent::new("order", "7", "order.due", Payload::raw_json("{}"));
+        outbox.enqueue_in(&mut tx, seconds(0), &due).await.unwrap();
+        tx.commit().await.unwrap();
+
+        let publisher = Arc::new(MemoryPublisher::new());
+        let relay =
+            Relay::builder(store(&db)).route(config(), Arc::<MemoryPublisher>::clone(&publisher)).build().unwrap();
+        assert_eq!(relay.run_until_idle(std::future::pending()).await.unwrap(), Rest::Idle);
+        let delivered = publisher.delivered();
+        Expected::event("order.placed")
+            .about("order", 7)
+            .with_fields(json!({"total_cents": 4200}))
+            .is_among(&delivered);
+        Expected::event("order.due").is_among(&delivered);
+        Expected::event("order.reminded").is_not_among(&delivered);
+        assert_eq!((db.count("events").await, db.count("scheduled").await), (0, 1));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn what_was_committed_before_is_sent_while_others_write() {
+    let Some(db) = Database::shared("idle_load").await else { return };
+    within(seconds(120), async {
+        load::prepare(&db).await;
+        let recorder = Recorder::new();
+        // With pauses, so that the outbox is empty now and then.
+        let mut writers =
+            load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, pause_ms: 20..150, ..Load::ordinary(300) });
+        let (mut conn, outbox) = (db.connect().await, Outbox::default());
+        let mut runs = 0;
+        loop {
+            let written = writers.is_empty();
+            let before: Vec<EventId> =
+                outbox.pending(&mut conn).await.unwrap().into_iter().map(|event| event.event_id).collect();
+            let relay = Relay::builder(store(&db)).route(config(), Arc::<Recorder>::clone(&recorder)).build().unwrap();
+            assert_eq!(relay.run_until_idle(std::future::pending()).await.unwrap(), Rest::Idle);
+            let arrived: HashSet<EventId> = recorder.arrivals().into_iter().collect();
+            let missing = before.iter().filter(|event| !arrived.contains(event)).count();
+            assert_eq!(missing, 0, "of {} events in run {runs}", before.len());
+            runs += 1;
+            if written {
+                break;
+            }
+            while let Some(ended) = writers.try_join_next() {
+                ended.unwrap();
+            }
+        }
+        let verdict = load::history(&db).await.judge(recorder.arrivals());
+        println!("{runs} runs: {verdict}");
+        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+        assert!(runs > 2, "it never was idle while others wrote");
+        assert_eq!(db.count("events").await, 0);
+    })
+    .await;
+}

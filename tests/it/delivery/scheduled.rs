@@ -1,0 +1,147 @@
+//! Scheduled events with real relays: on time, each once and in order whoever stands still or dies, and cancelled or sent.
+
+use std::time::Duration;
+
+use outbox_core::{EventId, NewEvent, Payload};
+use outbox_pg::{Cancellation, Outbox, SchemaName, migrate};
+use sqlx::{Connection as _, PgConnection};
+use uuid::Uuid;
+
+use crate::fixtures::database::{Database, number, run};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+fn event() -> NewEvent {
+    NewEvent::new("order", "17", "order.expired", Payload::raw_json("{}"))
+}
+
+async fn is_printed(relay: &Relay, id: EventId) {
+    until(seconds(15), "it is printed", async || relay.output().contains(&id.to_string())).await;
+}
+
+/// Producer and relay have the rights of `migrate roles`, and then the relay lacks one.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_event_goes_when_it_is_due_and_a_missing_right_holds_up_no_other() {
+    let Some(db) = Database::shared("scheduled_rights").await else { return };
+    let mut admin = db.connect().await;
+    run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await;
+    // Roles belong to the whole server.
+    let names = ["producer", "relay"].map(|role| format!("{role}_{}", Uuid::now_v7().simple()));
+    let [producer, relay] = &names;
+    run(&mut admin, &format!("CREATE ROLE {producer} LOGIN IN ROLE outbox_producer")).await;
+    run(&mut admin, &format!("CREATE ROLE {relay} LOGIN IN ROLE outbox_relay")).await;
+    let url = |role: &str| db.url().replacen("postgres://postgres", &format!("postgres://{role}"), 1);
+    let Some(config) = RelayConfig::new(&url(relay)) else { return };
+    within(seconds(100), async {
+        let config = config.with("relay.poll_interval", "500ms").with("relay.lease", "15s");
+        let mut conn = PgConnection::connect(&url(producer)).await.unwrap();
+        let outbox = Outbox::default();
+        let cancelled = outbox.enqueue_in(&mut conn, seconds(1), &event()).await.unwrap();
+        assert_eq!(outbox.cancel(&mut conn, cancelled).await.unwrap(), Cancellation::Cancelled);
+        let relay = config.with("route.0.stdout", "{}").start().await;
+        relay.wait_owner(seconds(20)).await;
+        let now_ms = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
+        let due = number(&mut admin, now_ms).await + 2_000;
+        let later = outbox.enqueue_in(&mut conn, seconds(2), &event()).await.unwrap();
+        is_printed(&relay, later).await;
+        let arrived = number(&mut admin, now_ms).await;
+        assert!(arrived >= due, "delivered {} ms early", due - arrived);
+        assert_eq!(outbox.cancel(&mut conn, later).await.unwrap(), Cancellation::NotScheduled);
+
+        run(&mut admin, "REVOKE UPDATE (id) ON outbox.scheduled FROM outbox_relay").await;
+        let held_up = outbox.enqueue_in(&mut conn, Duration::ZERO, &event()).await.unwrap();
+        until(seconds(15), "the relay tells what it lacks", async || relay.logged("check --connect") > 0).await;
+        let other = outbox.enqueue(&mut conn, &event()).await.unwrap();
+        is_printed(&relay, other).await;
+        assert!(relay.reason().await.is_empty() && !relay.output().contains(&held_up.to_string()));
+        run(&mut admin, "GRANT UPDATE (id) ON outbox.scheduled TO outbox_relay").await;
+        is_printed(&relay, held_up).await;
+        assert_eq!(relay.output().lines().count(), 3);
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+    for role in names {
+        run(&mut admin, &format!("DROP ROLE {role}")).await;
+    }
+}
+
+/// Events of fifty aggregates of this type, written in no order, that were due in the last hours.
+async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
+    let sql = format!(
+        "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+         SELECT '{aggregate_type}', i % 50, 'order.expired', '{{}}', now() - i * interval '1 second'
+           FROM generate_series(1, {events}) AS i ORDER BY random()"
+    );
+    run(conn, &sql).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relays_that_stand_still_and_die_promote_each_event_once_and_in_order() {
+    const EVENTS: i64 = 20_000;
+    let Some(db) = Database::shared("scheduled_kills").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    // No route takes what is promoted: it stays where it can be counted.
+    let config = config.with("route.0.stdout", "{}").with("route.0.match.aggregate_type", "none");
+    let config = config.with_short_lease().with("relay.poll_interval", "20ms");
+    within(seconds(100), async {
+        let mut conn = db.connect().await;
+        let (dies, stands) = (config.start().await, config.start().await);
+        backlog(&mut conn, "order", EVENTS).await;
+        until(seconds(20), "some are promoted", async || db.count("events").await > 0).await;
+        dies.kill9().await;
+        stands.signal("STOP");
+        println!("{} of {EVENTS} were promoted when one was killed and the other stopped", db.count("events").await);
+        let third = config.start().await;
+        until(seconds(30), "the third promotes the others", async || db.count("scheduled").await == 0).await;
+        stands.signal("CONT");
+        backlog(&mut conn, "cart", EVENTS / 10).await;
+        until(seconds(30), "all are promoted", async || db.count("scheduled").await == 0).await;
+        assert_eq!(db.count("events").await, EVENTS + EVENTS / 10);
+        assert_eq!(db.number("SELECT count(DISTINCT event_id) FROM outbox.events").await, EVENTS + EVENTS / 10);
+        let disordered = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER
+                            (PARTITION BY aggregate_type, aggregate_id ORDER BY id) AS before FROM outbox.events) AS e
+                           WHERE created_at < before";
+        assert_eq!(db.number(disordered).await, 0);
+        assert_eq!((stands.stop().await, third.stop().await), (Some(0), Some(0)));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_cancel_and_a_promotion_at_the_same_moment_have_one_winner() {
+    let Some(db) = Database::shared("scheduled_race").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(100), async {
+        let relay = config.with("route.0.stdout", "{}").with("relay.poll_interval", "10ms").start().await;
+        relay.wait_owner(seconds(20)).await;
+        let (outbox, mut conn) = (Outbox::default(), db.connect().await);
+        let (mut cancelled, mut sent) = (Vec::new(), Vec::new());
+        // Close to the moment of the promotion, wherever that is: later after a cancel, earlier after an event that was sent.
+        let mut pause = Duration::from_millis(30);
+        for _ in 0..50 {
+            let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();
+            pass(pause).await;
+            match outbox.cancel(&mut conn, id).await.unwrap() {
+                Cancellation::Cancelled => {
+                    cancelled.push(id.to_string());
+                    pause = pause.mul_f64(1.3);
+                }
+                Cancellation::NotScheduled => {
+                    sent.push(id.to_string());
+                    pause = pause.mul_f64(0.8);
+                }
+            }
+        }
+        println!("{} were cancelled, {} were sent", cancelled.len(), sent.len());
+        assert!(!cancelled.is_empty() && !sent.is_empty());
+        until(seconds(20), "the others are printed", async || {
+            let output = relay.output();
+            sent.iter().all(|id| output.contains(id))
+        })
+        .await;
+        assert_eq!(relay.output().lines().count(), sent.len());
+        assert_eq!((db.count("events").await, db.count("scheduled").await), (0, 0));
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}

@@ -1,0 +1,141 @@
+//! Restores a dump into a new cluster and over a live outbox, with the commands in `docs/operations/backup.md`.
+
+use std::path::Path;
+use std::process::Command;
+
+use outbox_pg::{SchemaName, check, migrate};
+use outbox_testkit::services::postgres::{Options, Postgres};
+use tokio::task::block_in_place;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::load::{self, Load};
+use crate::fixtures::pages::{below, page};
+use crate::fixtures::queue::{Queue, broker};
+use crate::fixtures::relay::RelayConfig;
+
+/// Ten events have failed three times, one was given up, and one is not due yet.
+const BESIDE: &str = "
+    INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts)
+    SELECT id, event_id, bucket, aggregate_type, aggregate_id, 3 FROM outbox.events ORDER BY id LIMIT 10;
+    WITH made AS (INSERT INTO ledger VALUES (gen_random_uuid(), 'given up', 1) RETURNING event_id)
+    INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts,
+                                     reason_kind, reason)
+    SELECT 1, event_id, 'order', 'given up', 'order.changed', '1', now(), 10, 'failed', 'tried' FROM made;
+    WITH made AS (INSERT INTO ledger VALUES (gen_random_uuid(), 'scheduled', 1) RETURNING event_id)
+    INSERT INTO outbox.scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, due_at)
+    SELECT event_id, 'order', 'scheduled', 'order.changed', '1', now() + interval '2 seconds' FROM made";
+
+/// A cluster that has seen many transactions; a cursor made of their ids would never reach those of a new one.
+const OLD: &str = "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
+
+/// Runs commands of the page with the server's own programs.
+fn shell(commands: &str, server: &Postgres, directory: &Path, variables: &[(&str, &str)]) {
+    let path = format!("{}:{}", server.binaries().dir.display(), std::env::var("PATH").unwrap());
+    let mut bash = Command::new("bash");
+    bash.args(["-euo", "pipefail", "-c", commands]).current_dir(directory).env("PATH", path);
+    let output = block_in_place(|| bash.envs(variables.iter().copied()).output()).unwrap();
+    assert!(output.status.success(), "{commands}\n{}", String::from_utf8_lossy(&output.stderr));
+}
+
+/// The same database for a member of the relays' role.
+fn as_relay(db: &Database) -> String {
+    db.url().replacen("postgres://postgres@", "postgres://relay@", 1)
+}
+
+/// Whether nothing waits, and so many are published.
+async fn published(db: &Database, events: i64) -> bool {
+    db.count("events").await == 0 && db.count("history").await == events
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_dump_is_restored_into_a_new_cluster() {
+    let Some(url) = broker() else { return };
+    let Some(mut db) = Database::own().await else { return };
+    let Some(config) = RelayConfig::new(&as_relay(&db)) else { return };
+    let page = page("operations/backup.md");
+    let [move_all] = below(&page, "## Dump and restore", "sh");
+    let [dump_outbox, restore_outbox] = below(&page, "## Restoring only the outbox", "sh");
+    within(seconds(120), async {
+        let directory = tempfile::tempdir().unwrap();
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        db.psql(&migrate::roles_sql(&SchemaName::default()));
+        db.psql("CREATE ROLE relay LOGIN IN ROLE outbox_relay");
+        db.psql(OLD);
+        load::prepare(&db).await;
+        load::fill(&db, 1_000, 50).await;
+        let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("history.keep", "7d");
+        let relay = config.start().await;
+        until(seconds(30), "a thousand are published", || async { db.count("events").await == 0 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+
+        load::fill(&db, 1_000, 50).await;
+        run(&mut db.connect().await, BESIDE).await;
+        let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_000_000) });
+        until(seconds(20), "producers write", || async { db.count("events").await > 1_050 }).await;
+        let options = Options::default().with_own_identity();
+        let new = block_in_place(|| Postgres::start(options)).unwrap();
+        let (from, to) = (db.url(), new.url());
+        shell(move_all, &new, directory.path(), &[("OLD", &from), ("NEW", &to)]);
+        drop(writers);
+        let (transaction, written) = ("SELECT pg_current_xact_id()::text::bigint", "SELECT count(*) FROM ledger");
+        let before = (db.number(transaction).await, db.number(written).await);
+        drop(db.moves_to(new));
+        assert!(db.number(transaction).await < before.0, "the new cluster is no younger");
+        assert!(db.number(written).await < before.1, "nobody wrote during the dump");
+
+        // Nothing else is done.
+        let config = config.with("database.url", &as_relay(&db));
+        let pending = db.count("events").await;
+        assert!(pending > 1_000, "{pending}");
+        let relay = config.start().await;
+        load::fill(&db, 200, 50).await;
+        let operator = config.clone().with("database.url", &db.url());
+        let redriven = operator.call(&["dead-letters", "redrive", "--all", "--reason", "restored"]);
+        assert!(redriven.status.success(), "{redriven:?}");
+        let written = db.number(written).await;
+        until(seconds(30), "all is published", || published(&db, written)).await;
+        let verdict = load::history(&db).await.judge(consumer.events());
+        println!("{pending} were pending: {verdict}");
+        assert_eq!(db.number("SELECT count(*) FROM outbox.history WHERE attempts = 3").await, 10);
+
+        // The outbox alone goes back to an earlier state, under a relay that knows a later one: ids come again.
+        let database = db.url();
+        let variables = [("DATABASE", database.as_str())];
+        shell(dump_outbox, db.server(), directory.path(), &variables);
+        load::fill(&db, 300, 50).await;
+        until(seconds(30), "these are published", || published(&db, written + 300)).await;
+        shell(restore_outbox, db.server(), directory.path(), &variables);
+        load::fill(&db, 400, 50).await;
+        until(seconds(30), "the last are published", || published(&db, written + 400)).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let history = load::history(&db).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        let verdict = history.judge(consumer.events());
+        assert!(verdict.holds_with(0), "{verdict}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn roles_script_revokes_functions_after_a_restore_without_privileges() {
+    const RESTORE: &str = r#"
+        pg_dump --no-acl --no-owner --schema=outbox --file=outbox.sql "$DATABASE"
+        (echo 'DROP SCHEMA outbox CASCADE;'; cat outbox.sql) | psql -X --set=ON_ERROR_STOP=1 --dbname="$DATABASE""#;
+    const CALLABLE: &str = "
+        SELECT count(*) FROM pg_proc
+         WHERE pronamespace = 'outbox'::regnamespace AND prosecdef
+           AND has_function_privilege('outbox_reader', oid, 'EXECUTE')";
+    let Some(mut db) = Database::own().await else { return };
+    let (directory, url, schema) = (tempfile::tempdir().unwrap(), db.url(), SchemaName::default());
+    shell(RESTORE, db.server(), directory.path(), &[("DATABASE", url.as_str())]);
+    let mut conn = db.connect().await;
+    migrate::up(&mut conn, &schema).await.unwrap();
+    let is_reported = |facts: check::Facts| facts.findings().iter().any(|found| found.text.contains("FROM PUBLIC"));
+    assert!(is_reported(check::facts(&mut conn, &schema).await.unwrap()));
+
+    db.psql(&migrate::roles_sql(&schema));
+    assert_eq!(db.number(CALLABLE).await, 0);
+    assert!(!is_reported(check::facts(&mut conn, &schema).await.unwrap()));
+}

@@ -1,0 +1,65 @@
+//! The example of an idempotent consumer bills each order once, whatever is delivered how often and whoever dies.
+
+use std::process::Stdio;
+use std::time::SystemTime;
+
+use outbox_core::{Envelope, EventId, NewEvent, Payload, Publisher as _};
+use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
+use tokio::process::{Child, Command};
+use uuid::Uuid;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::queue::{Queue, broker};
+use crate::fixtures::relay::binary;
+
+const ORDERS: i64 = 200;
+
+fn placed(order: i64) -> Envelope {
+    Envelope::new(
+        order,
+        EventId::from_uuid(Uuid::now_v7()),
+        NewEvent::new(
+            "order",
+            order.to_string(),
+            "order.placed",
+            Payload::raw_json(format!(r#"{{"order":{order},"total_cents":110}}"#)),
+        ),
+    )
+    .with_created_at(SystemTime::now())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_idempotent_consumer_bills_each_order_once() {
+    let Some(url) = broker() else { return };
+    let Some(db) = Database::shared("idempotent_consumer").await else { return };
+    let Some(program) = binary().map(|relay| relay.with_file_name("idempotent-consumer")) else { return };
+    within(seconds(90), async {
+        db.psql("CREATE TABLE invoices (order_id bigint NOT NULL, cents bigint NOT NULL)");
+        let queue = Queue::declared(&url).await;
+        let publisher = RabbitMqPublisher::connect(RabbitMqConfig::new(&url, &queue.name)).unwrap();
+        let publish = async |events: &[Envelope]| {
+            let outcomes = publisher.publish(events).await.into_outcomes(events.len());
+            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        };
+        let start = || -> Child {
+            let mut command = Command::new(&program);
+            command.args([&db.url(), &url, &queue.name]).stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap()
+        };
+        let billed = "SELECT count(DISTINCT order_id) FROM invoices";
+        let events: Vec<Envelope> = (1..=ORDERS).map(placed).collect();
+        let (mut first, _second) = (start(), start());
+        // Copies side by side and after each other; one of the two consumers dies in the middle of them.
+        tokio::join!(publish(&events), publish(&events), publish(&events));
+        until(seconds(30), "some orders are billed", async || db.number(billed).await > ORDERS / 4).await;
+        first.kill().await.unwrap();
+        publish(&events).await;
+        until(seconds(30), "all orders are billed", async || db.number(billed).await == ORDERS).await;
+        // Whoever bills the last one has read all copies before it.
+        publish(&[placed(ORDERS + 1)]).await;
+        until(seconds(30), "the last order is billed", async || db.number(billed).await == ORDERS + 1).await;
+        assert_eq!(db.number("SELECT count(*) FROM invoices").await, ORDERS + 1);
+        assert_eq!(db.number("SELECT count(*) FROM inbox.processed_events").await, ORDERS + 1);
+    })
+    .await;
+}

@@ -1,0 +1,10 @@
+//! Runs the commands, scripts and example programs in the manual.
+
+mod backup;
+mod idempotent_consumer;
+mod migrating;
+mod migrating_types;
+mod modular_monolith;
+mod producers;
+mod saga;
+mod walkthrough;

@@ -1,0 +1,55 @@
+//! The example of a modular monolith bills each order as its last change left it, also when it is killed on the way.
+
+use std::process::Stdio;
+
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::{Child, Command};
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::relay::binary;
+
+const ORDERS: i64 = 20;
+
+/// Items for the orders in turn, of as many cents as the order's number.
+async fn order(program: &mut Child, rounds: usize) {
+    let lines: String = (1..=ORDERS).map(|order| format!("{order} {order}\n")).collect();
+    program.stdin.as_mut().unwrap().write_all(lines.repeat(rounds).as_bytes()).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_modular_monolith_bills_each_change_once_and_in_order() {
+    let Some(db) = Database::shared("monolith").await else { return };
+    let Some(path) = binary().map(|relay| relay.with_file_name("modular-monolith")) else { return };
+    within(seconds(90), async {
+        let start = || -> Child {
+            let mut command = Command::new(&path);
+            command.arg(db.url()).stdin(Stdio::piped()).kill_on_drop(true).spawn().unwrap()
+        };
+        let placed = "SELECT coalesce(sum(version), 0)::bigint FROM orders";
+        let mut first = start();
+        // More than it places until it is killed.
+        order(&mut first, 100).await;
+        until(seconds(30), "the orders are placed", async || {
+            db.count("events").await > 0 && db.number(placed).await > 50
+        })
+        .await;
+        first.kill().await.unwrap();
+
+        let mut second = start();
+        order(&mut second, 5).await;
+        second.stdin.as_mut().unwrap().write_all(b"0 1\n").await.unwrap();
+        let last = "SELECT count(*) FROM orders WHERE id = 0";
+        until(seconds(30), "the last order is placed", async || db.number(last).await == 1).await;
+        // The dead one's lease ends first.
+        until(seconds(60), "all is billed", async || db.count("events").await == 0).await;
+        drop(second.stdin.take());
+        assert!(second.wait().await.unwrap().success());
+        let changes = db.number(placed).await;
+        assert_eq!(db.number("SELECT sum(changes + 1)::bigint FROM invoices").await, changes);
+        let wrong =
+            "SELECT count(*) FROM orders FULL JOIN invoices ON order_id = id WHERE cents IS DISTINCT FROM total_cents";
+        assert_eq!(db.number(wrong).await, 0);
+    })
+    .await;
+}

@@ -1,0 +1,157 @@
+//! Producers without `outbox-pg`: the programs of `examples/producers` write what `Outbox::enqueue` would, one or many, all
+//! or nothing, and a relay delivers it.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use outbox_core::{EventId, NewEvent, Payload};
+use outbox_pg::Outbox;
+use outbox_testkit::services::postgres::Binaries;
+use outbox_testkit::services::{drivers, require_or_skip};
+use serde_json::Value;
+use sqlx::PgConnection;
+use tokio::task::block_in_place;
+
+use crate::fixtures::database::{Database, number, run};
+use crate::fixtures::deadline::{seconds, within};
+use crate::fixtures::queue::{Queue, broker};
+use crate::fixtures::relay::RelayConfig;
+
+/// What shows the programs.
+const PAGES: [&str; 2] = [include_str!("../../../docs/producers.md"), include_str!("../../../docs/writing-events.md")];
+
+/// The rows without what differs by nature, and with JSON as values: its white space is the affair of each language.
+const EVENTS: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at}'::text[])::text FROM outbox.events AS e";
+const SCHEDULED: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at,due_at}'::text[])::text
+    || round(extract(epoch FROM due_at - now()) / 86400) || ' days' FROM outbox.scheduled AS e";
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/producers").join(name)
+}
+
+/// What a program prints that ends well.
+fn printed(command: &mut Command) -> String {
+    let output = block_in_place(|| command.output()).unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{}: {errors}", output.status);
+    // `psql` tells errors here.
+    format!("{}{errors}", String::from_utf8_lossy(&output.stdout))
+}
+
+/// The event id that a program prints. It has also told which column of the bad event was wrong.
+fn told(output: &str) -> EventId {
+    let refused = output.lines().find(|line| line.starts_with("refused: ")).expect("it tells of the bad event");
+    assert!(refused.contains("events_event_type"), "{refused}");
+    let id = output.lines().find_map(|line| line.strip_prefix("enqueued: ")).expect("it tells the event id");
+    EventId::from_uuid(id.parse().unwrap())
+}
+
+/// The query finds two rows that are the same.
+async fn assert_twins(conn: &mut PgConnection, sql: &'static str) {
+    let rows: Vec<String> = sqlx::query_scalar(sql).fetch_all(conn).await.unwrap();
+    assert_eq!(rows.len(), 2, "{rows:?}");
+    assert_eq!(rows[0], rows[1]);
+}
+
+/// Lets a producer write, then writes the same with `Outbox`: nobody can tell them apart, neither in the tables nor at the
+/// end of a queue.
+async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
+    let Some(db) = Database::shared(name).await else { return };
+    let Some(url) = broker() else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(100), async {
+        let mut conn = db.connect().await;
+        run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, state text NOT NULL)").await;
+        let theirs = produce(&db.url()).await;
+        assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "the other was rolled back");
+        // More at once than a statement with a parameter for each value could hold, and in their order.
+        let in_order = "SELECT count(*) FROM (SELECT aggregate_id::bigint - lag(aggregate_id::bigint, 1, -1::bigint)
+                          OVER (ORDER BY id) AS step FROM outbox.events WHERE event_type = 'order.imported') AS e WHERE step = 1";
+        assert_eq!(number(&mut conn, in_order).await, 20_000);
+        run(&mut conn, "DELETE FROM outbox.events WHERE event_type = 'order.imported'").await;
+
+        let outbox = Outbox::default();
+        let paid = Payload::raw_json(r#"{"order":17,"customer":"Zoë"}"#);
+        let paid = NewEvent::new("order", "17", "order.paid", paid).with_header("tenant", "acme");
+        let ours = outbox.enqueue(&mut conn, &paid).await.unwrap();
+        let review = NewEvent::new("order", "17", "order.review", Payload::raw_json(r#"{"order":17}"#));
+        outbox.enqueue_in(&mut conn, seconds(7 * 86_400), &review).await.unwrap();
+        assert_twins(&mut conn, EVENTS).await;
+        assert_twins(&mut conn, SCHEDULED).await;
+
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        let relay = config.with_rabbitmq(&url, &queue.name).start().await;
+        consumer.wait_for(2, seconds(30)).await;
+        assert_eq!(relay.stop().await, Some(0));
+        assert_eq!(consumer.events(), [theirs, ours]);
+        let [theirs, ours] = consumer.messages().try_into().expect("two have come");
+        let read = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap();
+        assert_eq!(read(&theirs.body), read(&ours.body));
+        assert_eq!(theirs.content_type, ours.content_type);
+        assert_eq!(theirs.headers["tenant"], "acme");
+        assert!(theirs.headers.keys().eq(ours.headers.keys()), "{theirs:?}, {ours:?}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_writes_what_rust_would() {
+    let driver = block_in_place(|| drivers::psycopg(&|line| println!("{line}")));
+    let Some(driver) = require_or_skip("python", driver) else { return };
+    writes_the_same("producers_python", async |url| {
+        let mut python = Command::new("python3");
+        told(&printed(python.arg(file("producer.py")).env("PYTHONPATH", driver).env("DATABASE_URL", url)))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_writes_what_rust_would() {
+    let driver = block_in_place(|| drivers::node_pg(&|line| println!("{line}")));
+    let Some(driver) = require_or_skip("node", driver) else { return };
+    writes_the_same("producers_node", async |url| {
+        let mut node = Command::new("node");
+        told(&printed(node.arg(file("producer.js")).env("NODE_PATH", driver).env("DATABASE_URL", url)))
+    })
+    .await;
+}
+
+/// The same address as JDBC has it.
+fn jdbc_url(url: &str) -> String {
+    let (_, rest) = url.split_once("://").expect("a URL");
+    let (login, place) = rest.split_once('@').expect("it names the user");
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let separator = if place.contains('?') { '&' } else { '?' };
+    format!("jdbc:postgresql://{place}{separator}user={user}&password={password}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn java_writes_what_rust_would() {
+    let driver = block_in_place(|| drivers::jdbc(&|line| println!("{line}")));
+    let Some(driver) = require_or_skip("java", driver) else { return };
+    writes_the_same("producers_java", async |url| {
+        let mut java = Command::new("java");
+        told(&printed(java.arg("-cp").arg(driver).arg(file("Producer.java")).env("JDBC_URL", jdbc_url(url))))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn psql_writes_what_rust_would() {
+    writes_the_same("producers_psql", async |url| {
+        let program = Binaries::find(None).map_or_else(|_| PathBuf::from("psql"), |found| found.path("psql"));
+        told(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))))
+    })
+    .await;
+}
+
+#[test]
+fn the_pages_show_the_programs_as_they_are() {
+    for entry in fs::read_dir(file("")).unwrap() {
+        let path = entry.unwrap().path();
+        let block = format!("\n{}```\n", fs::read_to_string(&path).unwrap());
+        assert!(PAGES.iter().any(|page| page.contains(&block)), "no page shows {}", path.display());
+    }
+}

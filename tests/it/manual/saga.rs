@@ -1,0 +1,114 @@
+//! The example of a saga: each order is paid, or cancelled with its item back on the shelf, whatever comes twice and
+//! whoever dies.
+
+use std::collections::HashSet;
+use std::process::Stdio;
+
+use futures_util::StreamExt as _;
+use lapin::options::{
+    BasicConsumeOptions, BasicPublishOptions, ConfirmSelectOptions, ExchangeDeclareOptions, ExchangeDeleteOptions,
+    QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions,
+};
+use lapin::types::FieldTable;
+use lapin::{Channel, Connection, ConnectionProperties, ExchangeKind};
+use tokio::io::AsyncWriteExt as _;
+use tokio::process::{Child, Command};
+use tokio::sync::watch;
+use uuid::Uuid;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::queue::broker;
+use crate::fixtures::relay::binary;
+
+const ORDERS: i64 = 200;
+
+/// Sends a copy of each message of the exchange, and tells how many it has sent.
+async fn copy_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
+    let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
+    let (name, none) = (exchange.into(), FieldTable::default);
+    channel.exchange_declare(name, ExchangeKind::Topic, durable, none()).await.unwrap();
+    let own = QueueDeclareOptions { exclusive: true, ..Default::default() };
+    let queue = channel.queue_declare("".into(), own, none()).await.unwrap().name().clone();
+    let bind = QueueBindOptions::default();
+    channel.queue_bind(queue.clone(), exchange.into(), "#".into(), bind, none()).await.unwrap();
+    let consume = BasicConsumeOptions { no_ack: true, ..Default::default() };
+    let mut messages = channel.basic_consume(queue, "".into(), consume, none()).await.unwrap();
+    channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
+    let (channel, exchange, (told, copies)) = (channel.clone(), exchange.to_owned(), watch::channel(0));
+    tokio::spawn(async move {
+        let mut seen = HashSet::new();
+        while let Some(Ok(message)) = messages.next().await {
+            if seen.insert(message.properties.message_id().clone()) {
+                let (to, key, options) =
+                    (exchange.as_str().into(), message.routing_key, BasicPublishOptions::default());
+                let sent = channel.basic_publish(to, key, options, &message.data, message.properties).await.unwrap();
+                // Each confirm waits for a disk sync, so they are awaited concurrently.
+                let told = told.clone();
+                tokio::spawn(async move {
+                    sent.await.unwrap();
+                    told.send_modify(|count| *count += 1);
+                });
+            }
+        }
+    });
+    copies
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_saga_loses_no_money_and_no_item() {
+    let Some(url) = broker() else { return };
+    let Some(orders) = Database::shared("saga_orders").await else { return };
+    let Some(payments) = Database::shared("saga_payments").await else { return };
+    let Some(program) = binary().map(|relay| relay.with_file_name("saga")) else { return };
+    within(seconds(90), async {
+        let connection = Connection::connect(&url, ConnectionProperties::default()).await.unwrap();
+        let (channel, exchange) =
+            (connection.create_channel().await.unwrap(), format!("saga-{}", Uuid::now_v7().simple()));
+        let copies = copy_all(&channel, &exchange).await;
+        let start = |service: &str, db: &Database| -> Child {
+            let mut command = Command::new(&program);
+            command
+                .args([service, &db.url(), &url, &exchange])
+                .stdin(Stdio::piped())
+                .kill_on_drop(true)
+                .spawn()
+                .unwrap()
+        };
+        let order = async |service: &mut Child, lines: String| {
+            service.stdin.as_mut().unwrap().write_all(lines.as_bytes()).await.unwrap();
+        };
+        let concluded = "SELECT count(*) FROM orders WHERE state <> 'placed'";
+
+        // A relay starts when its service has a queue.
+        let ready =
+            async |db: &Database| until(seconds(30), "it listens", async || db.count("relays").await == 1).await;
+        let mut first = start("payments", &payments);
+        ready(&payments).await;
+        let mut taking = start("orders", &orders);
+        ready(&orders).await;
+        order(&mut taking, (1..=ORDERS).map(|order| format!("{order} {}\n", 50 + order % 7 * 20)).collect()).await;
+        until(seconds(30), "some orders are concluded", async || orders.number(concluded).await > ORDERS / 10).await;
+        first.kill().await.unwrap();
+        let _second = start("payments", &payments);
+        until(seconds(30), "all orders are concluded", async || orders.number(concluded).await == ORDERS).await;
+        // Each order was told of twice, and each time a copy was sent.
+        let all = usize::try_from(2 * ORDERS).unwrap();
+        until(seconds(30), "all copies are sent", async || *copies.borrow() == all).await;
+        // Whoever has concluded the last order has read all copies before it.
+        order(&mut taking, "0 1\n".to_owned()).await;
+        until(seconds(30), "the last order is concluded", async || orders.number(concluded).await == ORDERS + 1).await;
+
+        let paid = orders.number("SELECT sum(cents)::bigint FROM orders WHERE state = 'paid'").await;
+        assert_eq!(payments.number("SELECT cents FROM purse").await, 10_000 - paid);
+        let cancelled = orders.number("SELECT count(*) FROM orders WHERE state = 'cancelled'").await;
+        assert_eq!(orders.number("SELECT items::bigint FROM shelf").await, 1_000 - (ORDERS + 1 - cancelled));
+        assert!((1..ORDERS).contains(&cancelled), "{cancelled} were cancelled");
+        for service in ["orders", "payments"] {
+            let queue = format!("{exchange}.{service}");
+            channel.queue_delete(queue.into(), QueueDeleteOptions::default()).await.unwrap();
+        }
+        channel.exchange_delete(exchange.into(), ExchangeDeleteOptions::default()).await.unwrap();
+    })
+    .await;
+}

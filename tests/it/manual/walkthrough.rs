@@ -1,0 +1,240 @@
+//! `docs/operations/walkthrough.md` and `docs/getting-started.md` are scripts: they do what they say.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::os::unix::fs::symlink;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+
+use outbox_core::EventId;
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::postgres::{Options, Postgres};
+use outbox_testkit::services::process::{Guard, Identity, free_port, private_dir};
+use outbox_testkit::services::{ServiceError, require_or_skip};
+use tokio::task::block_in_place;
+
+use crate::fixtures::database::authority;
+use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::pages::{blocks, page};
+use crate::fixtures::queue::{Consumer, Queue, broker};
+use crate::fixtures::relay::binary;
+
+/// What the page calls `broker`: it asks this test, which stands between the relays and the broker.
+const BROKER: &str = r#"broker() {
+    echo "$1" >asked.new
+    mv asked.new asked
+    until [ "$(cat done 2>/dev/null)" = "$1" ]; do sleep 0.05; done
+}
+"#;
+
+/// A block of the shell, and what the page says that it prints.
+#[derive(Debug, PartialEq, Eq)]
+struct Step<'a> {
+    shell: &'a str,
+    prints: Option<&'a str>,
+}
+
+/// The `sh` blocks of a page, each with the `text` block that follows it.
+fn steps(page: &str) -> Vec<Step<'_>> {
+    let mut steps: Vec<Step<'_>> = Vec::new();
+    for (kind, text) in blocks(page) {
+        match kind {
+            "sh" => steps.push(Step { shell: text, prints: None }),
+            "text" => steps.last_mut().expect("output follows a step").prints = Some(text),
+            other => panic!("a block of kind `{other}` belongs to no step"),
+        }
+    }
+    steps
+}
+
+/// Whether a text is the expected one, in which `…` stands for anything.
+fn is_as_told(text: &str, expected: &str) -> bool {
+    let (text, expected) = (text.trim_end(), expected.trim_end());
+    let Some((start, rest)) = expected.split_once('…') else { return text == expected };
+    let (middle, end) = rest.rsplit_once('…').unwrap_or(("", rest));
+    let Some(text) = text.strip_prefix(start).and_then(|text| text.strip_suffix(end)) else { return false };
+    let found = middle.split('…').try_fold(text, |text, part| text.split_once(part).map(|(_, after)| after));
+    found.is_some()
+}
+
+/// The page as one script: each step writes into a file of its own.
+fn script(steps: &[Step<'_>]) -> String {
+    let mut script = format!("set -euo pipefail\n{BROKER}");
+    for (number, step) in steps.iter().enumerate() {
+        script.push_str(&format!("exec >{number}.out 2>&1\n{}\n", step.shell));
+    }
+    script
+}
+
+/// The shell that lives through the page, with the relays that it starts; they end with this value.
+struct Evening {
+    shell: Child,
+    dir: PathBuf,
+    guard: Guard,
+    watched: BTreeSet<u32>,
+}
+
+impl Evening {
+    fn begin(steps: &[Step<'_>], server: &Postgres, variables: &[(&str, &str)]) -> Self {
+        let dir = private_dir("outbox-walkthrough").unwrap();
+        let mut guard = Guard::new(&dir).unwrap();
+        fs::create_dir(dir.join("tools")).unwrap();
+        symlink(server.binaries().path("psql"), dir.join("tools/psql")).unwrap();
+        fs::write(dir.join("script"), script(steps)).unwrap();
+        let path = format!("{}:{}", dir.join("tools").display(), std::env::var("PATH").unwrap());
+        let mut command = Command::new("bash");
+        command.arg("script").current_dir(&dir).env_clear().env("PATH", path).envs(variables.iter().copied());
+        let log = fs::File::create(dir.join("shell.log")).unwrap();
+        let shell = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        guard.watch(&Identity::of(shell.id()).expect("the shell runs")).unwrap();
+        Self { shell, dir, guard, watched: BTreeSet::new() }
+    }
+
+    /// Remembers the relays that the shell has started. Whether it has ended.
+    fn watch(&mut self) -> bool {
+        for name in ["relay.pid", "first.pid", "second.pid"] {
+            let pid = self.read(name).trim().parse().ok().filter(|pid| !self.watched.contains(pid));
+            if let Some(process) = pid.and_then(Identity::of) {
+                self.guard.watch(&process).unwrap();
+                self.watched.insert(process.pid);
+            }
+        }
+        self.shell.try_wait().unwrap().is_some()
+    }
+
+    /// The same, and does what the shell asks of the broker.
+    async fn attend(&mut self, proxy: &FaultProxy) -> bool {
+        let asked = self.read("asked");
+        if asked != self.read("done") {
+            proxy.apply(if asked == "stop\n" { Mode::Closed } else { Mode::Pass }).await;
+            fs::write(self.dir.join("done"), asked).unwrap();
+        }
+        self.watch()
+    }
+
+    /// A file of the directory; empty when there is none yet.
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.dir.join(name)).unwrap_or_default()
+    }
+
+    /// Every step has printed what the page says, and the last one has succeeded.
+    fn judge(&mut self, steps: &[Step<'_>]) {
+        let logs = |evening: &Self| {
+            ["shell.log", "relay.log", "first.log", "second.log"].map(|name| {
+                let text = evening.read(name);
+                let lines: Vec<&str> = text.lines().collect();
+                format!("{name}:\n{}", lines[lines.len().saturating_sub(15)..].join("\n"))
+            })
+        };
+        for (number, step) in steps.iter().enumerate() {
+            let printed = self.read(&format!("{number}.out"));
+            let Some(expected) = step.prints else { continue };
+            // The page tells of a hundred events at a time.
+            let expected = if is_full() { expected.replace("100", "1000") } else { expected.to_owned() };
+            assert!(
+                is_as_told(&printed, &expected),
+                "{}\nprinted\n{printed}\nand not\n{expected}\n{}",
+                step.shell,
+                logs(self).join("\n")
+            );
+        }
+        let ended = self.shell.wait().unwrap();
+        let last =
+            (0..steps.len()).rev().map(|number| self.read(&format!("{number}.out"))).find(|text| !text.is_empty());
+        assert!(ended.success(), "{ended}: {}\n{}", last.unwrap_or_default(), logs(self).join("\n"));
+    }
+}
+
+/// Everything that was written has come, but for the payment that was skipped, and in the order of its aggregate.
+fn assert_arrived(consumer: &Consumer, written: &str) {
+    let places: BTreeMap<EventId, usize> =
+        written.lines().enumerate().map(|(place, id)| (EventId::from_uuid(id.parse().unwrap()), place)).collect();
+    let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::new());
+    for message in consumer.messages() {
+        let place = *places.get(&message.event).expect("nobody else writes");
+        if !seen.insert(place) {
+            continue; // a copy
+        }
+        let aggregate = (message.headers["aggregate-type"].clone(), message.headers["aggregate-id"].clone());
+        let before = last.insert(aggregate, (place, message.body.len()));
+        // The long ones were given up, and sent again after the short ones of later.
+        let in_order = before.is_none_or(|(before, length)| before < place || length != message.body.len());
+        assert!(in_order, "{:?} came after {before:?}", (place, message));
+    }
+    assert_eq!(seen.len() + 1, places.len(), "one payment was skipped");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_walkthrough_does_what_it_says() {
+    let Some(relay) = binary() else { return };
+    let Some(url) = broker() else { return };
+    let curl = Command::new("curl").arg("--version").output();
+    let curl = curl.map_err(|error| ServiceError::new(format!("the walkthrough needs `curl`: {error}")));
+    let Some(_) = require_or_skip("curl", curl) else { return };
+    // Its roles would be those of all tests.
+    let Some(server) = block_in_place(|| require_or_skip("pg", Postgres::start(Options::default()))) else { return };
+    let page = page("operations/walkthrough.md");
+    let steps = steps(&page);
+    within(seconds(250), async {
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        let proxy = FaultProxy::start(authority(&url)).await.unwrap();
+        let probes = [(); 2].map(|()| format!("127.0.0.1:{}", free_port().unwrap()));
+        let mut evening = Evening::begin(
+            &steps,
+            &server,
+            &[
+                ("BUILT", relay.to_str().unwrap()),
+                ("DATABASE", server.url().strip_prefix("postgres://postgres@").unwrap()),
+                ("AMQP_URL", &proxy.url_for(&url)),
+                ("EXCHANGE", &queue.name),
+                ("FIRST", &probes[0]),
+                ("SECOND", &probes[1]),
+                ("BATCH", if is_full() { "1000" } else { "100" }),
+                // The page has the default, with which a new relay waits for its share for five seconds.
+                ("OUTBOX__RELAY__LEASE", "3s"),
+            ],
+        );
+        until(seconds(220), "the evening ends", async || evening.attend(&proxy).await).await;
+        evening.judge(&steps);
+        let written = evening.read("written");
+        consumer.wait_for(written.lines().count() - 1, seconds(20)).await;
+        assert_arrived(&consumer, &written);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_first_steps_lead_to_a_consumer() {
+    let Some(relay) = binary() else { return };
+    let Some(server) = block_in_place(|| require_or_skip("pg", Postgres::start(Options::default()))) else { return };
+    let page = page("getting-started.md");
+    let steps = steps(&page);
+    within(seconds(60), async {
+        let url = server.url();
+        let database = url.strip_prefix("postgres://postgres@").unwrap();
+        let variables =
+            [("BUILT", relay.to_str().unwrap()), ("DATABASE", database), ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0")];
+        let mut shell = Evening::begin(&steps, &server, &variables);
+        until(seconds(50), "the page ends", || std::future::ready(shell.watch())).await;
+        shell.judge(&steps);
+    })
+    .await;
+}
+
+#[test]
+fn a_page_is_taken_apart_and_its_output_compared() {
+    let page = "# A\n\n```sh\na\nb\n```\n\nText.\n\n```sh\nc\n```\n\n```text\nd …\n```\n";
+    assert_eq!(steps(page), [Step { shell: "a\nb", prints: None }, Step { shell: "c", prints: Some("d …") }]);
+    for (text, expected, same) in [
+        ("one\n", "one", true),
+        ("one two", "one", false),
+        ("1 event of 17 s\nlast\n", "1 event of … s\nlast", true),
+        ("1 event of 17 s", "1 event of … m", false),
+        ("a b c d", "a … c …", true),
+        ("a c d", "a … b …", false),
+        ("a", "a…a", false),
+    ] {
+        assert_eq!(is_as_told(text, expected), same, "{text}, {expected}");
+    }
+}

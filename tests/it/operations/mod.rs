@@ -1,0 +1,7 @@
+//! Monitoring and graceful shutdown.
+
+mod metrics;
+mod shutdown;
+mod standby;
+mod status;
+mod traces;

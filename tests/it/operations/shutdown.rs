@@ -1,0 +1,220 @@
+//! SIGTERM while things are in the way: exit code and time, and what the next relay finds.
+
+use std::time::Duration;
+
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use tokio::time::Instant;
+
+use crate::fixtures::database::{Database, authority};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::load;
+use crate::fixtures::queue::{Consumer, Queue, broker};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// Also the events that are unconfirmed when the signal comes.
+const WINDOW: usize = 200;
+const EVENTS: i64 = 1_000;
+const GRACE: Duration = Duration::from_secs(3);
+
+struct Scene {
+    db: Database,
+    to_database: FaultProxy,
+    to_broker: FaultProxy,
+    config: RelayConfig,
+    consumer: Consumer,
+    _queue: Queue,
+}
+
+impl Scene {
+    async fn set(name: &str) -> Option<Self> {
+        let url = broker()?;
+        let db = Database::shared(name).await?;
+        let to_database = FaultProxy::start(db.authority()).await.unwrap();
+        let to_broker = FaultProxy::start(authority(&url)).await.unwrap();
+        let queue = Queue::declared(&url).await;
+        let config = RelayConfig::new(&to_database.url_for(&db.url()))?;
+        let config = config.with_rabbitmq(&to_broker.url_for(&url), &queue.name);
+        let config = config.with("relay.window", &WINDOW.to_string()).with("relay.shutdown_grace", "3s");
+        // These tests count one relay's window, so they ignore `--relays`: no companions and no short lease.
+        let config = config.with("relay.lease", "15s");
+        let consumer = queue.consume().await;
+        load::prepare(&db).await;
+        Some(Self { db, to_database, to_broker, config, consumer, _queue: queue })
+    }
+
+    /// A relay that has its connections and channels: a first event has passed.
+    async fn relay(&self, config: &RelayConfig) -> Relay {
+        let relay = config.start_with(&[]).await;
+        relay.wait_owner(seconds(20)).await;
+        load::fill(&self.db, 1, 1).await;
+        self.consumer.wait_for(1, seconds(20)).await;
+        until(seconds(30), "it is settled", || async { self.db.count("events").await == 0 }).await;
+        relay
+    }
+
+    /// Starts a relay and returns once the broker has a full window of events, whose confirms the proxy holds back.
+    async fn relay_awaiting_confirms(&self) -> Relay {
+        // A second channel could not be opened while replies are held.
+        let config = self.config.clone().with("route.0.rabbitmq.channels", "1");
+        let config = config.with("route.0.rabbitmq.confirm_timeout", "1h").with("route.0.publish_timeout", "4h");
+        let relay = self.relay(&config).await;
+        self.to_broker.hold_replies();
+        load::fill(&self.db, EVENTS, EVENTS).await;
+        self.consumer.wait_for(WINDOW + 1, seconds(30)).await;
+        relay
+    }
+
+    /// Asks a relay to stop; tells its exit code and how long it took.
+    async fn stop(&self, mut relay: Relay, what: &str) -> (Option<i32>, Duration) {
+        let asked = Instant::now();
+        relay.signal("TERM");
+        let code = relay.exit_code().await;
+        println!("{what}: exit code {code:?} after {:?}", asked.elapsed());
+        (code, asked.elapsed())
+    }
+
+    /// Faults are over: the next relay delivers what is left, with at most a window of copies. Tells how many.
+    async fn rest_is_delivered(&self) -> usize {
+        for proxy in [&self.to_database, &self.to_broker] {
+            proxy.cut();
+            proxy.release_replies();
+            proxy.apply(Mode::Pass).await;
+        }
+        let relay = self.config.start_with(&[]).await;
+        until(seconds(40), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let history = load::history(&self.db).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(self.consumer.events()).lost == 0 })
+            .await;
+        let verdict = history.judge(self.consumer.events());
+        println!("{verdict}");
+        assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
+        assert_eq!((self.db.count("retries").await, self.db.count("dead_letters").await), (0, 0));
+        verdict.duplicates
+    }
+}
+
+async fn begin_shutdown(relay: &Relay) {
+    relay.signal("TERM");
+    until(seconds(30), "shutdown begins", async || relay.logged("waiting for broker acknowledgements") == 1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_slow_broker_is_waited_for() {
+    within(seconds(120), async {
+        let Some(scene) = Scene::set("stop_slow").await else { return };
+        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
+        let mut relay = scene.relay_awaiting_confirms().await;
+        begin_shutdown(&relay).await;
+        assert_eq!(scene.db.count("events").await, EVENTS);
+        scene.to_broker.release_replies();
+        assert_eq!(relay.exit_code().await, Some(0));
+        let left = usize::try_from(scene.db.count("events").await).unwrap();
+        let events = usize::try_from(EVENTS).unwrap();
+        // The consumer's count includes the event that opened the connections.
+        scene.consumer.wait_for(events + 1 - left, seconds(30)).await;
+        assert_eq!(scene.consumer.count() + left, events + 1, "what was sent is settled, and nothing else");
+        assert!(left >= events - 2 * WINDOW, "it went on sending: {left} left");
+        assert_eq!(scene.rest_is_delivered().await, 0, "a stop that is waited for makes no copies");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_that_is_away_is_not_waited_for() {
+    within(seconds(120), async {
+        let Some(scene) = Scene::set("stop_away").await else { return };
+        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
+        let relay = scene.relay(&scene.config).await;
+        scene.to_broker.apply(Mode::Closed).await;
+        load::fill(&scene.db, EVENTS, EVENTS).await;
+        until(seconds(30), "it tells why", || async { relay.reason().await.starts_with("destination: ") }).await;
+        let (code, _) = scene.stop(relay, "a broker that is away").await;
+        assert_eq!(code, Some(0));
+        assert_eq!(scene.rest_is_delivered().await, 0);
+    })
+    .await;
+}
+
+/// The answers are lost: the grace ends, and what is unconfirmed is left to the next relay.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_broker_that_is_silent_is_waited_for_until_the_grace_ends() {
+    within(seconds(120), async {
+        let Some(scene) = Scene::set("stop_silent").await else { return };
+        let relay = scene.relay_awaiting_confirms().await;
+        let (code, took) = scene.stop(relay, "a silent broker").await;
+        assert_eq!(code, Some(0));
+        assert!(took >= GRACE, "{took:?}");
+        assert_eq!(scene.db.count("events").await, EVENTS, "unconfirmed is not published");
+        assert_eq!(scene.rest_is_delivered().await, WINDOW, "what was unconfirmed comes twice");
+    })
+    .await;
+}
+
+/// Confirmed, and the deletion impossible: the next relay sends it again.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_that_is_away_is_waited_for_until_the_grace_ends() {
+    within(seconds(150), async {
+        for mode in [Mode::Closed, Mode::Blackhole] {
+            let Some(scene) = Scene::set("stop_database").await else { return };
+            let relay = scene.relay_awaiting_confirms().await;
+            scene.to_database.apply(mode).await;
+            scene.to_broker.release_replies();
+            let (code, took) = scene.stop(relay, &format!("a database in {mode:?}")).await;
+            assert_eq!(code, Some(0));
+            assert!(took >= GRACE, "{took:?}");
+            scene.rest_is_delivered().await;
+        }
+    })
+    .await;
+}
+
+/// Neither has ever answered.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn a_stop_during_connect_ends_soon() {
+    within(seconds(150), async {
+        for (database, to_broker) in
+            [(Mode::Blackhole, Mode::Pass), (Mode::Pass, Mode::Blackhole), (Mode::Blackhole, Mode::Blackhole)]
+        {
+            let Some(scene) = Scene::set("stop_connect").await else { return };
+            load::fill(&scene.db, EVENTS, EVENTS).await;
+            scene.to_database.set_mode(database);
+            scene.to_broker.set_mode(to_broker);
+            let hanging = if database == Mode::Blackhole { &scene.to_database } else { &scene.to_broker };
+            let relay = scene
+                .config
+                .clone()
+                .with("route.0.rabbitmq.connect_timeout", "1h")
+                .with("route.0.publish_timeout", "4h")
+                .start_with(&[])
+                .await;
+            hanging.wait_accepted(1).await;
+            let (code, _) = scene.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
+            assert_eq!(code, Some(0));
+            assert_eq!(scene.rest_is_delivered().await, 0);
+        }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_second_signal_does_not_wait_for_a_silent_database() {
+    within(seconds(120), async {
+        let Some(scene) = Scene::set("stop_twice").await else { return };
+        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
+        let mut relay = scene.relay_awaiting_confirms().await;
+        scene.to_database.set_mode(Mode::Blackhole);
+        scene.to_broker.release_replies();
+        begin_shutdown(&relay).await;
+        assert!(relay.is_alive());
+        until(seconds(20), "a later signal ends it", async || {
+            relay.signal("TERM");
+            !relay.is_alive()
+        })
+        .await;
+        assert_eq!((relay.exit_code().await, relay.logged("exiting immediately")), (Some(1), 1));
+        scene.rest_is_delivered().await;
+    })
+    .await;
+}

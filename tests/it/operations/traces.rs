@@ -1,0 +1,269 @@
+//! Spans of a real relay, as a collector gets them, and what a dead collector changes: nothing.
+
+use std::collections::BTreeMap;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::sync::{Arc, Mutex};
+use std::time::{SystemTime, UNIX_EPOCH};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
+use hyper::body::Incoming;
+use hyper::{Request, Response};
+use hyper_util::rt::TokioIo;
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use opentelemetry_proto::tonic::common::v1::KeyValue;
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, Span};
+use outbox_testkit::certificates::{Authority, Identity, Validity};
+use outbox_testkit::services::process::free_port;
+use prost::Message as _;
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
+use tokio_rustls::TlsAcceptor;
+use tokio_rustls::rustls::ServerConfig;
+use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
+use crate::fixtures::relay::RelayConfig;
+
+const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
+const PARENT: &str = "b7ad6b7169203331";
+
+/// Takes spans as the OpenTelemetry Collector does.
+struct Collector {
+    address: SocketAddr,
+    received: Arc<Mutex<Vec<ResourceSpans>>>,
+    _server: JoinSet<()>,
+}
+
+impl Collector {
+    /// Over plain HTTP, or with a certificate.
+    async fn at(address: SocketAddr, tls: Option<TlsAcceptor>) -> Self {
+        let listener = TcpListener::bind(address).await.unwrap();
+        let (address, received) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<_>>>::default());
+        let (mut server, into) = (JoinSet::new(), Arc::clone(&received));
+        server.spawn(async move {
+            let mut connections = JoinSet::new();
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                let (into, tls) = (Arc::clone(&into), tls.clone());
+                let service = hyper::service::service_fn(move |request| take(request, Arc::clone(&into)));
+                let http = hyper::server::conn::http1::Builder::new();
+                connections.spawn(async move {
+                    match tls {
+                        None => http.serve_connection(TokioIo::new(stream), service).await,
+                        Some(tls) => {
+                            let stream = tls.accept(stream).await.unwrap();
+                            http.serve_connection(TokioIo::new(stream), service).await
+                        }
+                    }
+                });
+            }
+        });
+        Self { address, received, _server: server }
+    }
+
+    fn spans(&self) -> Vec<Span> {
+        let received = self.received.lock().unwrap();
+        let scopes = received.iter().flat_map(|resource| &resource.scope_spans);
+        scopes.flat_map(|scope| scope.spans.iter().cloned()).collect()
+    }
+}
+
+fn acceptor(identity: &Identity) -> TlsAcceptor {
+    let chain = vec![CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).unwrap()];
+    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).unwrap();
+    let config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()));
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    TlsAcceptor::from(Arc::new(config.with_single_cert(chain, key).unwrap()))
+}
+
+async fn take(
+    request: Request<Incoming>,
+    into: Arc<Mutex<Vec<ResourceSpans>>>,
+) -> Result<Response<Full<Bytes>>, hyper::Error> {
+    assert_eq!(request.uri().path(), "/v1/traces");
+    assert_eq!(request.headers()["content-type"], "application/x-protobuf");
+    assert_eq!(request.headers()["authorization"], "Bearer geheim");
+    let body = request.into_body().collect().await?.to_bytes();
+    let request = ExportTraceServiceRequest::decode(body).expect("it is what OTLP defines");
+    into.lock().unwrap().extend(request.resource_spans);
+    Ok(Response::new(Full::default()))
+}
+
+fn texts(attributes: &[KeyValue]) -> BTreeMap<&str, &str> {
+    let mut texts = BTreeMap::new();
+    for KeyValue { key, value, .. } in attributes {
+        match value.as_ref().and_then(|value| value.value.as_ref()) {
+            Some(Value::StringValue(text)) => texts.insert(key.as_str(), text.as_str()),
+            other => panic!("{key}: {other:?}"),
+        };
+    }
+    texts
+}
+
+fn hex(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn nanoseconds_now() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos().try_into().unwrap()
+}
+
+fn with_collector(config: RelayConfig, address: SocketAddr) -> RelayConfig {
+    let config = config.with("traces.endpoint", &format!("http://{address}"));
+    config.with("traces.authorization", "Bearer geheim").with("relay.retry_initial", "10ms")
+}
+
+/// The context that all events of a trace have here.
+fn sampled() -> String {
+    format!("00-{TRACE}-{PARENT}-01")
+}
+
+/// Writes an event of each number with this trace context.
+fn insert(db: &Database, numbers: std::ops::Range<usize>, traceparent: &str) {
+    let (first, last) = (numbers.start, numbers.end - 1);
+    db.psql(&format!(
+        r#"INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+           SELECT 'order', n::text, 'placed', '"secret"', '{{"traceparent": "{traceparent}", "x": "secret"}}'
+             FROM generate_series({first}, {last}) AS n"#
+    ));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_span_tells_of_each_time_that_an_event_of_a_trace_was_sent() {
+    let Some(db) = Database::shared("traces").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
+        let mut endpoint = WebhookEndpoint::own().await;
+        endpoint.make().await;
+        endpoint.refuse(1);
+        let config = with_collector(endpoint.lead(config), collector.address).with("relay.name", "shop");
+        let begun = nanoseconds_now();
+        let relay = config.start().await;
+        insert(&db, 0..1, &sampled());
+        until(seconds(20), "it has arrived", || async { endpoint.received().len() == 1 }).await;
+        insert(&db, 1..2, &format!("00-{TRACE}-{PARENT}-00"));
+        insert(&db, 2..3, "nonsense");
+        until(seconds(20), "all have arrived", || async { endpoint.received().len() == 3 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let ended = nanoseconds_now();
+
+        let mut spans = collector.spans();
+        spans.sort_by_key(|span| span.start_time_unix_nano);
+        let [refused, confirmed] = spans.as_slice() else { panic!("one event, sent twice: {spans:#?}") };
+        let received = endpoint.received();
+        let message = &received[0].headers;
+        assert_eq!(message["traceparent"], sampled().as_str(), "the message is unchanged");
+        let id = message["webhook-id"].to_str().unwrap();
+        let destination = format!("{}/*", endpoint.url().trim_end_matches("/hook"));
+        let expected = BTreeMap::from([
+            ("messaging.system", "webhook"),
+            ("messaging.operation.name", "publish"),
+            ("messaging.operation.type", "send"),
+            ("messaging.destination.name", destination.as_str()),
+            ("messaging.message.id", id),
+            ("outbox.route", "default"),
+            ("outbox.event_type", "placed"),
+        ]);
+        for (span, error) in [(refused, Some("failed")), (confirmed, None)] {
+            assert_eq!((hex(&span.trace_id), hex(&span.parent_span_id)), (TRACE.to_owned(), PARENT.to_owned()));
+            let mut expected = expected.clone();
+            expected.extend(error.map(|kind| ("error.type", kind)));
+            assert_eq!(texts(&span.attributes), expected);
+            let code = if error.is_some() { StatusCode::Error } else { StatusCode::Unset };
+            assert_eq!(span.status.as_ref().unwrap().code(), code);
+            assert_eq!(span.kind(), SpanKind::Client);
+            assert!(begun <= span.start_time_unix_nano && span.end_time_unix_nano <= ended, "{span:?}");
+            assert!(span.start_time_unix_nano < span.end_time_unix_nano, "{span:?}");
+        }
+        assert!(refused.end_time_unix_nano <= confirmed.start_time_unix_nano);
+        assert_ne!(refused.span_id, confirmed.span_id);
+        let received = collector.received.lock().unwrap();
+        let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
+        assert_eq!(resource["service.name"], "shop");
+        assert!(!format!("{received:?}").contains("secret"), "neither payload nor headers");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_collector_that_never_answers_holds_up_neither_events_nor_the_end() {
+    const EVENTS: usize = 20_000;
+    let Some(db) = Database::shared("traces_into_nothing").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        // The kernel takes the connections, and nobody ever reads from them.
+        let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let config = with_collector(config, silent.local_addr().unwrap()).with("route.0.stdout", "{}");
+        let mut relay = config.start().await;
+        insert(&db, 0..EVENTS, &sampled());
+        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        assert_eq!(relay.output().lines().count(), EVENTS);
+        assert!(relay.logged("trace export") + relay.logged("trace collector") <= 1);
+        relay.signal("TERM");
+        assert_eq!(relay.exit_code().await, Some(0));
+        assert_eq!(relay.logged("final trace export timed out"), 1, "the export is abandoned: {:?}", relay.log());
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_collector_that_comes_late_gets_what_waited_also_over_tls() {
+    let Some(db) = Database::shared("traces_late").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
+        let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
+        let file = dir.path().join("ca.pem");
+        std::fs::write(&file, authority.pem()).unwrap();
+        let config = with_collector(config, address).with("traces.endpoint", &format!("https://{address}"));
+        // What the system trusts is what this file holds.
+        let trusts = [("SSL_CERT_FILE", file.to_str().unwrap())];
+        let relay = config.with("route.0.stdout", "{}").start_with(&trusts).await;
+        insert(&db, 0..1, &sampled());
+        let away = "trace export failed";
+        until(seconds(20), "the log tells of it", || async { relay.logged(away) == 1 }).await;
+        let identity = authority.issue("127.0.0.1", Validity::Valid);
+        let collector = Collector::at(address, Some(acceptor(&identity))).await;
+        until(seconds(20), "the span comes", || async { collector.spans().len() == 1 }).await;
+        until(seconds(20), "the log tells of it", || async { relay.logged("trace export has recovered") == 1 }).await;
+        assert_eq!((relay.logged(away), relay.logged("geheim")), (1, 0));
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn otel_variables_configure_the_export() {
+    let Some(db) = Database::shared("traces_otel").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
+        let endpoint = format!("http://{}", collector.address);
+        let variables = [
+            ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.as_str()),
+            // The collector requires this authorization.
+            ("OTEL_EXPORTER_OTLP_HEADERS", "x-tenant=shop,Authorization=Bearer%20geheim"),
+            ("OTEL_SERVICE_NAME", "orders"),
+            ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,team=shop,service.instance.id=pod-1"),
+        ];
+        let relay = config.with("route.0.stdout", "{}").with("relay.name", "pod-1").start_with(&variables).await;
+        insert(&db, 0..1, &sampled());
+        until(seconds(30), "the span arrives", || async { collector.spans().len() == 1 }).await;
+        assert_eq!(relay.logged("geheim"), 0);
+        assert_eq!(relay.stop().await, Some(0));
+        let received = collector.received.lock().unwrap();
+        let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
+        let found = ["service.name", "service.instance.id", "team"].map(|key| resource[key]);
+        assert_eq!(found, ["orders", "pod-1", "shop"]);
+    })
+    .await;
+}

@@ -1,0 +1,135 @@
+//! Relays whose clocks are wrong.
+
+use std::fs;
+use std::path::Path;
+use std::time::Instant;
+
+use outbox_testkit::services::{install, require_or_skip};
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
+use crate::fixtures::load::{self, Load};
+use crate::fixtures::queue::{Queue, broker};
+use crate::fixtures::relay::RelayConfig;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_clock_that_is_hours_off_changes_nothing() {
+    let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
+    let Some(library) = require_or_skip("faketime", library) else { return };
+    let Some(url) = broker() else { return };
+    let with = |offset, later| a_clock_that_is_off(&library, &url, offset, later);
+    with("+2h", "-2h").await;
+    if is_full() {
+        tokio::join!(with("+2h", "+2h"), with("-2h", "-2h"));
+        tokio::join!(with("+0", "-1h"), with("+0", "+1h"));
+    }
+}
+
+/// One relay is wrong by `offset` when it starts, and by `later` from then on.
+async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &str) {
+    let Some(db) = Database::shared("clocks").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        let queue = Queue::declared(url).await;
+        let consumer = queue.consume().await;
+        let config = config.with_rabbitmq(url, &queue.name).with("relay.lease", "8s");
+        load::prepare(&db).await;
+        load::fill(&db, 500, 50).await;
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("offset");
+        fs::write(&file, offset).unwrap();
+        let mut wrong = config.start_with(&fake(library, &file)).await;
+        wrong.wait_owner(seconds(20)).await;
+        let started = wrong.log()[0]["timestamp"].as_str().unwrap().to_owned();
+        let off = format!("SELECT round(extract(epoch FROM '{started}'::timestamptz - now()) / 3600)::bigint");
+        assert_eq!(db.number(&off).await, offset.trim_end_matches('h').parse::<i64>().unwrap(), "the clock is wrong");
+        let right = config.start().await;
+        let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_500) });
+        until(seconds(20), "half is delivered", || std::future::ready(consumer.count() > 1_000)).await;
+        fs::write(&file, later).unwrap();
+        let changed = db.psql("SELECT clock_timestamp()");
+        load::finish(writers).await;
+        until(seconds(20), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        // The leases that they had when the clock changed have ended since; the route was neither stolen nor lost.
+        let early =
+            format!("SELECT count(*) FROM outbox.relays WHERE renewed_at <= '{changed}'::timestamptz + interval '8 s'");
+        until(seconds(30), "both have renewed for longer", || async { db.number(&early).await == 0 }).await;
+        let (_, body) = wrong.probe("/readyz").await;
+        assert_eq!(body["routes"][0]["owner"], true, "{offset} {later}: {body}");
+        assert_eq!(wrong.logged("lost the route lease"), 0);
+        assert_eq!(right.logged("this relay owns the route"), 0);
+        // Leases are written with the database's clock.
+        let far = "SELECT count(*) FROM outbox.relays WHERE abs(extract(epoch FROM lease_end - now())) > 60";
+        assert_eq!(db.number(far).await, 0);
+        let stopping = Instant::now();
+        wrong.signal("TERM");
+        assert_eq!(wrong.exit_code().await, Some(0));
+        println!("{offset} {later}: stopped in {:?}", stopping.elapsed());
+        assert_eq!(wrong.logged("failed to release the route lease"), 0);
+        right.wait_owner(seconds(20)).await;
+        assert_eq!(right.stop().await, Some(0));
+        let history = load::history(&db).await;
+        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        let verdict = history.judge(consumer.events());
+        assert!(verdict.holds() && verdict.duplicates == 0, "{offset} {later}: {verdict}");
+    })
+    .await;
+}
+
+/// Copies each new retry row, which exists for only a few seconds.
+const RECORD_RETRIES: &str = "
+    CREATE TABLE public.recorded_retries (written_ms bigint, due_ms bigint);
+    CREATE FUNCTION public.record_retry() RETURNS trigger LANGUAGE plpgsql AS $$
+    BEGIN
+      INSERT INTO public.recorded_retries
+      VALUES (extract(epoch FROM clock_timestamp()) * 1000, extract(epoch FROM NEW.next_attempt_at) * 1000);
+      RETURN NULL;
+    END $$;
+    CREATE TRIGGER record_retry AFTER INSERT ON outbox.retries FOR EACH ROW EXECUTE FUNCTION public.record_retry()";
+
+/// A delay is added to the database's clock, whatever that of the relay says.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
+    let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
+    let Some(library) = require_or_skip("faketime", library) else { return };
+    for offset in ["+2h", "-2h"] {
+        let Some(db) = Database::shared("clocks_retry").await else { return };
+        let Some(config) = RelayConfig::new(&db.url()) else { return };
+        within(seconds(90), async {
+            let mut endpoint = WebhookEndpoint::own().await;
+            endpoint.make().await;
+            endpoint.refuse(1);
+            load::prepare(&db).await;
+            run(&mut db.connect().await, RECORD_RETRIES).await;
+            let directory = tempfile::tempdir().unwrap();
+            let file = directory.path().join("offset");
+            fs::write(&file, offset).unwrap();
+            let config = endpoint.lead(config).with("relay.retry_initial", "3s").with("relay.retry_max", "3s");
+            let config = config.with("relay.blame_after", "0s");
+            let relay = config.start_with(&fake(&library, &file)).await;
+            relay.wait_owner(seconds(20)).await;
+            load::write(&mut db.connect().await, "one").await.unwrap();
+            until(seconds(30), "it arrives", || async { db.count("events").await == 0 }).await;
+            let left = db.number("SELECT due_ms - written_ms FROM recorded_retries").await;
+            assert!(left <= 3_000, "{offset}: {left} ms are left");
+            let due = db.number("SELECT due_ms FROM recorded_retries").await;
+            let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
+            let late = db.number(now).await - due;
+            assert!(late >= 0, "{offset}: {} ms too early", -late);
+            assert_eq!(endpoint.arrived().await.len(), 1);
+            assert_eq!(relay.stop().await, Some(0));
+        })
+        .await;
+    }
+}
+
+/// What makes a process believe the time that this file tells.
+fn fake<'a>(library: &'a Path, file: &'a Path) -> [(&'static str, &'a str); 4] {
+    [
+        ("LD_PRELOAD", library.to_str().unwrap()),
+        ("FAKETIME_TIMESTAMP_FILE", file.to_str().unwrap()),
+        ("FAKETIME_NO_CACHE", "1"),
+        ("DONT_FAKE_MONOTONIC", "1"),
+    ]
+}

@@ -1,0 +1,5 @@
+//! Leases, rebalancing and takeover between relays.
+
+mod clock_skew;
+mod crash_detection;
+mod rebalancing;

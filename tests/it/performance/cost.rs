@@ -1,0 +1,101 @@
+//! What an event costs the database, in figures that no machine changes: round trips, WAL, updates. `plans.rs` of `outbox-pg`
+//! has the plans and messages of each call; here is how many calls a relay makes.
+
+use std::collections::BTreeMap;
+
+use outbox_relay::Ordering;
+use outbox_testkit::services::postgres::Options;
+use sqlx::PgConnection;
+
+use crate::fixtures::database::{Database, number, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::embedded::{Embedded, config};
+use crate::fixtures::recorder::Recorder;
+use crate::fixtures::tap::Tap;
+
+/// Enough that what an end costs, some round trips, is lost among them.
+const EVENTS: usize = 50_000;
+
+/// Round trips for each thousand events, notes not counted: three for a read, which brings up to five thousand, one for a
+/// settle, and what a start and an end cost.
+const MOST_ROUND_TRIPS: f64 = 3.0;
+
+/// PostgreSQL's record of one DELETE has 54 bytes and begins at a multiple of eight. The rest is for the heads of WAL's own
+/// pages, the commits, and the relay's start.
+const MOST_WAL_BYTES: f64 = 60.0;
+
+const WAL: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::bigint";
+
+async fn write(conn: &mut PgConnection, events: usize) {
+    let write = format!(
+        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'order', 'order-' || n % 10000, 'order.changed', '{{\"total_cents\":4200}}'
+           FROM generate_series(1, {events}) AS n"
+    );
+    run(conn, &write).await;
+}
+
+/// Without a vacuum, which writes WAL of its own.
+async fn database() -> Option<Database> {
+    Database::own_with(Options::default().with_setting("autovacuum", "off")).await
+}
+
+/// Round trips for each thousand events from the first read on, but those that bring a note.
+#[allow(clippy::cast_precision_loss, reason = "small numbers")]
+fn per_thousand(trips: &[String]) -> f64 {
+    let makes_note = |trip: &String| trip.contains("pg_lock_status");
+    let trips = &trips[trips.iter().position(makes_note).unwrap()..];
+    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
+    for trip in trips {
+        let caller = trip.split_once("Called by: ").and_then(|(_, rest)| rest.lines().next());
+        *kinds.entry(caller.or_else(|| trip.lines().next()).unwrap_or_default()).or_default() += 1;
+    }
+    let notes = trips.iter().filter(|trip| makes_note(trip)).count();
+    let counted = (trips.len() - notes) as f64 * 1000.0 / EVENTS as f64;
+    println!("{counted:.2} round trips for 1000 events, and {notes} notes in all: {kinds:#?}");
+    counted
+}
+
+/// The server counts a session's updates when that has ended.
+async fn assert_nothing_was_updated(conn: &mut PgConnection) {
+    let counted =
+        |what| format!("SELECT {what} FROM pg_stat_user_tables WHERE schemaname = 'outbox' AND relname = 'events'");
+    until(seconds(30), "the server has counted all", async || {
+        number(conn, &counted("n_tup_del")).await == i64::try_from(EVENTS).unwrap()
+    })
+    .await;
+    assert_eq!(number(conn, &counted("n_tup_upd")).await, 0);
+}
+
+#[allow(clippy::cast_precision_loss, reason = "small numbers")]
+async fn drains_a_backlog(ordering: Ordering) {
+    let Some(db) = database().await else { return };
+    within(seconds(60), async {
+        let mut conn = db.connect().await;
+        write(&mut conn, EVENTS).await;
+        let (tap, recorder, written) = (Tap::before(&db.url()).await, Recorder::new(), number(&mut conn, WAL).await);
+        let mut config = config();
+        config.ordering = ordering;
+        let relay = Embedded::alone(&tap.url(&db.url()), config, &recorder).await;
+        recorder.wait_distinct(EVENTS, seconds(40)).await;
+        // It deletes what is confirmed before it ends. Asked meanwhile, the server would tidy up pages, and write that down.
+        relay.stop().await;
+        let (trips, wal) = (per_thousand(&tap.take()), number(&mut conn, WAL).await - written);
+        let wal = wal as f64 / EVENTS as f64;
+        println!("{wal:.1} bytes of WAL for each event");
+        assert_nothing_was_updated(&mut conn).await;
+        assert!(trips <= MOST_ROUND_TRIPS, "{trips} round trips for 1000 events");
+        assert!(wal <= MOST_WAL_BYTES, "{wal} bytes of WAL for each event");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_in_order_costs_little() {
+    drains_a_backlog(Ordering::Aggregate).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_backlog_without_order_costs_little() {
+    drains_a_backlog(Ordering::None).await;
+}

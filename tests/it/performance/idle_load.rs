@@ -1,0 +1,63 @@
+//! What many idle relays cost the database, as the database itself counts it.
+
+use std::time::{Duration, Instant};
+
+use futures_util::future::join_all;
+use outbox_testkit::services::postgres;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::load;
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// Whatever was asked is one: a look for new events, a renewal, the figures for `/metrics`.
+const TRANSACTIONS: &str =
+    "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()";
+
+/// Transactions a second. Sessions tell what they have done every ten seconds at the latest.
+async fn rate(db: &Database, watched: Duration) -> f64 {
+    let begun = Instant::now();
+    let before = db.number(TRANSACTIONS).await;
+    pass(watched).await;
+    let done = db.number(TRANSACTIONS).await - before;
+    // Far below 2^53, so exact.
+    #[allow(clippy::cast_precision_loss)]
+    let done = done as f64;
+    done / begun.elapsed().as_secs_f64()
+}
+
+/// With everything as it is by default.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn idle_relays_ask_little() {
+    let (count, watched) = if is_full() { (50, seconds(60)) } else { (10, seconds(15)) };
+    let Some(db) = Database::own_with(postgres::Options::default().with_setting("max_connections", "600")).await else {
+        return;
+    };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let config =
+        config.with("route.0.stdout", "{}").with("relay.lease", "15s").with("relay.full_sweep_interval", "60s");
+    within(seconds(280), async {
+        load::prepare(&db).await;
+        let mut relays: Vec<Relay> = Vec::new();
+        while relays.len() < count {
+            relays.extend(join_all((0..10).map(|_| config.start())).await);
+        }
+        let owners =
+            "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
+        until(seconds(100), "each has a share", || async { db.number(owners).await == i64::try_from(count).unwrap() })
+            .await;
+        // Until then a session that has gone idle may keep to itself what it did at the start.
+        pass(seconds(11)).await;
+        let idle = rate(&db, watched).await;
+        let trickle = load::trickle(&db.url(), seconds(1), 1_000);
+        let rung = rate(&db, watched).await;
+        drop(trickle);
+        println!("{count} relays: {idle:.1} transactions a second, {rung:.1} with one event a second");
+        // So few relays renew their leases more often, each.
+        let (most_idle, most_rung) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
+        assert!(idle < most_idle, "{idle} a second");
+        assert!(rung < most_rung, "{rung} a second with one event a second");
+    })
+    .await;
+}

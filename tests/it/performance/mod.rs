@@ -1,0 +1,6 @@
+//! Bounds on database load, table size and memory.
+
+mod cost;
+mod idle_load;
+mod large_backlog;
+mod vacuum;

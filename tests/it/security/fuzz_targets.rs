@@ -1,0 +1,109 @@
+//! The fuzzer's targets without the fuzzer: its seeds and a fixed set of mutations. `cargo xtask fuzz` runs the
+//! coverage-guided search.
+
+use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::path::Path;
+
+/// Mutated inputs per target.
+const MUTATIONS: usize = 300;
+
+/// The most bytes that a change inserts or removes at once.
+const MOST_BYTES: usize = 16;
+
+/// What a target finds in the place of the fuzzer's crate.
+pub(crate) mod fuzzer {
+    macro_rules! fuzz_target {
+        (|$data:ident: &[u8]| $read:block) => {
+            pub(crate) fn run($data: &[u8]) $read
+        };
+        (|$text:ident: &str| $read:block) => {
+            pub(crate) fn run(data: &[u8]) {
+                fn read($text: &str) $read
+                if let Ok(text) = std::str::from_utf8(data) {
+                    read(text);
+                }
+            }
+        };
+    }
+    pub(crate) use fuzz_target;
+}
+
+/// Each file of `fuzz/targets`, as a module with a function `run`.
+macro_rules! targets {
+    ($($name:ident $file:literal)*) => {$(
+        #[allow(unused_attributes, reason = "what a program of the fuzzer has at its head")]
+        #[path = $file]
+        mod $name;
+
+        #[test]
+        fn $name() {
+            try_seeds(stringify!($name), $name::run);
+        }
+    )*};
+}
+
+targets! {
+    answer "../../../fuzz/targets/answer.rs"
+    config "../../../fuzz/targets/config.rs"
+    lines "../../../fuzz/targets/lines.rs"
+    message "../../../fuzz/targets/message.rs"
+    request "../../../fuzz/targets/request.rs"
+    topic "../../../fuzz/targets/topic.rs"
+    url "../../../fuzz/targets/url.rs"
+    wal_message "../../../fuzz/targets/wal_message.rs"
+    wal_stream "../../../fuzz/targets/wal_stream.rs"
+}
+
+#[test]
+fn every_target_is_here() {
+    let targets = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/targets")).unwrap();
+    let names = targets.map(|entry| entry.unwrap().file_name().into_string().unwrap());
+    let missing: Vec<_> = names.filter(|name| !include_str!("fuzz_targets.rs").contains(name)).collect();
+    assert!(missing.is_empty(), "{missing:?}");
+}
+
+fn try_seeds(target: &str, run: fn(&[u8])) {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/seeds").join(target);
+    let files = fs::read_dir(directory).unwrap();
+    let mut seeds: Vec<Vec<u8>> = files.map(|entry| fs::read(entry.unwrap().path()).unwrap()).collect();
+    seeds.sort();
+    fastrand::seed(1);
+    assert!(!seeds.is_empty(), "{target} has no seeds");
+    for seed in &seeds {
+        try_one(run, seed);
+    }
+    for _ in 0..MUTATIONS {
+        let mut input = any(&seeds).clone();
+        for _ in 0..fastrand::usize(1..=4) {
+            change(&mut input, any(&seeds));
+        }
+        try_one(run, &input);
+    }
+}
+
+fn any(seeds: &[Vec<u8>]) -> &Vec<u8> {
+    &seeds[fastrand::usize(..seeds.len())]
+}
+
+/// Another byte, some bytes less, or some of another seed's.
+fn change(input: &mut Vec<u8>, other: &[u8]) {
+    let at = fastrand::usize(..=input.len());
+    let end = input.len().min(at + fastrand::usize(..=MOST_BYTES));
+    match fastrand::u8(..3) {
+        0 if at < input.len() => input[at] = fastrand::u8(..),
+        1 => drop(input.drain(at..end)),
+        _ => {
+            let from = fastrand::usize(..=other.len());
+            let through = other.len().min(from + fastrand::usize(..=MOST_BYTES));
+            drop(input.splice(at..end, other[from..through].iter().copied()));
+        }
+    }
+}
+
+fn try_one(run: fn(&[u8]), input: &[u8]) {
+    if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(input))) {
+        eprintln!("keep this in fuzz/seeds: b\"{}\"", input.escape_ascii());
+        resume_unwind(panic);
+    }
+}

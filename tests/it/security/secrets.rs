@@ -1,0 +1,286 @@
+//! No output holds a secret, whatever the log level and whatever goes wrong. Payloads show in `dead-letters show` alone.
+
+use std::path::Path;
+
+use outbox_testkit::proxy::{FaultProxy, Mode};
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
+use crate::fixtures::queue::broker;
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// A part of each secret, header and payload of this test, as texts show it, and as a client that logs bytes would.
+const PLANTED: [&str; 2] = ["planted", "112, 108, 97, 110, 116, 101, 100"];
+
+/// The same, as webhooks are signed with it: planted-secret-of-webhooks-123.
+const SIGNING: &str = "whsec_cGxhbnRlZC1zZWNyZXQtb2Ytd2ViaG9va3MtMTIz";
+
+const TOKEN: &str = "Authorization: Bearer planted-secret-of-the-api\r\n";
+
+/// What was said, and by whom.
+#[derive(Default)]
+struct Heard(Vec<(String, String)>);
+
+impl Heard {
+    fn add(&mut self, who: impl Into<String>, text: impl Into<String>) {
+        self.0.push((who.into(), text.into()));
+    }
+
+    /// Both streams of a command, in both formats. Returns what it printed as text.
+    fn call(&mut self, config: &RelayConfig, arguments: &[&str]) -> String {
+        let [_, printed] = ["json", "text"].map(|format| {
+            let output = config.call(&[arguments, &["--output", format]].concat());
+            let text = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap()).concat();
+            self.add(arguments.join(" "), text.as_str());
+            text
+        });
+        printed
+    }
+
+    async fn ask(&mut self, relay: &Relay, paths: &[&str]) {
+        for path in paths {
+            for headers in [TOKEN, "Authorization: Bearer planted-secret-of-nobody\r\n"] {
+                let (head, body) = relay.ask(path, headers).await;
+                self.add(*path, format!("{head}\n{body}"));
+            }
+        }
+    }
+
+    #[track_caller]
+    fn assert_silent(&self) {
+        for (who, text) in &self.0 {
+            for planted in PLANTED.into_iter().chain([&SIGNING[6..]]) {
+                let at = text.find(planted);
+                let near = at.map(|at| &text[text.floor_char_boundary(at.saturating_sub(300))..]);
+                let near = near.map(|near| &near[..near.floor_char_boundary(600)]);
+                assert!(near.is_none(), "{who} tells {planted:?}: {}", near.unwrap_or_default());
+            }
+        }
+    }
+}
+
+const READS: [&[&str]; 5] = [
+    &["status"],
+    &["check", "--show", "--connect"],
+    &["dead-letters", "list"],
+    &["blocked", "list"],
+    &["migrate", "status"],
+];
+
+const PATHS: [&str; 8] = [
+    "/readyz",
+    "/livez",
+    "/metrics",
+    "/api/v1/status",
+    "/api/v1/dead-letters",
+    "/api/v1/retries",
+    "/api/v1/blocked?limit=0",
+    "/api/v1/dead-letters/unknown",
+];
+
+/// One route to each broker, each with all the secrets that it can have. Only the webhook takes events.
+fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Path) -> RelayConfig {
+    let file = |name: &str, secret: &str| {
+        let path = dir.join(name);
+        std::fs::write(&path, secret).unwrap();
+        path.to_str().unwrap().to_owned()
+    };
+    let (_, at_broker) = amqp.rsplit_once('@').unwrap();
+    let refused = format!("amqp://guest:planted-secret-of-rabbitmq@{at_broker}");
+    let mut config = config.with("admin.token_file", &file("token", &TOKEN["Authorization: Bearer ".len()..]));
+    for (route, aggregate_type) in ["order", "cart", "sale", "visit", "job"].into_iter().enumerate() {
+        config = config.with(&format!("route.{route}.name"), aggregate_type);
+        config = config.with(&format!("route.{route}.match.aggregate_type"), aggregate_type);
+    }
+    for (key, value) in [
+        ("relay.retry_initial", "1h"),
+        ("relay.retry_max", "1h"),
+        ("route.0.webhook.url", &format!("{}/planted-secret-path", endpoint.url())),
+        ("route.0.webhook.secret_file", &file("signing", SIGNING)),
+        ("route.0.webhook.authorization", "planted-secret-of-the-endpoint"),
+        ("route.0.webhook.max_message_bytes", "1KiB"),
+        ("route.1.rabbitmq.url", &refused),
+        ("route.1.rabbitmq.exchange", "events"),
+        ("route.2.nats.url", "nats://127.0.0.1:1"),
+        ("route.2.nats.user", "relay"),
+        ("route.2.nats.password_file", &file("password", "planted-secret-of-nats")),
+        ("route.3.kafka.brokers", "127.0.0.1:1"),
+        ("route.3.kafka.sasl", "plain"),
+        ("route.3.kafka.username", "relay"),
+        ("route.3.kafka.password", "planted-secret-of-kafka"),
+        ("route.4.sqs.queue_url", "http://127.0.0.1:1/000000000000/jobs"),
+        ("route.4.sqs.endpoint_url", "http://127.0.0.1:1"),
+        ("route.4.sqs.region", "eu-west-1"),
+        ("route.4.sqs.access_key_id", "relay"),
+        ("route.4.sqs.secret_access_key", "planted-secret-of-sqs"),
+        ("route.4.sqs.session_token", "planted-secret-session"),
+    ] {
+        config = config.with(key, value);
+    }
+    config.with("log.level", "trace")
+}
+
+const LETTER: &str = "SELECT event_id::text FROM outbox.dead_letters LIMIT 1";
+
+/// Events as (aggregate type, payload as SQL), each with a header.
+async fn write(db: &Database, events: &[(&str, &str)]) {
+    for (aggregate_type, payload) in events {
+        let insert = format!(
+            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+             VALUES ('{aggregate_type}', gen_random_uuid(), 'changed', {payload}, '{{\"tenant\": \"planted-header\"}}')"
+        );
+        run(&mut db.connect().await, &insert).await;
+    }
+}
+
+/// Why each route is not ready; empty where it is.
+async fn reasons(relay: &Relay) -> Vec<String> {
+    let (_, ready) = relay.probe("/readyz").await;
+    let routes = ready["routes"].as_array().unwrap();
+    routes.iter().map(|route| route["reason"].as_str().unwrap_or_default().to_owned()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_output_holds_a_secret() {
+    let Some(amqp) = broker() else { return };
+    let Some(db) = Database::shared("secrets").await else { return };
+    let address = FaultProxy::start(db.authority()).await.unwrap();
+    let url = |of: &str| address.url_for(&db.url()).replacen("postgres@", &format!("postgres:planted-secret-{of}@"), 1);
+    let Some(config) = RelayConfig::new(&url("relay")) else { return };
+    let config =
+        config.with_short_lease().with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
+    let files = tempfile::tempdir().unwrap();
+    let mut heard = Heard::default();
+    within(seconds(120), async {
+        for format in ["text", "json"] {
+            let mut endpoint = WebhookEndpoint::own().await;
+            let config = planted(config.clone(), &endpoint, &amqp, files.path()).with("log.format", format);
+            let relay = config.start().await;
+            let text = "to_json('planted-payload'::text)";
+            write(&db, &[("order", text), ("cart", text), ("sale", text), ("visit", text), ("job", text)]).await;
+            until(seconds(20), "the path of the endpoint is paused", async || {
+                heard.call(&config, &["status"]).contains("1 paused")
+            })
+            .await;
+            heard.ask(&relay, &PATHS).await;
+            endpoint.make().await;
+            until(seconds(20), "one is delivered", async || endpoint.received().len() == 1).await;
+            heard.add(format!("the first log as {format}"), relay.log_text());
+            assert_eq!(relay.stop().await, Some(0));
+            let relay = config.clone().with("relay.blame_after", "0s").start().await;
+            // Refused with an answer that quotes the event, or its headers alone; and one that is too long.
+            endpoint.refuse(2);
+            write(&db, &[("order", text), ("order", "'1'"), ("order", "to_json(repeat('planted', 200))")]).await;
+            until(seconds(20), "two wait and one is dead", async || {
+                (db.count("retries").await, db.count("dead_letters").await) == (2, 1)
+            })
+            .await;
+            until(seconds(30), "the relay tells of each broker that is away or refuses it", async || {
+                let paused = reasons(&relay).await.into_iter().filter(|why| why.starts_with("destination: "));
+                paused.filter(|why| !why.contains("not checked yet")).count() == 4
+            })
+            .await;
+            let told = heard.call(&config, &["retries", "list"]);
+            assert!(told.contains("it contains event data") && told.contains("***"), "not quoted: {told}");
+            for read in READS {
+                heard.call(&config, read);
+            }
+            heard.ask(&relay, &PATHS).await;
+            let letter: String = sqlx::query_scalar(LETTER).fetch_one(&mut db.connect().await).await.unwrap();
+            let shown = config.call(&["dead-letters", "show", &letter]);
+            let shown = String::from_utf8(shown.stdout).unwrap();
+            assert!(shown.contains("planted-header") && !shown.contains("planted-secret"), "{shown}");
+
+            address.apply(Mode::Closed).await;
+            until(seconds(20), "each route misses the database", async || {
+                reasons(&relay).await.iter().all(|why| why.starts_with("database: "))
+            })
+            .await;
+            heard.call(&config, &["status"]);
+            heard.ask(&relay, &PATHS).await;
+            address.apply(Mode::Pass).await;
+            until(seconds(20), "the database is back", async || reasons(&relay).await[0].is_empty()).await;
+            heard.add(format!("the log as {format}"), relay.log_text());
+            heard.add("the relay's output", relay.output());
+            assert!(
+                relay.log_text().contains("answered") && relay.log_text().contains("TRACE"),
+                "not every line was written"
+            );
+            assert_eq!(relay.stop().await, Some(0));
+            run(&mut db.connect().await, "TRUNCATE outbox.events, outbox.retries, outbox.dead_letters").await;
+        }
+    })
+    .await;
+    heard.assert_silent();
+}
+
+/// The keys that a broker needs, with their values, and the keys of its secrets.
+type BrokerKeys = (&'static [(&'static str, &'static str)], &'static [&'static str]);
+
+/// One more word in a key than there is stands for a misspelt one.
+const KEYS: [BrokerKeys; 6] = [
+    (
+        &[("route.0.stdout", "{}")],
+        &["database.url", "database.listen_url", "database.urll", "admin.database_url", "admin.token", "admin.tokens"],
+    ),
+    (
+        &[("route.0.rabbitmq.url", "amqp://h"), ("route.0.rabbitmq.exchange", "x")],
+        &["route.0.rabbitmq.url", "route.0.rabbitmq.urls"],
+    ),
+    (
+        &[("route.0.nats.url", "nats://h"), ("route.0.nats.user", "relay"), ("route.0.nats.password", "x")],
+        &["route.0.nats.url", "route.0.nats.password", "route.0.nats.token", "route.0.nats.pasword"],
+    ),
+    (
+        &[("route.0.kafka.brokers", "h:1"), ("route.0.kafka.sasl", "plain"), ("route.0.kafka.username", "relay")],
+        &["route.0.kafka.password", "route.0.kafka.passwort"],
+    ),
+    (
+        &[("route.0.sqs.queue_url", "https://sqs.eu-west-1.amazonaws.com/123456789012/jobs")],
+        &["route.0.sqs.secret_access_key", "route.0.sqs.session_token", "route.0.sqs.sesion_token"],
+    ),
+    (
+        &[("route.0.webhook.url", "https://h"), ("route.0.webhook.secret", SIGNING)],
+        &["route.0.webhook.url", "route.0.webhook.secret", "route.0.webhook.authorization", "route.0.webhook.secrets"],
+    ),
+];
+
+/// A mistake in a secret, or beside one, is told without it.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_mistake_shows_a_secret() {
+    let Some(config) = RelayConfig::new("postgres://relay:planted@127.0.0.1:1/app") else { return };
+    let (mut heard, mut refused) = (Heard::default(), 0);
+    for (needed, keys) in KEYS {
+        let whole = needed.iter().fold(config.clone(), |config, (key, value)| config.with(key, value));
+        for key in keys {
+            let is_url = key.ends_with("url");
+            let wrong = if is_url { "planted://relay:planted@[h:99999/%zz" } else { "planted: %zz\n\u{7} @:/?" };
+            refused += usize::from(heard.call(&whole.clone().with(key, wrong), &["check"]).contains("problem"));
+        }
+    }
+    assert!(refused > 12, "{refused}");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("outbox.toml");
+    let mut check = |arguments: &[&str]| {
+        let told = heard.call(&config, &[&["check"], arguments].concat());
+        assert!(told.contains("problem"), "taken for right: {told}");
+    };
+    for text in [
+        "[database]\nurl = \"postgres://relay:planted@127.0.0.1/app\n",
+        "[database]\nurl = postgres://relay:planted@127.0.0.1/app\n",
+        "[database]\nurl = [\"planted\"]\n",
+        "[databse]\nurl = \"planted\"\n",
+        "[admin]\ntoken = \"planted-secret\" listen = \"off\"\n",
+        "database = \"planted\"\n",
+        "[[route]]\n[route.webhook]\nurl = \"https://h\"\nsecret = \"whsec_planted\"\nsigning = 5\n",
+    ] {
+        std::fs::write(&file, text).unwrap();
+        check(&["--config", file.to_str().unwrap()]);
+    }
+    check(&["--set", "database.url=postgres://relay:planted@127.0.0.1/app"]);
+    let enqueue =
+        ["enqueue", "--aggregate-type", "a", "--aggregate-id", "1", "--event-type", "b", "--payload", "{planted"];
+    heard.call(&config, &enqueue);
+    heard.assert_silent();
+}

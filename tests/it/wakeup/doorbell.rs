@@ -1,0 +1,396 @@
+//! An idle relay sleeps until a commit rings. The fallback is an hour away, so nothing but the doorbell wakes it.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use outbox_core::{EventId, Publisher};
+use outbox_pg::{Doorbell, DoorbellHealth, Outbox, PgConfig, PgStore, SchemaName, migrate};
+use outbox_relay::{Route, RunError};
+use sqlx::{Connection as _, PgConnection};
+use tokio::task::{JoinHandle, JoinSet};
+use tokio_util::sync::CancellationToken;
+use uuid::Uuid;
+
+use crate::fixtures::database::{Database, number, run};
+use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::embedded::config;
+use crate::fixtures::load::event;
+use crate::fixtures::recorder::Recorder;
+use crate::fixtures::relay::RelayConfig;
+
+const FALLBACK: Duration = Duration::from_secs(3600);
+
+/// How long a commit may take to arrive. A missed ring would take the fallback.
+const SOON: Duration = Duration::from_secs(30);
+
+/// Keys that sleeping relays of this database hold.
+pub(crate) const KEYS: &str =
+    "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
+                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
+/// A relay with a doorbell, in this process.
+pub(crate) struct Ringing {
+    pub(crate) health: DoorbellHealth,
+    shutdown: CancellationToken,
+    running: JoinHandle<Result<(), RunError>>,
+    bell: JoinSet<()>,
+}
+
+impl Ringing {
+    pub(crate) fn start(config_of_pg: &PgConfig, recorder: &Arc<Recorder>) -> Self {
+        Self::with_fallback(config_of_pg, recorder, FALLBACK)
+    }
+
+    pub(crate) fn with_fallback(config_of_pg: &PgConfig, recorder: &Arc<Recorder>, fallback: Duration) -> Self {
+        let store = Arc::new(PgStore::new(config_of_pg, "ringing").unwrap());
+        let doorbell = Doorbell::new(config_of_pg, fallback).unwrap();
+        let route = Route::new(config(), store, Arc::clone(recorder) as Arc<dyn Publisher>).unwrap();
+        let (route, health) = (route.with_wakeup(doorbell.wakeup()), doorbell.health());
+        let shutdown = CancellationToken::new();
+        let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+        let mut bell = JoinSet::new();
+        bell.spawn(async move {
+            doorbell.run().await;
+        });
+        Self { health, shutdown, running, bell }
+    }
+
+    pub(crate) async fn stop(mut self) {
+        self.shutdown.cancel();
+        self.running.await.unwrap().unwrap();
+        self.bell.shutdown().await;
+    }
+}
+
+pub(crate) async fn enqueue(conn: &mut PgConnection) -> EventId {
+    let id = Uuid::now_v7();
+    Outbox::default().enqueue(conn, &event(id, &id.to_string(), 1)).await.unwrap()
+}
+
+pub(crate) async fn sleeps(db: &Database) {
+    until(seconds(20), "the relay sleeps", || async { db.number(KEYS).await == 1 }).await;
+}
+
+/// Bursts of one to four commits at the same time, each burst after the one before has arrived: a commit that nobody
+/// heard could not be found by the next one's ring.
+async fn no_commit_is_slept_over(relays: usize) {
+    let Some(db) = Database::shared(&format!("doorbell_{relays}")).await else { return };
+    let recorder = Recorder::new();
+    let relays: Vec<Ringing> = (0..relays).map(|_| Ringing::start(&PgConfig::new(db.url()), &recorder)).collect();
+    sleeps(&db).await;
+    let commits: usize = if is_full() { 100_000 } else { 600 };
+    let mut conns = Vec::new();
+    for _ in 0..4 {
+        conns.push(db.connect().await);
+    }
+    let (mut committed, mut slowest, begun) = (0, Duration::ZERO, Instant::now());
+    while committed < commits {
+        let burst = fastrand::usize(1..=4);
+        // Between "still awake" and "asleep for long".
+        pass(Duration::from_micros(fastrand::u64(0..if fastrand::bool() { 2_000 } else { 40_000 }))).await;
+        let mut writers = JoinSet::new();
+        for mut conn in conns.drain(..burst) {
+            writers.spawn(async move {
+                let id = if fastrand::bool() {
+                    enqueue(&mut conn).await
+                } else {
+                    let mut tx = conn.begin().await.unwrap();
+                    let id = enqueue(&mut tx).await;
+                    tokio::task::yield_now().await;
+                    tx.commit().await.unwrap();
+                    id
+                };
+                (conn, id, Instant::now())
+            });
+        }
+        while let Some(written) = writers.join_next().await {
+            let (conn, id, at) = written.unwrap();
+            slowest = slowest.max(recorder.wait_for(id, SOON).await.saturating_duration_since(at));
+            conns.push(conn);
+            committed += 1;
+        }
+    }
+    println!("{committed} commits in {:?}, the slowest was delivered after {slowest:?}", begun.elapsed());
+    assert_eq!((recorder.arrivals().len(), recorder.distinct()), (committed, committed));
+    for relay in relays {
+        relay.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn no_commit_is_slept_over_by_one_relay() {
+    within(seconds(if is_full() { 3_000 } else { 250 }), no_commit_is_slept_over(1)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn no_commit_is_slept_over_by_three_relays() {
+    within(seconds(if is_full() { 3_000 } else { 250 }), no_commit_is_slept_over(3)).await;
+}
+
+/// A route that its broker holds up never comes to rest, so its process never does. Then nobody rings any more.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_route_that_is_held_up_keeps_no_other_from_the_fallback() {
+    let Some(db) = Database::shared("doorbell_held_up").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let config = config.with("route.0.name", "away").with("route.0.match.aggregate_type", "away");
+    let config = config.with("route.0.rabbitmq.url", "amqp://127.0.0.1:1").with("route.0.batch_size", "10");
+    let config = config.with("route.0.rabbitmq.exchange", "away");
+    let config = config.with("route.1.name", "rest").with("route.1.stdout", "{}").with("relay.poll_interval", "1s");
+    within(seconds(60), async {
+        let relay = config.start().await;
+        sleeps(&db).await;
+        db.psql("SELECT outbox.enqueue('away', n::text, 'x', '1') FROM generate_series(1, 2000) AS n");
+        let arrives = async |id: &str| {
+            db.psql(&format!("SELECT outbox.enqueue('order', '{id}', 'x', '1')"));
+            until(SOON, id, || async { relay.output().contains(id) }).await;
+        };
+        for number in 0..5 {
+            arrives(&format!("rung-{number}")).await;
+        }
+        db.psql("DROP TRIGGER outbox_doorbell ON outbox.events");
+        for number in 0..5 {
+            arrives(&format!("found-{number}")).await;
+        }
+        relay.stop().await;
+    })
+    .await;
+}
+
+/// Who is awake need not be rung: a sleeping relay is woken once, and gives the key back at once.
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_ring_only_while_a_relay_sleeps() {
+    let Some(db) = Database::shared("doorbell_rings").await else { return };
+    let recorder = Recorder::new();
+    let mut conn = db.connect().await;
+    let events = number(&mut conn, "SELECT 'outbox.events'::regclass::oid::bigint").await;
+    let mut heard = sqlx::postgres::PgListener::connect(&db.url()).await.unwrap();
+    heard.listen(&format!("outbox_{events}")).await.unwrap();
+    within(seconds(60), async {
+        // Nobody listens yet, so nobody is rung.
+        for _ in 0..20 {
+            enqueue(&mut conn).await;
+        }
+        assert!(heard.next_buffered().is_none());
+        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        recorder.wait_distinct(20, SOON).await;
+        sleeps(&db).await;
+        let id = enqueue(&mut conn).await;
+        recorder.wait_for(id, SOON).await;
+        let rang = heard.recv().await.unwrap();
+        assert_eq!(rang.payload(), "", "a notification carries no data");
+        relay.stop().await;
+    })
+    .await;
+}
+
+/// A session that listens in a transaction would fill the server's queue of notifications, and then no
+/// producer could commit.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_session_that_listens_is_never_in_a_transaction() {
+    const LISTENERS: &str =
+        "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
+                              AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    let Some(db) = Database::shared("doorbell_listener").await else { return };
+    let recorder = Recorder::new();
+    within(seconds(100), async {
+        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        sleeps(&db).await;
+        let mut conn = db.connect().await;
+        let listener = number(&mut conn, &LISTENERS.replace("pid", "pid::bigint")).await;
+        let mut writers = JoinSet::new();
+        for _ in 0..16 {
+            let mut conn = db.connect().await;
+            writers.spawn(async move {
+                for _ in 0..if is_full() { 20_000 } else { 300 } {
+                    enqueue(&mut conn).await;
+                }
+            });
+        }
+        let old = format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE pid = {listener} AND clock_timestamp() - xact_start > interval '2 s'"
+        );
+        while !writers.is_empty() {
+            assert_eq!(number(&mut conn, &old).await, 0);
+            pass(Duration::from_millis(20)).await;
+            while let Some(written) = writers.try_join_next() {
+                written.unwrap();
+            }
+        }
+        assert_eq!(number(&mut conn, "SELECT (pg_notification_queue_usage() * 1000)::bigint").await, 0);
+        let alive = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {listener}");
+        assert_eq!(number(&mut conn, &alive).await, 1, "it was another session that slept");
+        relay.stop().await;
+    })
+    .await;
+}
+
+/// A large transaction and long names: the ring itself never fails a producer.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ring_never_fails_the_producer() {
+    let Some(db) = Database::shared("doorbell_limits").await else { return };
+    let schema: SchemaName = "s".repeat(63).parse().unwrap();
+    let mut conn = db.connect().await;
+    migrate::up(&mut conn, &schema).await.unwrap();
+    let recorder = Recorder::new();
+    within(seconds(120), async {
+        let relay = Ringing::start(&PgConfig::new(db.url()).with_schema(schema.clone()), &recorder);
+        sleeps(&db).await;
+        let mut tx = conn.begin().await.unwrap();
+        let events: Vec<_> = (0..10_000).map(|n| event(Uuid::now_v7(), &format!("{n:0>250}"), 1)).collect();
+        let outbox = Outbox::new(schema);
+        outbox.enqueue_many(&mut tx, &events).await.unwrap();
+        for _ in 0..100 {
+            outbox.enqueue(&mut tx, &event(Uuid::now_v7(), "one by one", 1)).await.unwrap();
+        }
+        tx.commit().await.unwrap();
+        recorder.wait_distinct(10_100, seconds(60)).await;
+        relay.stop().await;
+    })
+    .await;
+}
+
+/// The session that listens is ended by the server, again and again, while commits come.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lost_session_is_made_again_and_nothing_waits_for_it() {
+    let Some(db) = Database::shared("doorbell_lost").await else { return };
+    let recorder = Recorder::new();
+    let mut conn = db.connect().await;
+    within(seconds(120), async {
+        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        for _ in 0..3 {
+            sleeps(&db).await;
+            run(
+                &mut conn,
+                "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'
+                   AND database = (SELECT oid FROM pg_database WHERE datname = current_database())",
+            )
+            .await;
+            let id = enqueue(&mut conn).await;
+            recorder.wait_for(id, SOON).await;
+        }
+        relay.stop().await;
+    })
+    .await;
+}
+
+/// Where notifications don't come through nothing is held, and the relay polls.
+#[tokio::test(flavor = "multi_thread")]
+async fn without_an_echo_or_a_trigger_the_relay_polls() {
+    let Some(db) = Database::shared("doorbell_none").await else { return };
+    let Some(other) = Database::shared("doorbell_elsewhere").await else { return };
+    let mut conn = db.connect().await;
+    within(seconds(120), async {
+        // It listens to a database in which nobody notifies.
+        let elsewhere = PgConfig::new(db.url()).with_listen_url(other.url());
+        let why = Doorbell::new(&elsewhere, FALLBACK).unwrap().check().await.unwrap_err();
+        assert!(why.lacks_notifications() && !why.lacks_trigger(), "{why}");
+        let recorder = Recorder::new();
+        let relay = Ringing::start(&elsewhere, &recorder);
+        for _ in 0..3 {
+            let id = enqueue(&mut conn).await;
+            recorder.wait_for(id, SOON).await;
+        }
+        assert_eq!((db.number(KEYS).await, other.number(KEYS).await), (0, 0));
+        relay.stop().await;
+        assert!(migrate::remove_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
+        assert!(!migrate::remove_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
+        let why = Doorbell::new(&PgConfig::new(db.url()), FALLBACK).unwrap().check().await.unwrap_err();
+        assert!(why.lacks_trigger() && !why.lacks_notifications(), "{why}");
+        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        for _ in 0..3 {
+            let id = enqueue(&mut conn).await;
+            recorder.wait_for(id, SOON).await;
+        }
+        assert_eq!(db.number(KEYS).await, 0);
+        // Back again, it is found without a restart.
+        assert!(migrate::add_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
+        sleeps(&db).await;
+        relay.stop().await;
+    })
+    .await;
+}
+
+/// A sleeping relay looks now and then whether anybody would ring.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn a_trigger_that_is_gone_or_anothers_is_found_out_while_the_relay_sleeps() {
+    let Some(db) = Database::shared("doorbell_gone").await else { return };
+    let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
+    within(seconds(150), async {
+        let relay = Ringing::with_fallback(&PgConfig::new(db.url()), &recorder, seconds(2));
+        sleeps(&db).await;
+        assert!(migrate::remove_doorbell(&mut conn, &schema).await.unwrap());
+        until(seconds(30), "the relay polls", || async { db.number(KEYS).await == 0 }).await;
+        assert!(migrate::add_doorbell(&mut conn, &schema).await.unwrap());
+        sleeps(&db).await;
+        // As when a dump is restored over it.
+        migrate::down(&mut conn, &schema, 0).await.unwrap();
+        migrate::up(&mut conn, &schema).await.unwrap();
+        let ours = format!("{KEYS} AND objid = 'outbox.events'::regclass");
+        until(seconds(40), "it sleeps under the new table's key", || async { db.number(&ours).await == 1 }).await;
+        let id = enqueue(&mut conn).await;
+        recorder.wait_for(id, SOON).await;
+        relay.stop().await;
+    })
+    .await;
+}
+
+/// The trigger of the first migrations rings with another key: a relay must not sleep beside it.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_earlier_trigger_is_replaced_by_the_migration_and_one_that_is_off_stays_off() {
+    const BEFORE: i64 = 20_261_218_000_001;
+    let Some(db) = Database::shared("doorbell_earlier").await else { return };
+    let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
+    within(seconds(100), async {
+        migrate::down(&mut conn, &schema, BEFORE).await.unwrap();
+        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        // The relay needs the current schema, and starts delivering once it is there.
+        let early = enqueue(&mut conn).await;
+        migrate::up(&mut conn, &schema).await.unwrap();
+        recorder.wait_for(early, SOON).await;
+        sleeps(&db).await;
+        let id = enqueue(&mut conn).await;
+        recorder.wait_for(id, SOON).await;
+        relay.stop().await;
+        let state = "SELECT ascii(tgenabled)::bigint FROM pg_trigger WHERE tgname = 'outbox_doorbell'";
+        for (order, state_after) in [("DISABLE", b'D'), ("ENABLE ALWAYS", b'A')] {
+            migrate::down(&mut conn, &schema, BEFORE).await.unwrap();
+            run(&mut conn, &format!("ALTER TABLE outbox.events {order} TRIGGER outbox_doorbell")).await;
+            migrate::up(&mut conn, &schema).await.unwrap();
+            assert_eq!(db.number(state).await, i64::from(state_after), "{order}");
+        }
+    })
+    .await;
+}
+
+/// The binary: the doorbell is the default, and `check` tells when trigger and configuration disagree.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_binary_sleeps_by_default_and_check_compares_trigger_and_configuration() {
+    let Some(db) = Database::shared("doorbell_binary").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let Some(other) = Database::shared("doorbell_deaf").await else { return };
+    let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "1h");
+    within(seconds(120), async {
+        let check = |config: &RelayConfig| String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
+        let relay = config.start().await;
+        sleeps(&db).await;
+        let id = enqueue(&mut db.connect().await).await;
+        until(SOON, "it is printed", || async { relay.output().contains(&id.to_string()) }).await;
+        assert!(!check(&config).contains("rings"), "{}", check(&config));
+        assert!(check(&config.clone().with("relay.wakeup", "poll")).contains("migrate up --no-doorbell"));
+        // Nothing that is notified comes through there, as behind a pooler.
+        let deaf = check(&config.clone().with("database.listen_url", &other.url()));
+        assert!(deaf.contains("warning: database.listen_url: ") && deaf.contains("behind a pooler"), "{deaf}");
+        let up = config.call(&["migrate", "up", "--no-doorbell"]);
+        assert!(String::from_utf8_lossy(&up.stdout).contains("doorbell trigger removed"), "{up:?}");
+        // Whoever runs the migrations at each start does not bring it back.
+        for (args, is_away) in [(&["migrate", "up"][..], true), (&["migrate", "up", "--doorbell"], false)] {
+            let up = config.call(args);
+            assert!(up.status.success(), "{up:?}");
+            assert_eq!(check(&config).contains("the doorbell trigger is missing"), is_away, "{}", check(&config));
+        }
+        assert!(relay.is_alive());
+    })
+    .await;
+}

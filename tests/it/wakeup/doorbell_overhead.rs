@@ -1,0 +1,101 @@
+//! What a relay that listens does to others: to commits that take long, to the server's queue of notifications, and to events
+//! when nothing comes any more.
+
+use outbox_pg::{Doorbell, PgConfig};
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::postgres;
+use tokio::task::JoinSet;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::recorder::Recorder;
+use crate::wakeup::doorbell::{KEYS, Ringing, enqueue, sleeps};
+
+/// Commits that notify take effect one after another on the whole server. Where each takes 10 ms, a relay that went on
+/// sleeping would let through a hundred a second, and take them for all there are.
+#[tokio::test(flavor = "multi_thread")]
+async fn commits_that_take_long_do_not_wait_for_each_other() {
+    const WRITERS: usize = 16;
+    let slow = postgres::Options::default().durable().with_setting("commit_delay", "10000");
+    let Some(db) = Database::own_with(slow.with_setting("commit_siblings", "0")).await else { return };
+    within(seconds(100), async {
+        let recorder = Recorder::new();
+        let relays: Vec<Ringing> = (0..2).map(|_| Ringing::start(&PgConfig::new(db.url()), &recorder)).collect();
+        sleeps(&db).await;
+        let mut writers = JoinSet::new();
+        for _ in 0..WRITERS {
+            let mut conn = db.connect().await;
+            writers.spawn(async move {
+                loop {
+                    enqueue(&mut conn).await;
+                }
+            });
+        }
+        until(seconds(20), "the key is given back", || async { db.number(KEYS).await == 0 }).await;
+        writers.shutdown().await;
+        for relay in relays {
+            relay.stop().await;
+        }
+    })
+    .await;
+}
+
+/// A relay that is awake for long, as one that owns nothing, is rung for others all the same.
+#[tokio::test(flavor = "multi_thread")]
+async fn what_rings_a_relay_that_is_awake_does_not_stay_in_the_servers_queue() {
+    const USED: &str = "SELECT (pg_notification_queue_usage() * 1e9)::bigint";
+    let Some(db) = Database::own().await else { return };
+    within(seconds(150), async {
+        let doorbell = Doorbell::new(&PgConfig::new(db.url()), seconds(60)).unwrap();
+        let (_wakeup, health, mut bell) = (doorbell.wakeup(), doorbell.health(), JoinSet::new());
+        bell.spawn(async move {
+            doorbell.run().await;
+        });
+        until(seconds(20), "it listens", || std::future::ready(health.is_listening())).await;
+        let listening = db.psql("SELECT clock_timestamp()");
+        // More than the buffers of a connection hold.
+        run(
+            &mut db.connect().await,
+            "SELECT pg_notify('outbox_' || 'outbox.events'::regclass::oid, n || repeat('x', 7900))
+               FROM generate_series(1, 8000) AS n",
+        )
+        .await;
+        until(seconds(60), "the queue is empty", || async { db.number(USED).await == 0 }).await;
+        // Disconnecting a listener that does not read would also empty the queue.
+        let survivors = format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND backend_start < '{listening}'"
+        );
+        assert!(db.number(&survivors).await > 0, "the listener was disconnected");
+        assert!(health.is_listening());
+    })
+    .await;
+}
+
+/// A session from which nothing has come for long is asked for a sign of life, and no event waits for the answer.
+#[tokio::test(flavor = "multi_thread")]
+async fn no_event_waits_for_the_answer_of_a_dead_session() {
+    let Some(db) = Database::shared("doorbell_deaf").await else { return };
+    within(seconds(100), async {
+        let ear = FaultProxy::start(db.authority()).await.unwrap();
+        let (recorder, mut conn) = (Recorder::new(), db.connect().await);
+        let config = PgConfig::new(db.url()).with_listen_url(ear.url_for(&db.url()));
+        let relay = Ringing::with_fallback(&config, &recorder, seconds(2));
+        sleeps(&db).await;
+        let listener_is = async |condition: &str| {
+            db.number(&format!("{KEYS} AND pid IN (SELECT pid FROM pg_stat_activity WHERE {condition})")).await == 1
+        };
+        let idle = "state = 'idle' AND state_change < now() - interval '3 s'";
+        until(seconds(30), "the listener is idle", async || listener_is(idle).await).await;
+        ear.set_mode(Mode::CutReplies);
+        // The keepalive check starts with BEGIN, whose reply is lost.
+        until(seconds(60), "the check is pending", async || listener_is("state = 'idle in transaction'").await).await;
+        // One event might be found by a read that was already under way.
+        for _ in 0..2 {
+            recorder.wait_for(enqueue(&mut conn).await, seconds(30)).await;
+        }
+        assert!(relay.health.is_listening(), "delivery waited for the check to time out");
+        until(seconds(30), "the check times out", async || !relay.health.is_listening()).await;
+        relay.stop().await;
+    })
+    .await;
+}

@@ -1,0 +1,125 @@
+//! Many idle relays that something woke together do not go on in step.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use outbox_testkit::services::postgres;
+use tokio::task::block_in_place;
+use tokio::time::Instant;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::load;
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// So long the relays are watched.
+const WATCHED: u64 = 8;
+
+/// What stands in the statement that each read begins with, and nowhere else.
+const READ: &str = "'{}'::int[] AS processes";
+/// What a session that listens says first, and once only: its own channel comes after the proof that it hears anything.
+const LISTEN: &str = ": LISTEN \"outbox_echo_";
+
+/// The server's log, from where it stood. Each start of the server begins a new one.
+struct Log {
+    path: PathBuf,
+    begun: usize,
+}
+
+impl Log {
+    fn from_now(db: &mut Database) -> Self {
+        let path = db.server().log();
+        let begun = fs::read(&path).unwrap().len();
+        Self { path, begun }
+    }
+
+    /// When this was logged, in milliseconds.
+    fn times(&self, what: &str) -> Vec<u64> {
+        let text = String::from_utf8_lossy(&fs::read(&self.path).unwrap()[self.begun..]).into_owned();
+        let (mut now, mut times) = (0, Vec::new());
+        for line in text.lines() {
+            // A statement goes on in lines without a time.
+            if let Some((time, _)) = line.split_once('|')
+                && let Ok(time) = time.replace('.', "").parse()
+            {
+                now = time;
+            }
+            if line.contains(what) {
+                times.push(now);
+            }
+        }
+        times
+    }
+}
+
+/// The most that fell together into one slot.
+fn together(slots: impl Iterator<Item = u64>) -> usize {
+    let mut counts = BTreeMap::new();
+    slots.for_each(|slot| *counts.entry(slot).or_insert(0) += 1);
+    counts.into_values().max().unwrap_or(0)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn idle_relays_do_not_stay_in_step() {
+    let count = if is_full() { 50 } else { 16 };
+    let options = postgres::Options::default().with_setting("max_connections", "600");
+    let options = options.with_setting("log_line_prefix", "%n|").with_setting("log_connections", "on");
+    let Some(mut db) = Database::own_with(options).await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "1s").with("relay.lease", "30s");
+    within(seconds(250), async {
+        load::prepare(&db).await;
+        let mut relays: Vec<Relay> = Vec::new();
+        while relays.len() < count {
+            relays.extend(join_all((0..8.min(count - relays.len())).map(|_| config.start())).await);
+        }
+        let owners =
+            "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
+        until(seconds(100), "each has a share", || async { db.number(owners).await == i64::try_from(count).unwrap() })
+            .await;
+        run(&mut db.connect().await, "ALTER SYSTEM SET log_statement = 'all'").await;
+        run(&mut db.connect().await, "SELECT pg_reload_conf()").await;
+
+        relays.iter().for_each(|relay| relay.signal("STOP"));
+        pass(seconds(3)).await;
+        relays.iter().for_each(|relay| relay.signal("CONT"));
+        // All read at once now, and each at its own time from then on.
+        pass(seconds(2)).await;
+        let (begun, log) = (Instant::now(), Log::from_now(&mut db));
+        pass(seconds(WATCHED)).await;
+        until(seconds(30), "reads are logged", || std::future::ready(log.times(READ).len() > count)).await;
+        let (reads, watched) = (log.times(READ), begun.elapsed().as_secs());
+        // A twentieth of a second, of all seconds.
+        let in_step = together(reads.iter().map(|time| time % 1_000 / 50));
+        println!("{count} idle relays: {} reads in {watched} s, {in_step} of them together", reads.len());
+        assert!(in_step < reads.len() / 2, "in step: {reads:?}");
+        let budget = count * usize::try_from(watched).unwrap() * 3 / 2;
+        assert!(reads.len() < budget, "{} reads of {count} idle relays in {watched} s", reads.len());
+
+        let (log, written) = (Log::from_now(&mut db), Instant::now());
+        load::write(&mut db.connect().await, "one").await.unwrap();
+        until(seconds(30), "it is delivered", || async { db.count("events").await == 0 }).await;
+        pass(Duration::from_millis(500)).await;
+        let (rung, took) = (log.times(READ).len(), written.elapsed());
+        println!("one event: {rung} reads in {took:?}");
+        // All are rung, and whoever is awake reads every 50 ms at least until it may sleep.
+        let each = 20 + usize::try_from(took.as_millis() / 25).unwrap();
+        assert!(rung < count * each, "{rung} reads for one event");
+
+        block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
+        let log = Log { path: db.server().log(), begun: 0 };
+        until(seconds(60), "all listen again", || std::future::ready(log.times(LISTEN).len() >= count)).await;
+        let listened = log.times(LISTEN);
+        let in_step = together(listened.iter().map(|time| time / 250));
+        println!(
+            "after a restart: {in_step} of {count} listen again together, the last {} ms after the first",
+            listened[count - 1] - listened[0]
+        );
+        assert!(in_step <= count / 2, "in step: {listened:?}");
+    })
+    .await;
+}
