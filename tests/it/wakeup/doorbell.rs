@@ -1,75 +1,21 @@
 //! An idle relay sleeps until a commit rings. The fallback is an hour away, so nothing but the doorbell wakes it.
 
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use outbox_core::{EventId, Publisher};
-use outbox_pg::{Doorbell, DoorbellHealth, Outbox, PgConfig, PgStore, SchemaName, migrate};
-use outbox_relay::{Route, RunError};
-use sqlx::{Connection as _, PgConnection};
-use tokio::task::{JoinHandle, JoinSet};
-use tokio_util::sync::CancellationToken;
+use outbox_pg::{Doorbell, Outbox, PgConfig, SchemaName, migrate};
+use sqlx::Connection as _;
+use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
-use crate::fixtures::embedded::config;
+use crate::fixtures::doorbell::{FALLBACK, KEYS, Ringing, enqueue, sleeps};
 use crate::fixtures::load::event;
 use crate::fixtures::recorder::Recorder;
 use crate::fixtures::relay::RelayConfig;
 
-const FALLBACK: Duration = Duration::from_secs(3600);
-
 /// How long a commit may take to arrive. A missed ring would take the fallback.
 const SOON: Duration = Duration::from_secs(30);
-
-/// Keys that sleeping relays of this database hold.
-pub(crate) const KEYS: &str =
-    "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
-                     AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
-
-/// A relay with a doorbell, in this process.
-pub(crate) struct Ringing {
-    pub(crate) health: DoorbellHealth,
-    shutdown: CancellationToken,
-    running: JoinHandle<Result<(), RunError>>,
-    bell: JoinSet<()>,
-}
-
-impl Ringing {
-    pub(crate) fn start(config_of_pg: &PgConfig, recorder: &Arc<Recorder>) -> Self {
-        Self::with_fallback(config_of_pg, recorder, FALLBACK)
-    }
-
-    pub(crate) fn with_fallback(config_of_pg: &PgConfig, recorder: &Arc<Recorder>, fallback: Duration) -> Self {
-        let store = Arc::new(PgStore::new(config_of_pg, "ringing").unwrap());
-        let doorbell = Doorbell::new(config_of_pg, fallback).unwrap();
-        let route = Route::new(config(), store, Arc::clone(recorder) as Arc<dyn Publisher>).unwrap();
-        let (route, health) = (route.with_wakeup(doorbell.wakeup()), doorbell.health());
-        let shutdown = CancellationToken::new();
-        let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
-        let mut bell = JoinSet::new();
-        bell.spawn(async move {
-            doorbell.run().await;
-        });
-        Self { health, shutdown, running, bell }
-    }
-
-    pub(crate) async fn stop(mut self) {
-        self.shutdown.cancel();
-        self.running.await.unwrap().unwrap();
-        self.bell.shutdown().await;
-    }
-}
-
-pub(crate) async fn enqueue(conn: &mut PgConnection) -> EventId {
-    let id = Uuid::now_v7();
-    Outbox::default().enqueue(conn, &event(id, &id.to_string(), 1)).await.unwrap()
-}
-
-pub(crate) async fn sleeps(db: &Database) {
-    until(seconds(20), "the relay sleeps", || async { db.number(KEYS).await == 1 }).await;
-}
 
 /// Bursts of one to four commits at the same time, each burst after the one before has arrived: a commit that nobody
 /// heard could not be found by the next one's ring.

@@ -8,8 +8,8 @@ use tokio::task::JoinSet;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::doorbell::{KEYS, Ringing, enqueue, sleeps};
 use crate::fixtures::recorder::Recorder;
-use crate::wakeup::doorbell::{KEYS, Ringing, enqueue, sleeps};
 
 /// Commits that notify take effect one after another on the whole server. Where each takes 10 ms, a relay that went on
 /// sleeping would let through a hundred a second, and take them for all there are.

@@ -1,5 +1,5 @@
 //! Waking idle relays through the doorbell or by polling.
 
-pub(crate) mod doorbell;
+mod doorbell;
 mod doorbell_overhead;
 mod thundering_herd;
