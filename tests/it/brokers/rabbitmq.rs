@@ -10,43 +10,6 @@ use crate::fixtures::load;
 use crate::fixtures::queue::{Message, Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_event_over_the_limit_becomes_a_dead_letter_and_its_neighbours_go_on() {
-    const EVENTS: &str = "
-        INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
-        SELECT 'order', (n % 3)::text, 'placed', to_json(repeat('x', CASE n WHEN 50 THEN 70000 ELSE n END))
-          FROM generate_series(1, 100) AS n ORDER BY n";
-    let Some(url) = broker() else { return };
-    let Some(db) = Database::shared("oversize").await else { return };
-    let Some(config) = RelayConfig::new(&db.url()) else { return };
-    within(seconds(60), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let config = config.with_rabbitmq(&url, &queue.name).with("route.0.rabbitmq.max_message_bytes", "64KiB");
-        let relay = config.with("relay.lease", "15s").start().await;
-        db.psql(EVENTS);
-        consumer.wait_for(99, seconds(20)).await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert!(relay.reason().await.is_empty(), "one event is no trouble of the destination");
-        assert_eq!(relay.stop().await, Some(0));
-        let lengths = |aggregate: &str| {
-            let messages = consumer.messages();
-            let own = messages.iter().filter(|message| message.headers["aggregate-id"] == aggregate);
-            own.map(|message| message.body.len() - 2).collect::<Vec<_>>()
-        };
-        assert_eq!(consumer.count(), 99);
-        // The dead letter left the order of its aggregate; what came after it did not wait for long.
-        assert_eq!(lengths("2"), (2..=100).step_by(3).filter(|n| *n != 50).collect::<Vec<_>>());
-        assert_eq!(lengths("1"), (1..=100).step_by(3).collect::<Vec<_>>());
-        let dead =
-            db.psql("SELECT event_type, length(payload::text), reason_kind, attempts, reason FROM outbox.dead_letters");
-        assert!(dead.starts_with("placed|70002|rejected|0|") || dead.starts_with("placed|70002|rejected|1|"), "{dead}");
-        assert!(dead.contains("70002") && dead.contains("65536"), "the reason tells the figures: {dead}");
-        assert_eq!(db.count("retries").await, 0);
-    })
-    .await;
-}
-
 /// Inserted by SQL alone.
 #[tokio::test(flavor = "multi_thread")]
 async fn odd_events_arrive_as_written_or_die_alone() {

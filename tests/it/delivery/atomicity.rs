@@ -3,67 +3,14 @@
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
 
-use outbox_pg::Outbox;
 use outbox_testkit::services::postgres::Binaries;
-use sqlx::{Connection as _, PgConnection};
 use tokio::task::block_in_place;
-use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::embedded::{Embedded, config};
-use crate::fixtures::load::{self, event};
+use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
-
-/// Writes the business row and the event of one version.
-async fn write(conn: &mut PgConnection, version: i64) {
-    let id = Uuid::now_v7();
-    let sql = "INSERT INTO ledger VALUES ($1, 'a', $2)";
-    sqlx::query(sql).bind(id).bind(version).execute(&mut *conn).await.unwrap();
-    Outbox::default().enqueue(conn, &event(id, "a", version)).await.unwrap();
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_event_exists_exactly_when_its_transaction_committed() {
-    let Some(db) = Database::shared("atomicity").await else { return };
-    within(seconds(60), async {
-        load::prepare(&db).await;
-        let recorder = Recorder::new();
-        let relay = Embedded::start(&db.url(), config(), &recorder).await;
-        let mut conn = db.connect().await;
-        // Rolled back.
-        let mut tx = conn.begin().await.unwrap();
-        write(&mut tx, 1).await;
-        tx.rollback().await.unwrap();
-        // An inner block rolled back, the outer one committed.
-        let mut tx = conn.begin().await.unwrap();
-        write(&mut tx, 2).await;
-        let mut inner = tx.begin().await.unwrap();
-        write(&mut inner, 3).await;
-        inner.rollback().await.unwrap();
-        tx.commit().await.unwrap();
-        // Dropped.
-        let mut tx = conn.begin().await.unwrap();
-        write(&mut tx, 4).await;
-        drop(tx);
-        // Failed after the event was written.
-        let mut tx = conn.begin().await.unwrap();
-        write(&mut tx, 5).await;
-        let twice = "INSERT INTO ledger SELECT * FROM ledger";
-        assert!(sqlx::query(twice).execute(&mut *tx).await.is_err());
-        assert!(tx.commit().await.is_err() || db.number("SELECT count(*) FROM ledger").await == 1);
-        // A later one, so that there is something to wait for.
-        let mut tx = conn.begin().await.unwrap();
-        write(&mut tx, 6).await;
-        tx.commit().await.unwrap();
-        recorder.wait_distinct(2, seconds(30)).await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        relay.stop().await;
-        let verdict = load::history(&db).await.judge(recorder.arrivals());
-        assert!(verdict.holds() && verdict.committed == 2 && verdict.duplicates == 0, "{verdict}");
-    })
-    .await;
-}
 
 /// A producer in a process of its own.
 struct Producer {

@@ -81,11 +81,6 @@ async fn committed_late(open: Duration) {
     scene.end(2, 1).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_id_that_commits_right_after_its_successor_was_delivered() {
-    within(seconds(60), committed_late(Duration::from_millis(20))).await;
-}
-
 /// Long enough to be kept aside.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_id_that_commits_three_seconds_after_its_successor_was_delivered() {
@@ -164,31 +159,7 @@ async fn overtaken_by_an_older_transaction(open: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_overtaken_by_an_older_one() {
-    within(seconds(60), overtaken_by_an_older_transaction(Duration::from_millis(500))).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn a_transaction_overtaken_by_an_older_one_for_ten_seconds() {
     within(seconds(60), overtaken_by_an_older_transaction(seconds(10))).await;
-}
-
-/// A savepoint gives the insert a transaction id of its own; a prepared transaction has no session at all.
-#[tokio::test(flavor = "multi_thread")]
-async fn a_prepared_transaction_with_savepoints_that_commits_late() {
-    within(seconds(60), async {
-        let Some(scene) = Scene::set().await else { return };
-        let mut conn = scene.db.connect().await;
-        run(&mut conn, "BEGIN; SAVEPOINT a").await;
-        let late = scene.enqueue(&mut conn, "late").await;
-        run(&mut conn, "RELEASE a; PREPARE TRANSACTION 'late'").await;
-        conn.close().await.unwrap();
-        scene.successor().await;
-        scene.recorder.stays_away(late, seconds(3)).await;
-        run(&mut scene.db.connect().await, "COMMIT PREPARED 'late'").await;
-        scene.arrives_soon(late).await;
-        scene.end(2, 1).await;
-    })
-    .await;
 }

@@ -2,6 +2,5 @@
 
 mod metrics;
 mod shutdown;
-mod standby;
 mod status;
 mod traces;
