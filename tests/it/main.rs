@@ -1,7 +1,7 @@
-//! End-to-end tests: relays, real servers, faults. Each test has a deadline; none waits for time to pass.
-#![allow(clippy::unwrap_used, reason = "a test may fail, also in its helper functions")]
+//! End-to-end tests that run relays against real databases and brokers, with injected faults.
+#![allow(clippy::unwrap_used, reason = "test helpers report failures by panicking")]
 
-// The fuzzer's targets are tests here too, and name its crate.
+// The fuzz targets are included as tests and import `libfuzzer_sys::fuzz_target`, so this crate stands in for it.
 extern crate self as libfuzzer_sys;
 pub(crate) use crate::security::fuzz_targets::fuzzer::fuzz_target;
 

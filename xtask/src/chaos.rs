@@ -16,7 +16,7 @@ const HELP: &str = "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N
 
 Prints the fault schedule, a timeline and the result of the history check.";
 
-const TEST: &str = "package(outbox-tests) and test(=chaos::the_promises_hold)";
+const TEST: &str = "package(outbox-tests) and test(=chaos::delivery_guarantees_hold_under_random_faults)";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     let (mut minutes, mut seed, mut seeds, mut broker) = (1, 1, 1, "rabbitmq".to_owned());

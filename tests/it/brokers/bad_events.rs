@@ -1,5 +1,5 @@
-//! One bad event in a batch of a hundred, of each kind that a broker knows: it alone becomes a dead letter, with the
-//! figures, and the relay goes on.
+//! For each broker and each kind of invalid event, one bad event in a batch of 100 is dead-lettered with a reason that
+//! names the violated limit. The other 99 are delivered.
 
 use outbox_core::{EventId, Headers, NewEvent, Payload};
 use outbox_pg::Outbox;
@@ -14,23 +14,23 @@ use crate::fixtures::destination::{
 };
 use crate::fixtures::relay::RelayConfig;
 
-/// Where the bad one stands among a hundred.
+/// The index of the bad event in each batch.
 const BAD: i64 = 37;
 
-/// The header that topics are made of, and what good events have there.
+/// The name of the header used in topic templates, and its value in valid events.
 const PART: (&str, &str) = ("part", "it-");
 
-/// What a kind of bad event changes.
+/// The parts of an event that a test case can make invalid.
 struct Draft {
     payload: Payload,
     headers: Headers,
 }
 
-/// A kind of bad event, and what its dead letter must tell.
+/// A function that makes an event invalid, and the substrings that its dead-letter reason must contain.
 type Bad = (fn(&mut Draft), &'static [&'static str]);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rabbitmq() {
+async fn rabbitmq_dead_letters_only_the_invalid_event() {
     let Some(queue) = RabbitMqQueue::shared().await else { return };
     let kinds: [Bad; 4] = [
         (oversize, &["70000 bytes", "65536"]),
@@ -42,7 +42,7 @@ async fn rabbitmq() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nats() {
+async fn nats_dead_letters_only_the_invalid_event() {
     let Some(stream) = NatsStream::shared().await else { return };
     let kinds: [Bad; 5] = [
         (oversize, &["70000 bytes", "65536"]),
@@ -56,7 +56,7 @@ async fn nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kafka() {
+async fn kafka_dead_letters_only_the_invalid_event() {
     let Some(topic) = KafkaTopic::shared() else { return };
     let kinds: [Bad; 4] = [
         (oversize, &["70000 bytes", "65536"]),
@@ -68,9 +68,10 @@ async fn kafka() {
     each_dies_alone(topic, &[("topic", &template)], &kinds).await;
 }
 
-/// No template, and what SQS can't take as a group or an attribute is encoded: keys and headers can't be bad here.
+/// SQS has no topic template, and the publisher encodes unsupported group IDs and attributes, so only payloads can be
+/// invalid.
 #[tokio::test(flavor = "multi_thread")]
-async fn sqs() {
+async fn sqs_dead_letters_only_the_invalid_event() {
     let kinds: [Bad; 2] = [(oversize, &["70000", "65536"]), (|event| event.payload = bytes(0), &["empty"])];
     for kind in [SqsKind::Fifo, SqsKind::Standard] {
         let Some(queue) = SqsQueue::shared(kind) else { return };
@@ -79,7 +80,7 @@ async fn sqs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn webhook() {
+async fn webhook_dead_letters_only_the_invalid_event() {
     let endpoint = WebhookEndpoint::own().await;
     let kinds: [Bad; 5] = [
         (oversize, &["70000 bytes", "65536"]),
@@ -108,7 +109,7 @@ fn set(event: &mut Draft, name: &str, value: &str) {
     event.headers.insert(name.to_owned(), value.to_owned());
 }
 
-/// Beside the given kinds, headers that are not an object, which only SQL can write.
+/// Tests each of `kinds`, and then headers that are not a JSON object, which only raw SQL can insert.
 async fn each_dies_alone(mut destination: impl Destination, keys: &[(&str, &str)], kinds: &[Bad]) {
     let Some(db) = Database::shared(&format!("bad_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -131,8 +132,12 @@ async fn each_dies_alone(mut destination: impl Destination, keys: &[(&str, &str)
             let kind = if spoilt_by_sql { "undecodable" } else { "rejected" };
             assert!(dead.starts_with(&format!("{kind}|0|")), "{reasons:?}: {dead}");
             assert!(reasons.iter().all(|figure| dead.contains(figure)), "{reasons:?}: {dead}");
-            assert_eq!(db.count("dead_letters").await, i64::try_from(round + 1).unwrap(), "it alone");
-            assert!(relay.reason().await.is_empty(), "one event is no trouble of the destination");
+            assert_eq!(
+                db.count("dead_letters").await,
+                i64::try_from(round + 1).unwrap(),
+                "only the bad event is dead-lettered"
+            );
+            assert!(relay.reason().await.is_empty(), "a bad event must not affect readiness");
         }
         assert_eq!(db.count("retries").await, 0);
         assert!(relay.logged("") < 40, "{:?}", relay.log());
@@ -145,7 +150,7 @@ async fn each_dies_alone(mut destination: impl Destination, keys: &[(&str, &str)
     .await;
 }
 
-/// Commits a hundred events of ten aggregates in one transaction and returns the bad one, which the history leaves out.
+/// Commits 100 events for ten aggregates in one transaction. Returns the bad event, which is not added to `history`.
 async fn commit(
     db: &Database,
     history: &mut History,

@@ -1,4 +1,4 @@
-//! `format` of a route: what relay processes put on the wire, as those read it for whom the format is made.
+//! Messages in the CloudEvents and Debezium formats are compatible with those ecosystems' consumers.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::fixtures::sdk::{Received, read_or_skip};
 
 const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
 
-/// The same two events for each route.
+/// Inserts the same two events for each route.
 const EVENTS: &str = r#"
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)
     SELECT route, aggregate, event, payload, bytes, content_type, headers
@@ -25,7 +25,7 @@ const EVENTS: &str = r#"
                    ('43', 'order.scanned', NULL, '\x00ff0a', 'application/x-protobuf', '{}'))
              AS event (aggregate, event, payload, bytes, content_type, headers)"#;
 
-/// What a reader should tell of each event, by its id: from the row, and from the specification of CloudEvents.
+/// Computes the expected decoding of each event, keyed by event ID, according to the CloudEvents specification.
 const EXPECTED: &str = r#"
     SELECT json_object_agg(event_id, json_strip_nulls(json_build_object(
              'attributes', json_build_object(
@@ -83,10 +83,11 @@ async fn cloudevents_over_http_and_amqp_are_read_by_their_sdk() {
     .await;
 }
 
-/// As Debezium's outbox event router emits it with its defaults and `eventType` placed in a header:
+/// The expected record is the output of Debezium's outbox event router with default settings and `eventType` placed in
+/// a header:
 /// <https://debezium.io/documentation/reference/stable/transformations/outbox-event-router.html>
 #[tokio::test(flavor = "multi_thread")]
-async fn debezium_on_kafka_is_what_its_outbox_event_router_emits() {
+async fn debezium_format_matches_outbox_event_router() {
     let aggregate_type = format!("order-{}", Uuid::now_v7().simple());
     let topic = format!("outbox.event.{aggregate_type}");
     let Some(mut topic) = KafkaTopic::shared_as(&topic) else { return };
@@ -113,7 +114,7 @@ async fn debezium_on_kafka_is_what_its_outbox_event_router_emits() {
         for (name, value) in [("id", id), ("eventType", "order.placed"), ("traceparent", TRACE)] {
             assert_eq!(header(record, name).as_deref(), Some(value), "{name}");
         }
-        // Ours says what the payload is; a consumer that came from the router does not know it.
+        // The relay adds `content-type`, which Debezium does not send and existing consumers ignore.
         assert_eq!(header(record, "content-type").as_deref(), Some("application/json"));
         assert_eq!(record.headers.len(), 4, "{:?}", record.headers);
     })

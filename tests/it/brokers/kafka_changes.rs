@@ -53,7 +53,7 @@ async fn partition_increase_quota_and_password_rotation_keep_order_without_dupli
     };
     delivers().await;
 
-    // The procedure in docs/brokers/kafka.md.
+    // Follow the procedure for adding partitions in `docs/brokers/kafka.md`.
     succeeds(&["routes", "pause", "orders", "--reason", "adding partitions"]);
     until(seconds(60), "the relay has paused and has no event in flight", async || {
         let metrics = relay.scrape().await;

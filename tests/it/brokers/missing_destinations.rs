@@ -1,4 +1,4 @@
-//! A destination that is not there yet costs nothing: it pauses, and goes on soon after it was made.
+//! A missing destination pauses delivery without using attempts. Delivery resumes soon after it is created.
 
 use std::time::Duration;
 
@@ -10,39 +10,39 @@ use crate::fixtures::destination::{
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
 
-/// Long enough for several probes.
+/// An observation period that spans several health probes.
 const OBSERVED: Duration = Duration::from_secs(5);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn rabbitmq_exchange_and_queue() {
+async fn missing_rabbitmq_exchange_pauses_until_created() {
     if let Some(queue) = RabbitMqQueue::shared().await {
         pauses_until_it_is_made(queue).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_stream() {
+async fn missing_nats_stream_pauses_until_created() {
     if let Some(stream) = NatsStream::shared().await {
         pauses_until_it_is_made(stream).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_stream_with_an_ordinary_subscriber_in_its_place() {
+async fn missing_nats_stream_pauses_despite_plain_subscriber() {
     if let Some(stream) = NatsStream::shared().await {
         pauses_until_it_is_made(stream.overheard().await).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn kafka_topic() {
+async fn missing_kafka_topic_pauses_until_created() {
     if let Some(topic) = KafkaTopic::shared() {
         pauses_until_it_is_made(topic).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sqs_queue() {
+async fn missing_sqs_queue_pauses_until_created() {
     for kind in [SqsKind::Standard, SqsKind::Fifo] {
         if let Some(queue) = SqsQueue::shared(kind) {
             pauses_until_it_is_made(queue.not_made_yet().await).await;
@@ -51,7 +51,7 @@ async fn sqs_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn webhook_path() {
+async fn missing_webhook_path_pauses_until_created() {
     pauses_until_it_is_made(WebhookEndpoint::own().await).await;
 }
 
@@ -62,12 +62,13 @@ async fn pauses_until_it_is_made(mut destination: impl Destination) {
         load::prepare(&db).await;
         load::fill(&db, 500, 20).await;
         let relay = destination.lead(config).start().await;
-        until(seconds(30), "the relay tells what is missing", || async {
+        until(seconds(30), "the relay reports the missing destination", || async {
             relay.reason().await.contains(destination.name_when_missing())
         })
         .await;
-        // Several probes later nothing has changed.
-        let pauses = async { until(seconds(60), "it is over", || async { relay.reason().await.is_empty() }).await };
+        // The route must stay paused across several probes.
+        let pauses =
+            async { until(seconds(60), "the relay is ready", || async { relay.reason().await.is_empty() }).await };
         assert!(tokio::time::timeout(OBSERVED, pauses).await.is_err(), "ready without a destination");
         assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (500, 0, 0));
         assert!(relay.logged("") < 40, "{:?}", relay.log());

@@ -1,5 +1,4 @@
-//! A broker that lets the relay write to a part of its subjects: the others wait and are told of, and granting the right
-//! is enough.
+//! NATS subjects that the relay may not publish to are paused and reported. Granting the permission resumes them.
 
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use crate::fixtures::relay::RelayConfig;
 
 const REFUSED: &str = "permissions violation";
 
-/// Whoever names no user is the operator.
+/// Returns the server's user configuration. Clients without credentials connect as `operator`.
 fn users(publish: &str) -> String {
     format!(
         "no_auth_user: operator\n\
@@ -26,7 +25,7 @@ fn users(publish: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn subjects_without_permission_wait_until_it_is_granted() {
-    // What the report asks for, or a few probes.
+    // The restriction lasts five minutes with `--full`, and otherwise long enough for a few probes.
     let length = if is_full() { 300 } else { 5 };
     let Some(mut stream) = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await else { return };
     let Some(db) = Database::shared("permissions").await else { return };
@@ -41,13 +40,13 @@ async fn subjects_without_permission_wait_until_it_is_granted() {
         let config = stream.lead(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
         let relay = config.start().await;
         until(seconds(30), "the orders are delivered", async || left("orders").await == 0).await;
-        until(seconds(30), "the relay tells what is refused", async || {
+        until(seconds(30), "the relay reports the denied subject", async || {
             let reason = relay.reason().await.to_lowercase();
             reason.contains(REFUSED) && reason.contains("billing.changed")
         })
         .await;
 
-        // Orders go on at once all the while.
+        // Order events are still delivered while the billing subject is denied.
         for _ in 0..length {
             load::fill_types(&db, 20, &["orders"]).await;
             until(seconds(30), "more orders are delivered", async || left("orders").await == 0).await;
@@ -57,13 +56,13 @@ async fn subjects_without_permission_wait_until_it_is_granted() {
         assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (300, 0, 0));
         let log = relay.log();
         let told = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
-        println!("refused for {length} s: {told} of {} log lines tell of it", log.len());
+        println!("denied for {length} s: {told} of {} log lines report it", log.len());
         assert!((1..=3 + length / 20).contains(&(told as u64)), "{log:?}");
 
         stream.reload(&users("\"*.orders.>\", \"*.billing.>\""));
         until(seconds(20), "the outbox is empty", async || db.count("events").await == 0).await;
         until(seconds(30), "the relay is ready", async || relay.reason().await.is_empty()).await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "nobody was charged");
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "no attempts are used");
         assert_eq!(relay.stop().await, Some(0));
         let verdict = load::history(&db).await.judge(stream.arrived().await);
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");

@@ -1,4 +1,4 @@
-//! Events that the broker or the wire can't take, and odd ones that it can.
+//! Delivery to RabbitMQ of unusual events, of events inserted with plain SQL, and to a full queue.
 
 use std::collections::BTreeMap;
 
@@ -10,9 +10,9 @@ use crate::fixtures::load;
 use crate::fixtures::queue::{Message, Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// Inserted by SQL alone.
+/// The events are inserted with plain SQL, bypassing the library's validation.
 #[tokio::test(flavor = "multi_thread")]
-async fn odd_events_arrive_as_written_or_die_alone() {
+async fn unusual_events_arrive_unchanged_or_are_dead_lettered() {
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
     let mut json: BTreeMap<&str, String> =
         ["null", "\"\"", "0", "[]", "{}", " {\"a\" : 1.0, \"a\":2}", "\"\\u0000\"", "1E400"]
@@ -34,7 +34,7 @@ async fn odd_events_arrive_as_written_or_die_alone() {
                        VALUES ('json', $1, 'odd', $2::json)";
             sqlx::query(sql).bind(name).bind(text).execute(&mut conn).await.unwrap();
         }
-        // U+00E9 and e + U+0301 look alike and are two aggregates.
+        // U+00E9 and `e` followed by U+0301 look identical but are different aggregate IDs.
         for key in ["\u{e9}", "e\u{301}", "👩‍👩‍👧", "\u{5e9}\u{5dc}\u{5d5}\u{5dd}", " ", "a.b#*/%"] {
             let sql = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                        VALUES ('key', $1, 'odd ☃ type', '1')";
@@ -80,7 +80,7 @@ async fn odd_events_arrive_as_written_or_die_alone() {
     .await;
 }
 
-/// A producer in any language: nothing but INSERT.
+/// A producer in any language needs only an `INSERT`.
 #[tokio::test(flavor = "multi_thread")]
 async fn events_inserted_by_psql_arrive_byte_for_byte() {
     let Some(url) = broker() else { return };
@@ -114,9 +114,9 @@ async fn events_inserted_by_psql_arrive_byte_for_byte() {
     .await;
 }
 
-/// A full queue nacks.
+/// A full queue with `reject-publish` responds with negative acknowledgements.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_queue_is_waited_for() {
+async fn full_queue_pauses_delivery_without_using_attempts() {
     let Some(url) = broker() else { return };
     for kind in ["classic", "quorum"] {
         let Some(db) = Database::shared("full_queue").await else { return };
@@ -135,7 +135,7 @@ async fn a_full_queue_is_waited_for() {
             load::prepare(&db).await;
             load::fill(&db, 120, 12).await;
             let relay = config.with_rabbitmq(&url, &queue.name).start().await;
-            until(seconds(20), "the relay tells that the queue is full", || async {
+            until(seconds(20), "the relay reports the full queue", || async {
                 !relay.reason().await.is_empty() && db.count("events").await <= 70
             })
             .await;

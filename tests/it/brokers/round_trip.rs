@@ -1,4 +1,4 @@
-//! What relays publish through real brokers is read as the event that was enqueued, in each format.
+//! Events published through real brokers decode to the enqueued events, in each message format.
 
 use std::time::{Duration, SystemTime};
 
@@ -22,7 +22,7 @@ fn sent() -> [NewEvent; 2] {
     ]
 }
 
-/// Sends the same events through a new destination in each format that can be read back.
+/// Publishes the same events in each decodable format, using a new destination each time, and compares the results.
 async fn come_back<D: Destination>(name: &str, fresh: impl AsyncFn() -> Option<D>) {
     let Some(db) = Database::shared(name).await else { return };
     for format in ["plain", "cloudevents", "cloudevents-structured"] {
@@ -56,26 +56,26 @@ async fn come_back<D: Destination>(name: &str, fresh: impl AsyncFn() -> Option<D
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_back_from_rabbitmq() {
+async fn events_round_trip_through_rabbitmq() {
     come_back("consuming_rabbitmq", RabbitMqQueue::shared).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_back_from_nats() {
+async fn events_round_trip_through_nats() {
     come_back("consuming_nats", NatsStream::shared).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_back_from_kafka() {
+async fn events_round_trip_through_kafka() {
     come_back("consuming_kafka", async || KafkaTopic::shared()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_back_from_sqs() {
+async fn events_round_trip_through_sqs() {
     come_back("consuming_sqs", async || SqsQueue::shared(SqsKind::Standard)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_come_back_from_a_webhook() {
+async fn events_round_trip_through_webhook() {
     come_back("consuming_webhook", async || Some(WebhookEndpoint::own().await)).await;
 }

@@ -1,7 +1,7 @@
-//! Everything at once: producers, three relays, a database and a broker, each behind proxies, and a schedule of faults that
-//! follows from a seed. At the end the history tells whether the promises held.
+//! Runs producers, three relays, a database and a broker through a seeded schedule of faults. The history checker then
+//! verifies the delivery guarantees.
 //!
-//! `cargo xtask chaos` runs it longer, with other seeds and another broker.
+//! `cargo xtask chaos` runs the test for longer, with other seeds and brokers.
 
 mod schedule;
 
@@ -23,19 +23,19 @@ use crate::fixtures::destination::{ByUrl, Destination as _, KafkaTopic, NatsStre
 use crate::fixtures::load::{self, Background, Load};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// What every change is tried with: half a minute that holds every kind of fault.
+/// The default seed. Its schedule contains every kind of fault within about 30 seconds.
 const SEED: u64 = 90;
 const LENGTH: Duration = seconds(25);
 
 const RELAYS: usize = 3;
-/// The events that a relay may have at the broker: what may come twice for each fault.
+/// The limit on a relay's events in flight, and therefore on its duplicates per fault.
 const WINDOW: usize = 300;
-/// After the last fault.
+/// The time allowed for recovery after the last fault.
 const HEALS_WITHIN: Duration = Duration::from_secs(60);
-/// Where nothing is wrong: a relay polls every two seconds, and the machine that tests may be busy.
+/// The delivery timeout when no fault is active. It allows for the two-second poll interval and a busy machine.
 const SOON: Duration = Duration::from_secs(10);
 
-/// A relay of this role believes that nobody holds a lock: ids that are not visible yet look like gaps to it.
+/// Creates a role for which `pg_lock_status()` is empty. A relay with this role mistakes uncommitted IDs for gaps.
 const BLIND: &str = "
     CREATE SCHEMA blind;
     CREATE FUNCTION blind.pg_lock_status() RETURNS SETOF pg_catalog.pg_locks LANGUAGE sql
@@ -43,7 +43,7 @@ const BLIND: &str = "
     CREATE ROLE blind LOGIN SUPERUSER;
     ALTER ROLE blind SET search_path = blind, pg_catalog";
 
-/// What is asked for, from the environment.
+/// The run's parameters, read from environment variables.
 struct Wanted {
     seed: u64,
     length: Duration,
@@ -56,14 +56,14 @@ impl Wanted {
         Self {
             seed: number("OUTBOX_CHAOS_SEED").unwrap_or(SEED),
             length: number("OUTBOX_CHAOS_SECONDS").map_or(LENGTH, seconds),
-            // By default the one that is back soonest: a busy machine takes a minute to start a RabbitMQ node.
+            // NATS is the default because it restarts fastest. RabbitMQ can take a minute on a busy machine.
             broker: std::env::var("OUTBOX_CHAOS_BROKER").unwrap_or_else(|_| "nats".to_owned()),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_promises_hold() {
+async fn delivery_guarantees_hold_under_random_faults() {
     let wanted = Wanted::from_env();
     match wanted.broker.as_str() {
         "rabbitmq" => {
@@ -85,7 +85,7 @@ async fn the_promises_hold() {
     }
 }
 
-/// A relay with its ways to the database and to the broker.
+/// A relay with its own fault proxies for the database and the broker.
 struct Member {
     config: RelayConfig,
     to_database: FaultProxy,
@@ -146,7 +146,7 @@ async fn run<D: ByUrl>(wanted: Wanted, destination: D) {
     let schedule = Schedule::new(seed, length, RELAYS);
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
     let Some(db) = Database::own_with(postgres::Options::default().durable()).await else { return };
-    // Each relay's start and each restart of a server takes time beside the schedule.
+    // Relay starts and server restarts take time in addition to the schedule.
     within(length * 4 + seconds(200), async {
         let Some(mut scene) = Scene::new(db, destination, |url| url).await else { return };
         scene.play(&schedule).await;
@@ -155,10 +155,10 @@ async fn run<D: ByUrl>(wanted: Wanted, destination: D) {
     .await;
 }
 
-/// Relays with a defect: the judge must tell it. No fault lets a relay begin anew, for that brings back what was passed
-/// over.
+/// The checker must detect relays that miss late commits. The schedule has no fault that restarts a relay, because a
+/// restart would find the skipped events.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planted_defect_is_told() {
+async fn checker_detects_relays_that_miss_late_commits() {
     let Some(destination) = NatsStream::own(Version::New).await else { return };
     let Some(db) = Database::own().await else { return };
     within(seconds(200), async {
@@ -169,7 +169,7 @@ async fn a_planted_defect_is_told() {
         scene.shares_are_settled().await;
         let faults = [Fault::Cut(0, Side::Broker), Fault::LateCommit(seconds(1)), Fault::LateCommit(seconds(2))];
         scene.play(&Schedule::of(&faults)).await;
-        // What was passed over stays; what is only on its way goes meanwhile.
+        // Let in-flight events arrive. Skipped events stay in the outbox.
         pass(seconds(2)).await;
         scene.members.clear();
         let verdict = load::history(&scene.db).await.judge(scene.destination.arrived().await);
@@ -180,7 +180,7 @@ async fn a_planted_defect_is_told() {
     .await;
 }
 
-/// One is steady and small, so that the server is nearly silent whenever the other one is not there.
+/// A light and a heavy workload. The light one leaves the server nearly idle whenever the heavy one is not writing.
 struct Loads([Background; 2]);
 
 impl Loads {
@@ -198,7 +198,7 @@ impl Loads {
 }
 
 impl<D: ByUrl> Scene<D> {
-    /// Relays that find the database by what `as_role` makes of its URL.
+    /// Starts the relays. `as_role` rewrites the database URL that they use.
     async fn new(db: Database, mut destination: D, as_role: impl Fn(String) -> String) -> Option<Self> {
         load::prepare(&db).await;
         destination.make().await;
@@ -231,7 +231,7 @@ impl<D: ByUrl> Scene<D> {
     }
 
     async fn shares_are_settled(&self) {
-        until(HEALS_WITHIN, "the relays have settled their shares", || async {
+        until(HEALS_WITHIN, "the buckets are balanced", || async {
             let mut shares = Vec::new();
             for member in &self.members {
                 shares.push(member.relay().buckets().await);
@@ -241,11 +241,11 @@ impl<D: ByUrl> Scene<D> {
         .await;
     }
 
-    /// An event whose place was taken before another's and that is committed after it, and nothing that would bring it
-    /// by chance: no other writer, no sweep, no relay that starts or takes buckets over.
+    /// Commits an event after a later one was delivered, with nothing that could reveal it by chance: no other writer,
+    /// full sweep, relay start or rebalance.
     async fn quiet(&mut self, length: Duration) {
-        self.all_delivered(HEALS_WITHIN, "the outbox is empty before it is quiet").await;
-        // As a consumer would: a node that keeps the events of ten minutes starts ever more slowly.
+        self.all_delivered(HEALS_WITHIN, "the outbox is empty before the quiet phase").await;
+        // Drain the destination, because a broker that holds ten minutes of events restarts increasingly slowly.
         self.destination.arrived().await;
         self.shares_are_settled().await;
         let name = |kind: &str| format!("{kind}-{}", Uuid::now_v7().simple());
@@ -271,7 +271,7 @@ impl<D: ByUrl> Scene<D> {
             Fault::Deploy(place) => {
                 let member = &mut self.members[place];
                 let old = member.relay.take().expect("a relay runs between faults");
-                assert_eq!(old.stop().await, Some(0), "a deploy ends in order");
+                assert_eq!(old.stop().await, Some(0), "a deployment shuts down gracefully");
                 member.relay = Some(member.config.start().await);
             }
             Fault::Freeze(place, length) => {
@@ -305,7 +305,8 @@ impl<D: ByUrl> Scene<D> {
         }
     }
 
-    /// A transaction over an aggregate of its own, and beside it one of the same aggregate that waits for it.
+    /// Keeps a transaction open on a new aggregate for `length`, while a second transaction waits for the aggregate's
+    /// lock.
     async fn late(&self, length: Duration, commits: bool) {
         let aggregate = format!("late-{}", Uuid::now_v7().simple());
         let mut conn = self.db.connect().await;
@@ -325,7 +326,7 @@ impl<D: ByUrl> Scene<D> {
         } else {
             tx.rollback().await.unwrap();
         }
-        waiting.join_next().await.expect("it was spawned").unwrap();
+        waiting.join_next().await.expect("the task was spawned").unwrap();
     }
 
     async fn judge(mut self, schedule: &Schedule) {
@@ -344,6 +345,6 @@ impl<D: ByUrl> Scene<D> {
         println!("{verdict} (at most {most} duplicates by {} faults)", schedule.steps().len());
         assert!(verdict.committed > 100, "{verdict}");
         assert!(verdict.holds_with(most), "{verdict}");
-        assert_eq!(charged, (0, 0), "no fault of these charges an event");
+        assert_eq!(charged, (0, 0), "these faults must use no attempts");
     }
 }

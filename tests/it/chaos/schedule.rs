@@ -1,4 +1,4 @@
-//! What goes wrong when: a list that follows from its seed alone.
+//! Generates a deterministic schedule of faults from a seed.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -8,41 +8,41 @@ use std::time::Duration;
 
 use fastrand::Rng;
 
-/// The pause between the end of one fault and the next: long enough for work to go on, short enough for many faults.
+/// The pause between faults. It is long enough for delivery to resume, and short enough to fit many faults in a run.
 const PAUSE_MS: RangeInclusive<u64> = 300..=2_500;
-/// How long a fault lasts that has an end. Longer than the lease of these relays, sometimes.
+/// The duration of a timed fault. The upper part of the range exceeds the relays' lease.
 const LENGTH_MS: RangeInclusive<u64> = 100..=5_000;
 
-/// One thing that goes wrong. Relays are counted from 0.
+/// A fault to inject. A `usize` field is the index of the affected relay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// A relay is killed and started again.
     Kill(usize),
-    /// A relay is asked to stop, and a new one started.
+    /// A relay is shut down gracefully and replaced.
     Deploy(usize),
-    /// A relay is frozen, and goes on.
+    /// A relay is suspended with `SIGSTOP` and later resumed.
     Freeze(usize, Duration),
     /// The broker is killed and started again.
     KillBroker(Duration),
-    /// The database ends at once and recovers.
+    /// The database shuts down in immediate mode and runs crash recovery.
     CrashDatabase,
-    /// Connections are cut.
+    /// A relay's connections are closed.
     Cut(usize, Side),
-    /// Nothing gets through, and nobody is told.
+    /// All traffic is dropped without closing the connections.
     Silence(usize, Side, Duration),
-    /// Requests arrive, answers are lost.
+    /// Requests arrive, but responses are dropped.
     LoseReplies(usize, Side, Duration),
-    /// Everything is slow.
+    /// The proxy adds latency to all traffic.
     Slow(usize, Side, Duration),
-    /// A transaction that took its ids stays open.
+    /// A transaction allocates its row IDs and stays open before committing.
     LateCommit(Duration),
-    /// The same, and is rolled back.
+    /// A transaction allocates its row IDs and stays open before rolling back.
     LateRollback(Duration),
-    /// Nobody writes but one open transaction and a short one beside it: others' work would hide the worst holes.
+    /// A late commit while all other writers are stopped, because their activity could mask a missed event.
     Quiet(Duration),
 }
 
-/// Which connections of a relay.
+/// Selects a relay's database or broker connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Database,
@@ -50,7 +50,7 @@ pub(crate) enum Side {
 }
 
 impl Fault {
-    /// How many kinds there are.
+    /// The number of variants.
     const KINDS: u8 = 12;
 
     fn random(kind: u8, rng: &mut Rng, relays: usize) -> Self {
@@ -73,11 +73,11 @@ impl Fault {
         }
     }
 
-    /// How many relays may have handed a window to the broker without hearing of it.
+    /// Returns the number of relays that this fault may leave with a window of unacknowledged events.
     pub(crate) const fn doubts(self, relays: usize) -> usize {
         match self {
             Self::Kill(_) | Self::Freeze(..) | Self::Cut(..) | Self::Silence(..) | Self::LoseReplies(..) => 1,
-            // A stop that takes longer than its grace leaves what is unconfirmed.
+            // A shutdown that exceeds its grace period leaves events unacknowledged.
             Self::Deploy(_) | Self::Slow(..) => 1,
             Self::KillBroker(_) | Self::CrashDatabase => relays,
             Self::LateCommit(_) | Self::LateRollback(_) | Self::Quiet(_) => 0,
@@ -85,12 +85,12 @@ impl Fault {
     }
 }
 
-/// The faults in their order, each with the pause before it.
+/// A sequence of faults, each preceded by a pause.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Schedule(Vec<(Duration, Fault)>);
 
 impl Schedule {
-    /// Faults for about so long. They are dealt like cards: each kind comes once before any comes again.
+    /// Generates faults for about `length`. Every kind occurs once, in random order, before any kind repeats.
     pub(crate) fn new(seed: u64, length: Duration, relays: usize) -> Self {
         let mut rng = Rng::with_seed(seed);
         let (mut faults, mut total, mut deck) = (Vec::new(), Duration::ZERO, Vec::new());
@@ -118,7 +118,7 @@ impl Schedule {
         Self(faults)
     }
 
-    /// These and no others, with a pause before each.
+    /// Creates a schedule of exactly these faults, with a pause before each.
     pub(crate) fn of(faults: &[Fault]) -> Self {
         Self(faults.iter().map(|fault| (Duration::from_millis(500), *fault)).collect())
     }
@@ -127,7 +127,7 @@ impl Schedule {
         &self.0
     }
 
-    /// The relays' windows that may have been sent twice.
+    /// Returns the maximum number of windows that the schedule can duplicate.
     pub(crate) fn doubts(&self, relays: usize) -> usize {
         self.0.iter().map(|(_, fault)| fault.doubts(relays)).sum()
     }
@@ -143,7 +143,7 @@ impl fmt::Display for Schedule {
 }
 
 #[test]
-fn a_seed_says_everything() {
+fn schedule_is_determined_by_seed() {
     let schedule = |seed| Schedule::new(seed, Duration::from_secs(60), 3);
     assert_eq!(schedule(7), schedule(7));
     assert_ne!(schedule(7), schedule(8));
@@ -151,7 +151,7 @@ fn a_seed_says_everything() {
 }
 
 #[test]
-fn the_short_run_holds_every_kind() {
+fn default_schedule_contains_every_fault_kind() {
     let schedule = Schedule::new(super::SEED, super::LENGTH, super::RELAYS);
     let kinds: HashSet<_> = schedule.steps().iter().map(|(_, fault)| discriminant(fault)).collect();
     assert_eq!(kinds.len(), usize::from(Fault::KINDS), "{schedule}");

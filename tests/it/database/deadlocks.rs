@@ -1,4 +1,4 @@
-//! All that locks rows, at once: each statement locks them in one order, so none is broken off in favour of another.
+//! Runs every operation that locks rows concurrently. All statements lock in the same order, so none deadlocks.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ use crate::fixtures::recorder::Recorder;
 
 const RELAYS: usize = 8;
 
-/// Refuses some of the events, until it is calm.
+/// Fails or rejects a random 25% of events until failures are switched off.
 #[derive(Debug)]
 struct Moody {
     recorder: Arc<Recorder>,
@@ -57,7 +57,7 @@ impl Publisher for Moody {
                 _ => None,
             };
             let outcome = match refused {
-                Some(kind) => Err(PublishError::new(kind, "in a mood")),
+                Some(kind) => Err(PublishError::new(kind, "injected failure")),
                 None => self.recorder.publish(std::slice::from_ref(event)).await.into_outcomes(1).remove(0),
             };
             report.set(index, outcome);
@@ -72,7 +72,7 @@ impl Publisher for Moody {
     async fn close(&self) {}
 }
 
-/// A relay after the other, each for a few seconds; every second one dies without a word.
+/// Runs relays one after another for a few seconds each. Every second relay is aborted instead of shut down.
 async fn relays(url: String, number: usize, publisher: Arc<Moody>, end: Instant) {
     let mut life = 0_usize;
     while Instant::now() < end {
@@ -87,7 +87,7 @@ async fn relays(url: String, number: usize, publisher: Arc<Moody>, end: Instant)
         let mut running = JoinSet::new();
         running.spawn(route.run(shutdown.clone().cancelled_owned()));
         let death = end.min(Instant::now() + Duration::from_millis(fastrand::u64(2_000..8_000)));
-        assert!(timeout_at(death, running.join_next()).await.is_err(), "a relay has ended by itself");
+        assert!(timeout_at(death, running.join_next()).await.is_err(), "a relay exited unexpectedly");
         if (life + number).is_multiple_of(2) {
             running.abort_all();
         } else {
@@ -97,7 +97,7 @@ async fn relays(url: String, number: usize, publisher: Arc<Moody>, end: Instant)
     }
 }
 
-/// What operators and housekeeping do, one thing after the other.
+/// Runs random operator and maintenance actions until `end`.
 async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
     let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = PgConnection::connect(&url).await.unwrap();
@@ -122,7 +122,7 @@ async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
                 let long_ago = SystemTime::now() - seconds(86_400);
                 match retention::purge(&mut conn, &schema, long_ago, &operator, 0).await {
                     Ok(purged) => purged.events,
-                    // A lock that is not to be had at once is given up.
+                    // `purge` fails instead of waiting for a lock.
                     Err(error)
                         if error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("55P03")) =>
                     {
@@ -147,8 +147,8 @@ async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
     }
 }
 
-/// Events that failed for good at one relay, while the broker has confirmed them to earlier owners of their buckets, who
-/// delete them in any order. Nobody counts on these to arrive.
+/// Inserts blocked events and settles them concurrently in different orders, as former bucket owners with late
+/// acknowledgements would. The test does not expect these events to be delivered.
 async fn confirm_late(url: String, end: Instant) {
     const BLOCKED: &str = "
         WITH written AS (
@@ -171,8 +171,8 @@ async fn confirm_late(url: String, end: Instant) {
     }
 }
 
-/// As a relay does it: a partition of the history that is made at this moment refuses rows that were on their way into the
-/// default one, and takes them the next time.
+/// Retries the settle, as a relay does. Creating a history partition rejects rows that are concurrently being inserted
+/// into the default partition, and the next attempt succeeds.
 async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
     while let Err(error) = store.settle("orders", confirmed).await {
         let is_moved = format!("{error:?}").contains("violates partition constraint");
@@ -181,7 +181,7 @@ async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_is_done_at_once_nothing_deadlocks() {
+async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
     let Some(db) = Database::shared("deadlocks").await else { return };
     let length = if is_full() { seconds(600) } else { seconds(10) };
     within(length + seconds(120), async {
@@ -212,11 +212,11 @@ async fn whatever_is_done_at_once_nothing_deadlocks() {
         writers.shutdown().await;
         retaining.shutdown().await;
 
-        // The last relay finds a calm destination, and an operator who gives nothing up.
+        // Drain the outbox with failures switched off, redriving dead letters and retrying blocked events.
         publisher.calm.store(true, Relaxed);
         let last = tokio::spawn(relays(db.url(), 1, Arc::clone(&publisher), Instant::now() + seconds(60)));
         let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
-        until(seconds(60), "all is delivered", || async {
+        until(seconds(60), "all events are delivered", || async {
             let mut conn = db.connect().await;
             dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 1_000).await.unwrap();
             blocked::retry(&mut conn, &schema, &all, &operator, 0).await.unwrap();
@@ -227,7 +227,7 @@ async fn whatever_is_done_at_once_nothing_deadlocks() {
         let verdict = load::history(&db).await.judge(recorder.arrivals());
         println!("{verdict}; operators changed {}", done.load(Relaxed));
         assert!(verdict.lost == 0 && verdict.committed > 100 && done.load(Relaxed) > 100, "{verdict}");
-        // Sessions tell what they have counted at their end at the latest.
+        // A session may not report its statistics until it ends.
         let sessions = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()";
         until(seconds(20), "all sessions have ended", || async { db.number(sessions).await == 0 }).await;
         let deadlocks = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()";

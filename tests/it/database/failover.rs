@@ -1,4 +1,4 @@
-//! The database moves to another server, which has everything or lacks the end; or it takes no writes for a while.
+//! Failover to an up-to-date or lagging replica, and a database that is temporarily read-only.
 
 use std::collections::HashSet;
 
@@ -16,7 +16,7 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 
 const WINDOW: usize = 300;
 
-/// A relay that finds its database by an address that moves, as behind a virtual IP or a DNS name.
+/// A relay that reaches the database through a redirectable proxy, which simulates a virtual IP or DNS name.
 struct Scene {
     db: Database,
     address: FaultProxy,
@@ -44,12 +44,12 @@ impl Scene {
         relay
     }
 
-    /// A standby that follows by `upstream`.
+    /// Starts a standby that replicates from `upstream`.
     fn standby(&mut self, upstream: &str) -> Postgres {
         block_in_place(|| self.db.server().start_standby(upstream)).unwrap()
     }
 
-    /// The address leads to another server; whoever is connected to the old one is cut off.
+    /// Redirects the proxy to another server and closes the existing connections.
     fn lead_to(&self, port: u16) {
         self.address.set_upstream(format!("127.0.0.1:{port}"));
         self.address.cut();
@@ -75,9 +75,10 @@ async fn waits_because(relay: &Relay, reason: &str) {
     .await;
 }
 
-/// A clean switch. For a while the address leads to the replica, which is no source for a relay before its promotion.
+/// A planned switchover. The address points to the replica before its promotion, and the relay must not read from it
+/// until then.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_switch_to_a_replica_that_has_everything() {
+async fn switchover_to_up_to_date_replica_loses_no_events() {
     within(seconds(200), async {
         let Some(mut scene) = Scene::set().await else { return };
         let upstream = scene.db.authority();
@@ -96,7 +97,7 @@ async fn a_switch_to_a_replica_that_has_everything() {
         block_in_place(|| scene.db.server().promote()).unwrap();
         let promoted = Instant::now();
         scene.more_arrive(1).await;
-        println!("delivery went on {:?} after the promotion", promoted.elapsed());
+        println!("delivery resumed {:?} after the promotion", promoted.elapsed());
 
         scene.more_arrive(WINDOW).await;
         writers.stop().await;
@@ -104,7 +105,7 @@ async fn a_switch_to_a_replica_that_has_everything() {
         scene.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &scene.consumer;
-        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
@@ -112,7 +113,7 @@ async fn a_switch_to_a_replica_that_has_everything() {
     .await;
 }
 
-/// Whether the standby has the row of the relay's ownership.
+/// Whether the relay's lease was replicated to the standby.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Owner {
     Replicated,
@@ -121,17 +122,18 @@ enum Owner {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn an_asynchronous_replica_that_is_behind() {
+async fn failover_to_lagging_replica_delivers_reused_ids() {
     ids_come_again(Owner::Replicated).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_asynchronous_replica_that_does_not_know_the_owner() {
+async fn failover_to_replica_without_the_lease_delivers_reused_ids() {
     ids_come_again(Owner::Unknown).await;
 }
 
-/// What the replica lacks is lost with its business data, and its ids come again: what exists on the new primary is
-/// delivered, also under the id of something that the relay knows, has in flight, or has delivered.
+/// Fails over to a lagging replica. Unreplicated events are lost with their business data, and their row IDs are
+/// reused. Every event on the new primary must be delivered, even if its row ID matches one that the relay has queued,
+/// has in flight or has delivered.
 async fn ids_come_again(owner: Owner) {
     within(seconds(200), async {
         let Some(mut scene) = Scene::set().await else { return };
@@ -145,7 +147,7 @@ async fn ids_come_again(owner: Owner) {
         if owner == Owner::Replicated {
             until(seconds(20), "the outbox is empty", || async { scene.db.count("events").await == 0 }).await;
         }
-        // Caught up with all that there is; the relay goes on renewing beside it.
+        // Wait until the standby has replayed all WAL written so far. Lease renewals keep adding more.
         let end = scene.db.psql("SELECT pg_current_wal_lsn()");
         let caught_up = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
         until(seconds(20), "the standby has caught up", || async {
@@ -158,7 +160,7 @@ async fn ids_come_again(owner: Owner) {
             None => scene.relay().await,
         };
 
-        // On the old primary alone; the aggregates are those of later.
+        // These writes reach only the old primary. The writers on the new primary use the same aggregates.
         let load = Load { writers: 8, pause_ms: 0..4, ..Load::ordinary(1_000_000) };
         let writers = load::spawn(&scene.db.url(), &load);
         scene.more_arrive(1_500).await;
@@ -167,19 +169,20 @@ async fn ids_come_again(owner: Owner) {
         drop(writers);
         let mut old = scene.db.moves_to(standby);
         block_in_place(|| scene.db.server().promote()).unwrap();
-        // Delivered, but their deletion is among what the replica lacks.
+        // These events were delivered, but their deletion was not replicated.
         let back = usize::try_from(scene.db.count("events").await).unwrap();
         assert_eq!(back, if owner == Owner::Replicated { 0 } else { 500 });
         let first = scene.db.number("SELECT nextval('outbox.events_id_seq')").await;
 
-        // The new primary has overtaken the old one before the relay sees it: only the server itself tells of the change.
+        // Advance the new primary's sequence past the old one before the relay connects, so that only the server's
+        // identity reveals the failover.
         load::finish(load::spawn(&scene.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
         let port = scene.db.server().port();
         scene.lead_to(port);
         scene.address.apply(Mode::Pass).await;
         let led = Instant::now();
         scene.more_arrive(1).await;
-        println!("delivery went on {:?} after the address led to the new primary", led.elapsed());
+        println!("delivery resumed {:?} after the address moved to the new primary", led.elapsed());
         load::finish(load::spawn(&scene.db.url(), &Load { events: 500, ..load })).await;
         scene.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
@@ -187,31 +190,31 @@ async fn ids_come_again(owner: Owner) {
         block_in_place(|| old.start_again()).unwrap();
         let last = block_in_place(|| old.psql("SELECT last_value FROM outbox.events_id_seq")).unwrap();
         let again = last.parse::<i64>().unwrap() - first;
-        assert!(again > 500, "only {again} ids came again");
+        assert!(again > 500, "only {again} IDs were reused");
         assert!(scene.db.number("SELECT last_value FROM outbox.events_id_seq").await > first + again);
         let history = load::history(&scene.db).await;
         let consumer = &scene.consumer;
-        until(seconds(20), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(20), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
-        println!("{again} ids came again, {back} events came back: {verdict}");
+        println!("{again} IDs were reused, {back} events reappeared: {verdict}");
         assert_eq!((verdict.lost, verdict.order_violations, verdict.contradictory), (0, 0, 0), "{verdict}");
         assert!(verdict.duplicates <= back + WINDOW, "{verdict}");
-        // What else arrived was committed on the old primary.
+        // Any delivered event that the new primary lacks must have been committed on the old one.
         let told = block_in_place(|| old.psql("SELECT event_id FROM ledger")).unwrap();
         let committed: HashSet<EventId> = told.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
         let here = scene.db.psql("SELECT event_id FROM ledger");
         let here: HashSet<EventId> = here.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
         let strange = consumer.events().into_iter().filter(|id| !here.contains(id) && !committed.contains(id));
-        assert_eq!(strange.count(), 0, "an event was invented");
+        assert_eq!(strange.count(), 0, "an uncommitted event was delivered");
         assert!(verdict.invented > 500, "{verdict}");
     })
     .await;
 }
 
-/// As an administrator or a provider does when a disk is nearly full.
+/// Administrators and cloud providers make a database read-only when its disk is nearly full.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_database_that_takes_no_writes_for_a_while() {
+async fn read_only_database_pauses_delivery_until_writable() {
     within(seconds(150), async {
         let Some(scene) = Scene::set().await else { return };
         let relay = scene.relay().await;
@@ -219,7 +222,7 @@ async fn a_database_that_takes_no_writes_for_a_while() {
         let url = scene.address.url_for(&scene.db.url());
         let writers = Background::start(&url, 6);
         for (set, reset) in [
-            // Sessions that are there follow the one; the other holds for new ones.
+            // `ALTER SYSTEM` affects existing sessions, whereas `ALTER DATABASE` affects only new ones.
             ("ALTER SYSTEM SET default_transaction_read_only = on", "ALTER SYSTEM RESET default_transaction_read_only"),
             (
                 "ALTER DATABASE postgres SET default_transaction_read_only = on",
@@ -237,20 +240,20 @@ async fn a_database_that_takes_no_writes_for_a_while() {
                 scene.db.number("SELECT count(*) FROM outbox.relays WHERE lease_end > now()").await == 0
             })
             .await;
-            assert!(scene.consumer.count() <= before + 2 * WINDOW, "it went on without a lease");
+            assert!(scene.consumer.count() <= before + 2 * WINDOW, "the relay kept publishing without a lease");
             run(&mut conn, "SET default_transaction_read_only = off").await;
             run(&mut conn, reset).await;
             run(&mut conn, "SELECT pg_reload_conf()").await;
             let writable = Instant::now();
             scene.more_arrive(1).await;
-            println!("delivery went on {:?} after writes were allowed again", writable.elapsed());
+            println!("delivery resumed {:?} after writes were allowed again", writable.elapsed());
         }
         writers.stop().await;
         let history = load::history(&scene.db).await;
         scene.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &scene.consumer;
-        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates <= 2 * WINDOW, "{verdict}");
@@ -258,9 +261,8 @@ async fn a_database_that_takes_no_writes_for_a_while() {
     .await;
 }
 
-/// A relay that is led to a replica from the beginning tells so, and works as soon as it is the primary.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_begins_at_a_replica() {
+async fn relay_started_on_replica_delivers_after_promotion() {
     within(seconds(100), async {
         let Some(mut scene) = Scene::set().await else { return };
         load::fill(&scene.db, 100, 10).await;

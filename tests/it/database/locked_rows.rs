@@ -1,4 +1,4 @@
-//! Somebody has locked rows of the outbox, in a transaction that he has forgotten: nothing waits for it but these events.
+//! Outbox rows locked by a forgotten open transaction delay only their own events.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -14,7 +14,7 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::embedded::config;
 use crate::fixtures::recorder::Recorder;
 
-/// Thousands of events are written, each by `fill`, while others are locked: these stay, and all others go.
+/// Writes 10,000 events while two rows are locked. Only the locked rows stay in the table.
 async fn events_go_past_locked_ones(name: &str, keeps: bool) {
     const ROUNDS: usize = 5;
     let Some(db) = Database::shared(name).await else { return };
@@ -41,17 +41,17 @@ async fn events_go_past_locked_ones(name: &str, keeps: bool) {
         for round in 1..=ROUNDS {
             run(&mut conn, &fill(2_000)).await;
             recorder.wait_distinct(10 + round * 2_000, seconds(30)).await;
-            until(seconds(30), "all others are deleted", || async { db.count("events").await == 2 }).await;
+            until(seconds(30), "all other events are deleted", || async { db.count("events").await == 2 }).await;
         }
-        until(seconds(15), "it is told", || async { health.status().locked == 2 }).await;
+        until(seconds(15), "the status reports the locked events", || async { health.status().locked == 2 }).await;
         assert_eq!(health.status().not_ready(), None);
         run(&mut reader, "ROLLBACK").await;
         run(&mut deleter, "ROLLBACK").await;
-        until(seconds(30), "these are deleted too", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the unlocked events are deleted", || async { db.count("events").await == 0 }).await;
         shutdown.cancel();
         running.await.unwrap().unwrap();
         let all = 10 + ROUNDS * 2_000;
-        assert_eq!((recorder.distinct(), recorder.arrivals().len()), (all, all), "nothing was sent twice");
+        assert_eq!((recorder.distinct(), recorder.arrivals().len()), (all, all), "no event is duplicated");
         let copies = "SELECT count(DISTINCT event_id) FROM outbox.history";
         let kept = if keeps { i64::try_from(all).unwrap() } else { 0 };
         assert_eq!((db.number(copies).await, db.count("history").await), (kept, kept));
@@ -60,18 +60,18 @@ async fn events_go_past_locked_ones(name: &str, keeps: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn thousands_of_events_go_past_two_that_are_locked() {
+async fn locked_events_do_not_block_other_events() {
     events_go_past_locked_ones("locked", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_is_copied_once_where_the_history_is_kept() {
+async fn locked_events_are_copied_to_history_once() {
     events_go_past_locked_ones("locked_history", true).await;
 }
 
-/// An operator has changed all retries and not committed: failures of other events are written down all the same.
+/// An operator's uncommitted `UPDATE` locks all retry rows. The relay can still record the failures of other events.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_open_update_of_the_retries_holds_up_only_their_events() {
+async fn locked_retry_rows_delay_only_their_events() {
     let Some(db) = Database::shared("locked_retries").await else { return };
     within(seconds(60), async {
         let fill = |aggregate: &str, events: usize| {
@@ -96,17 +96,17 @@ async fn an_open_update_of_the_retries_holds_up_only_their_events() {
         let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
         let (mut conn, mut operator) = (db.connect().await, db.connect().await);
         run(&mut conn, &fill("bad one ", 5)).await;
-        until(seconds(30), "they have failed", || async { db.count("retries").await == 5 }).await;
+        until(seconds(30), "five events have retry rows", || async { db.count("retries").await == 5 }).await;
         run(&mut operator, "BEGIN; UPDATE outbox.retries SET next_attempt_at = now()").await;
         IS_LOCKED.store(true, Relaxed);
         for round in 0..5 {
             run(&mut conn, &fill(&format!("good {round} "), 300)).await;
             run(&mut conn, &fill(&format!("bad {round} "), 10)).await;
-            until(seconds(15), "all others are delivered", || async { db.count("events").await == 5 }).await;
+            until(seconds(15), "all other events are delivered", || async { db.count("events").await == 5 }).await;
         }
-        until(seconds(15), "it is told", || async { health.status().locked == 5 }).await;
+        until(seconds(15), "the status reports the locked events", || async { health.status().locked == 5 }).await;
         run(&mut operator, "ROLLBACK").await;
-        until(seconds(15), "these are delivered too", || async { db.count("events").await == 0 }).await;
+        until(seconds(15), "the unlocked events are delivered", || async { db.count("events").await == 0 }).await;
         assert_eq!((db.count("retries").await, publisher.view(|view| view.copies())), (0, 0));
         shutdown.cancel();
         running.await.unwrap().unwrap();

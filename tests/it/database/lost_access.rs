@@ -1,5 +1,5 @@
-//! What a relay needs of its database is taken away while it runs, by a person and not by a fault. It
-//! says what is missing, does little meanwhile, and goes on when it is back.
+//! An administrator drops the relay's tables or revokes its privileges while it runs. The relay reports the cause,
+//! backs off and resumes when access is restored.
 
 use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::proxy::FaultProxy;
@@ -10,7 +10,8 @@ use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
 
-/// As `role`, which the database knows. `reason` is what the probe must say, `line` what the log must.
+/// Runs a relay as the existing `role` and executes `take`. `/readyz` must then report `reason` and the log must
+/// contain `line`. Delivery must resume after `back`.
 async fn goes_on_when_it_is_back(
     db: &Database,
     role: &str,
@@ -23,7 +24,7 @@ async fn goes_on_when_it_is_back(
     let proxy = FaultProxy::start(db.authority()).await.unwrap();
     let url = proxy.url_for(&db.url()).replace("postgres@", &format!("{role}@"));
     let Some(config) = RelayConfig::new(&url) else { return };
-    // The default: a renewal that fails is tried ten times a lease.
+    // Use the default lease, because a failed renewal is retried ten times per lease period.
     let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
     relay.wait_owner(seconds(20)).await;
     let delivers = async || {
@@ -34,7 +35,7 @@ async fn goes_on_when_it_is_back(
     for sql in take {
         run(&mut db.connect().await, sql).await;
     }
-    until(seconds(20), "it tells what is missing", || async {
+    until(seconds(20), "the relay reports the cause", || async {
         let told = relay.reason().await;
         told.starts_with("database: ") && told.contains(reason)
     })
@@ -43,25 +44,26 @@ async fn goes_on_when_it_is_back(
     pass(length).await;
     let (tried, worked, took) = (proxy.accepted() - tried, relay.processor_time() - worked, begun.elapsed());
     relay.wait_idle().await;
-    // An outage that began as another one is told again after 20 s.
-    until(seconds(40), "the log tells it too", || std::future::ready(relay.logged(line) > 0)).await;
+    // If the outage began with a different error, the new cause is logged only after 20 s.
+    until(seconds(40), "the log reports the cause", || std::future::ready(relay.logged(line) > 0)).await;
     back().await;
     let given = Instant::now();
     until(seconds(40), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
     println!(
-        "{reason}: {tried} connections in {took:?}, {worked:?} of the processor, {} lines; ready after {:?}",
+        "{reason}: {tried} connections in {took:?}, {worked:?} of CPU time, {} lines; ready after {:?}",
         relay.logged(""),
         given.elapsed()
     );
     delivers().await;
-    // Once a second or less for reads and settles, for the lease, and, more rarely, for the doorbell; sooner at first.
+    // After a few fast retries, reads and settles reconnect at most once per second, as does the lease. The doorbell
+    // reconnects less often.
     assert!(tried < 10 + 3 * took.as_secs(), "{tried} connections tried in {took:?}");
     assert!(relay.logged("") < if is_full() { 60 } else { 30 }, "{:?}", relay.log());
     assert_eq!(relay.stop().await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_tables() {
+async fn relay_recovers_after_dropped_schema_is_recreated() {
     let Some(db) = Database::shared("no_tables").await else { return };
     within(seconds(250), async {
         let back = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
@@ -71,9 +73,9 @@ async fn the_tables() {
     .await;
 }
 
-/// The role has no other rights than those of `migrate roles`.
+/// The role has only the privileges granted by `migrate roles`.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_right_to_connect() {
+async fn relay_recovers_after_connect_privilege_is_restored() {
     let Some(db) = Database::own().await else { return };
     within(seconds(250), async {
         let mut conn = db.connect().await;

@@ -1,5 +1,5 @@
-//! A pooler in transaction mode between everybody and the database: each transaction meets another session of the server.
-//!
+//! Relays, producers and operator commands work through PgBouncer in transaction mode, where each transaction may run
+//! in a different server session.
 
 use futures_util::future::join_all;
 use outbox_core::EventId;
@@ -16,7 +16,7 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::load::event;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Keys that belong to a session and not to a transaction.
+/// Counts the exclusive advisory locks, such as a sleeping relay's doorbell lock.
 const KEYS: &str = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
 
@@ -35,12 +35,12 @@ impl Pooled {
         Some(Self { db, url, _pooler: pooler })
     }
 
-    /// As a service connects: PgBouncer knows no parameter `extra_float_digits`.
+    /// Connects as an application would. PgBouncer rejects the `extra_float_digits` startup parameter.
     async fn connect(&self) -> PgConnection {
         self.url.parse::<PgConnectOptions>().unwrap().extra_float_digits(None).connect().await.unwrap()
     }
 
-    /// Commits so many events side by side, by the library and by the SQL function.
+    /// Commits `events` events from concurrent producers, alternating between the library and the SQL function.
     async fn produce(&self, events: usize) -> Vec<EventId> {
         let mut producers = JoinSet::new();
         for producer in 0..8 {
@@ -82,7 +82,7 @@ async fn delivered(relays: &[&str], relay: &Relay, events: &[EventId]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_works_through_a_pooler_in_transaction_mode() {
+async fn relay_and_commands_work_through_transaction_pooler() {
     let Some(pooled) = Pooled::start("pooler").await else { return };
     let Some(config) = RelayConfig::new(&pooled.url) else { return };
     let config = config.with_short_lease().with("route.0.stdout", "{}");
@@ -93,10 +93,10 @@ async fn everything_works_through_a_pooler_in_transaction_mode() {
         let said = text(&config.call(&["check", "--connect"]));
         assert!(said.contains("warning: database.url: ") && said.contains("set database.listen_url"), "{said}");
 
-        // Polling, since no address to listen at is given. One relay dies in the middle of its work.
+        // Without `listen_url` the relays poll. One of them is killed during delivery.
         let (first, second) = (config.start().await, config.start().await);
         let early = pooled.produce(1_600).await;
-        // What it prints behind the look at it would be found nowhere.
+        // Pause the relay before reading its output, so that it cannot print more events before the kill.
         first.pause();
         let before = first.output();
         first.kill9().await;
@@ -106,7 +106,7 @@ async fn everything_works_through_a_pooler_in_transaction_mode() {
         delivered(&[&before], &second, &early).await;
         assert!(second.logged("set database.listen_url") == 1, "{}", second.log_text());
 
-        // What operators do.
+        // Operator commands also work through the pooler.
         let dead = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload,
                            created_at, attempts, reason_kind, reason)
                     SELECT n, gen_random_uuid(), 'a', 'b', 'c', '1', now(), 1, 'rejected', 'x'
@@ -129,10 +129,10 @@ async fn everything_works_through_a_pooler_in_transaction_mode() {
             "--payload",
             "1",
         ]));
-        until(seconds(30), "it is delivered", || async { second.output().contains(written.trim()) }).await;
+        until(seconds(30), "the event is delivered", || async { second.output().contains(written.trim()) }).await;
         assert_eq!(second.stop().await, Some(0));
 
-        // As many as the pooler has sessions, or half as many, may go round with it in step.
+        // Concurrent checks can rotate through the pooler's sessions in lockstep, so try several levels of concurrency.
         let doorbell = Doorbell::new(&PgConfig::new(&pooled.url), seconds(60)).unwrap();
         for together in [1, 2, 3, 4].repeat(10) {
             for checked in join_all((0..together).map(|_| doorbell.check())).await {
@@ -140,7 +140,7 @@ async fn everything_works_through_a_pooler_in_transaction_mode() {
             }
         }
 
-        // The pooler's sessions are as they were.
+        // No locks or `LISTEN` subscriptions remain in the pooled sessions.
         assert_eq!(pooled.db.number(KEYS).await, 0);
         let mut conn = pooled.connect().await;
         for _ in 0..8 {
@@ -148,7 +148,7 @@ async fn everything_works_through_a_pooler_in_transaction_mode() {
             assert_eq!(sqlx::Row::get::<i64, _>(&conn.fetch_one(sqlx::raw_sql(channels)).await.unwrap(), 0), 0);
         }
 
-        // With a direct connection to listen at, an idle relay sleeps until a commit rings.
+        // With a direct `listen_url`, an idle relay sleeps until a commit notifies it.
         let config = config.with("database.listen_url", &pooled.db.url()).with("relay.poll_interval", "60s");
         let said = text(&config.call(&["check", "--connect"]));
         assert!(!said.contains("polls"), "{said}");

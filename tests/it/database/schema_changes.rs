@@ -1,5 +1,5 @@
-//! Tables are changed while services write, consumers accept and relays publish, by an administrator and as
-//! the migrations of a later version will. Relays of before and after work side by side.
+//! Alters the tables, as an administrator or a future migration would, while producers, consumers and relays are
+//! running. Relays started before and after the changes work together.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const CHANGES: [&str; 11] = [
     "INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)",
 ];
 
-/// Writes an event and accepts it as a consumer would, again and again: with statements that stay prepared.
+/// Repeatedly enqueues an event and accepts it into the inbox, reusing the same prepared statements.
 async fn work(url: String, end: Arc<AtomicBool>) -> Vec<String> {
     let (mut conn, mut written) = (PgConnection::connect(&url).await.unwrap(), Vec::new());
     while !end.load(Relaxed) {
@@ -51,7 +51,7 @@ fn is_calm(relay: &Relay) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tables_change_under_everybody_at_work() {
+async fn online_schema_changes_do_not_disrupt_delivery() {
     let Some(db) = Database::shared("schema_changes").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(120), async {
@@ -70,7 +70,10 @@ async fn tables_change_under_everybody_at_work() {
             until(seconds(20), change, || std::future::ready(before.output().lines().count() > delivered + 20)).await;
         }
         let after = config.start().await;
-        until(seconds(30), "both work", || std::future::ready(after.output().lines().count() > 20)).await;
+        until(seconds(30), "the second relay also publishes", || {
+            std::future::ready(after.output().lines().count() > 20)
+        })
+        .await;
         is_calm(&before);
         before.signal("TERM");
         assert_eq!(before.exit_code().await, Some(0));

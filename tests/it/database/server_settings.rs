@@ -1,4 +1,4 @@
-//! Servers as people have set them up. Each setting is the default of a database, for producers, relays and operators.
+//! Producers, relays and operator commands work with non-default PostgreSQL settings and collations.
 
 use futures_util::future::join_all;
 use outbox_pg::check::Severity;
@@ -14,9 +14,9 @@ use crate::fixtures::load::{self, Background, Load};
 use crate::fixtures::recorder::Recorder;
 use crate::fixtures::relay::RelayConfig;
 
-/// Defaults that a server, a database or a role may have.
+/// Named groups of settings that may be configured for a server, database or role.
 const SETTINGS: [(&str, &[&str]); 5] = [
-    // Together they make a transaction that only reads wait for every writer.
+    // Together these settings make a read-only transaction wait for all concurrent writers.
     ("serializable", &["default_transaction_isolation = serializable", "default_transaction_deferrable = on"]),
     ("repeatable_read", &["default_transaction_isolation = 'repeatable read'"]),
     ("generic_plans", &["plan_cache_mode = force_generic_plan", "row_security = off"]),
@@ -44,10 +44,10 @@ const SHORT_TIMEOUTS: [&str; 4] = [
     "timezone = 'America/St_Johns'",
 ];
 
-/// Migrations, producers, two relays that share the work, and what operators do.
+/// Exercises migrations, producers, two relays on one route, and operator commands.
 async fn all_works(db: Database, name: &str) {
     let schema = SchemaName::default();
-    // The outbox is found without a search path.
+    // An empty `search_path` must not affect the outbox.
     let url = format!("{}?options[search_path]=", db.url());
     let mut conn = PgConnection::connect(&url).await.unwrap();
     migrate::down(&mut conn, &schema, 0).await.unwrap();
@@ -59,12 +59,12 @@ async fn all_works(db: Database, name: &str) {
     let second = Embedded::start(&url, config(), &recorder).await;
     load::finish(load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(100) })).await;
     writers.stop().await;
-    // What a lock timeout refuses is rolled back whole, and written again as the writers do.
+    // A lock timeout rolls back the whole statement, so retry it as the writers do.
     let enqueue = "SELECT outbox.enqueue('order', 'psql', 'x', payload_bytes => decode('00ff', 'hex'))";
     until(seconds(20), name, || async { db.try_psql(enqueue).is_ok() }).await;
     until(seconds(20), name, || async { db.count("events").await == 0 }).await;
     let verdict = load::history(&db).await.judge(recorder.arrivals());
-    // That of psql is in no ledger.
+    // The event from `psql` is not in the ledger, so the checker counts it as invented.
     let wrong = (verdict.lost, verdict.duplicates, verdict.order_violations, verdict.contradictory);
     assert!(wrong == (0, 0, 0, 0) && verdict.invented == 1, "{name}: {verdict}");
 
@@ -82,7 +82,7 @@ async fn all_works(db: Database, name: &str) {
     assert_eq!(redriven.affected, 20, "{name}");
     recorder.wait_distinct(before + 20, seconds(20)).await;
     let told = status::status(&mut conn, &schema).await.unwrap();
-    assert_eq!((told.retries.rows, told.dead_letters.rows), (0, 0), "{name}: nothing is charged");
+    assert_eq!((told.retries.rows, told.dead_letters.rows), (0, 0), "{name}: no attempts are used");
     let findings = check::facts(&mut conn, &schema).await.unwrap().findings();
     assert!(findings.iter().all(|finding| finding.severity != Severity::Error), "{name}: {findings:?}");
     first.stop().await;
@@ -100,7 +100,7 @@ async fn database_with(name: &str, settings: &[&str]) -> Option<Database> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn defaults_of_a_server_change_nothing() {
+async fn non_default_server_settings_do_not_affect_delivery() {
     let mut working = Vec::new();
     for (name, settings) in SETTINGS {
         let Some(db) = database_with(name, settings).await else { return };
@@ -111,13 +111,13 @@ async fn defaults_of_a_server_change_nothing() {
 
 /// Separate from the other settings, whose blocking calls would stall this case inside a transaction.
 #[tokio::test(flavor = "multi_thread")]
-async fn short_server_timeouts_change_nothing() {
+async fn short_server_timeouts_do_not_affect_delivery() {
     let Some(db) = database_with("timeouts", &SHORT_TIMEOUTS).await else { return };
     within(seconds(120), all_works(db, "timeouts")).await;
 }
 
-/// A database in which texts are compared otherwise: as bytes, or by the rules of a language, in which a small letter may come
-/// before a large one and 10 behind 9.
+/// Runs the scenario in a database with the given collation, such as byte order or a language's rules for case and
+/// numbers. `probe` verifies that the collation is in effect.
 async fn all_works_with(collation: &str, name: &str, probe: &str) {
     let Some(db) = Database::shared(&format!("collation_{name}")).await else { return };
     let Some(beside) = Database::shared(&format!("collation_{name}_beside")).await else { return };
@@ -130,34 +130,32 @@ async fn all_works_with(collation: &str, name: &str, probe: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_collation_c_changes_nothing() {
+async fn c_collation_does_not_affect_delivery() {
     all_works_with("LOCALE 'C'", "c", "'a10' < 'a9' AND 'B' < 'a'").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collation_of_icu_changes_nothing() {
+async fn icu_collation_does_not_affect_delivery() {
     let Some(db) = Database::shared("collation_asked").await else { return };
     let can = "SELECT (current_setting('server_version_num')::int >= 150000
                        AND EXISTS (SELECT FROM pg_collation WHERE collname = 'de-x-icu'))::int::bigint";
     if db.number(can).await == 0 {
-        println!(
-            "SKIPPED: this server makes no database with a collation of ICU: it needs PostgreSQL 15, built with ICU"
-        );
+        println!("SKIPPED: ICU database collations require PostgreSQL 15 or later, built with ICU");
         return;
     }
     let german = "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'de-u-kn-true-kf-lower'";
     all_works_with(german, "icu", "'a10' > 'a9' AND 'a' < 'B' AND 'a' < 'A'").await;
 }
 
-/// A server ends sessions that rest: the relay takes new ones, and it is no outage.
+/// When `idle_session_timeout` closes its sessions, the relay reconnects without reporting an outage.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn sessions_that_are_ended_at_rest_are_no_outage() {
+async fn idle_session_timeout_is_not_reported_as_outage() {
     let Some(db) = Database::shared("settings_rest").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(60), async {
-        // While no events come it only renews, every five seconds, and finds its sessions ended. One that has rested for less
-        // than a second it uses without asking whether it is there still: the server ends them much later.
+        // An idle relay only renews its lease, every five seconds, and finds its sessions closed. It skips the health
+        // check for sessions idle for under a second, so the server's timeout must be well above that.
         let config = config.with("relay.lease", "15s").with("relay.poll_interval", "60s");
         let set = "ALTER DATABASE %I SET idle_session_timeout = ''4s''";
         db.psql(&format!("DO $$ BEGIN EXECUTE format('{set}', current_database()); END $$"));
@@ -166,9 +164,9 @@ async fn sessions_that_are_ended_at_rest_are_no_outage() {
         for round in 1..=3 {
             pass(seconds(5)).await;
             db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
-            until(seconds(30), "all arrive", || async { relay.output().lines().count() == round * 100 }).await;
+            until(seconds(30), "all events arrive", || async { relay.output().lines().count() == round * 100 }).await;
         }
-        // The figures for gauges were asked for a second time by now, 15 s after the first.
+        // The gauges refresh every 15 s, so their second query has run after this wait.
         pass(seconds(2)).await;
         assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
         let troubles = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));

@@ -15,7 +15,7 @@ use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::destination::{Destination as _, KafkaTopic, header};
 use crate::fixtures::relay::RelayConfig;
 
-/// Includes the start of Kafka Connect on a busy machine.
+/// The timeout includes the startup of Kafka Connect on a busy machine.
 pub(super) const TIMEOUT: Duration = seconds(240);
 
 pub(super) struct Fixture {

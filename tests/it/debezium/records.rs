@@ -1,4 +1,4 @@
-//! The same rows produce the same Kafka records.
+//! Capture and Debezium produce the same Kafka records from the same rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,12 @@ const BYTES_CONVERTER: &str = "io.debezium.converters.BinaryDataConverter";
 
 const KEYS: [&str; 6] = ["42", "order-7", r#"a"b\c/d"#, "ключ😀", "tab\tnewline\n\u{1f}", " padded "];
 
-/// Gets one row for each key and payload.
+/// A source table, which gets one row for each combination of key and payload.
 struct Table {
     name: &'static str,
     id_type: &'static str,
     payload_type: &'static str,
-    /// SQL expressions.
+    /// The payloads, as SQL expressions.
     payloads: &'static [&'static str],
 }
 

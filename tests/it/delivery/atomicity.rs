@@ -1,4 +1,4 @@
-//! An event arrives exactly when its business row was committed.
+//! An event is delivered if and only if its business transaction committed.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
@@ -12,7 +12,7 @@ use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
 
-/// A producer in a process of its own.
+/// A producer running as a `psql` child process.
 struct Producer {
     child: Child,
     input: ChildStdin,
@@ -41,7 +41,7 @@ impl Producer {
         ));
     }
 
-    /// Waits until everything said so far was done.
+    /// Waits until `psql` has executed all statements sent so far.
     fn done(&mut self) {
         self.say("SELECT 'done';");
         let mut line = String::new();
@@ -56,7 +56,7 @@ impl Producer {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_killed_around_its_commit() {
+async fn event_matches_business_row_when_producer_is_killed_around_commit() {
     let Some(db) = Database::shared("producer_kill").await else { return };
     within(seconds(60), async {
         load::prepare(&db).await;
@@ -71,7 +71,7 @@ async fn a_producer_killed_around_its_commit() {
         after.say("COMMIT;");
         after.done();
         after.kill9();
-        // Killed with the COMMIT on its way: either is right, as long as row and event agree.
+        // Kill the producer while `COMMIT` is in flight. Either outcome is valid if the row and the event agree.
         for version in 3..13 {
             let mut during = Producer::start(&db.url());
             during.writes(version);

@@ -1,4 +1,4 @@
-//! Published events are kept for as long as asked: as they were, at nobody's cost, and to be sent again.
+//! The history keeps published events unchanged for the retention period and replays them, without delaying delivery.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::relay::RelayConfig;
 
-/// Events of ten aggregates, of all kinds.
+/// Inserts 300 events for ten aggregates, with a mix of payload types and headers.
 const EVENTS: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)
     SELECT 'order', n % 10, 'changed', CASE WHEN n % 3 > 0 THEN format('{\"n\":  %s.10}', n)::json END,
@@ -18,7 +18,8 @@ const EVENTS: &str = "
            CASE WHEN n % 2 = 0 THEN '{\"tenant\":  \"a\"}'::json END
       FROM generate_series(1, 300) AS n";
 
-/// What was published long ago, in a partition of its own and in the default one, and a moment ago before there was one.
+/// Inserts 1,000 history rows each into an expired partition, the default partition with an expired date, and the
+/// default partition with today's date.
 const OLD: &str = "
     CREATE TABLE outbox.history_20200101 PARTITION OF outbox.history
       FOR VALUES FROM ('2020-01-01 00:00+00') TO ('2020-01-02 00:00+00');
@@ -28,7 +29,7 @@ const OLD: &str = "
            LATERAL (SELECT CASE n % 3 WHEN 0 THEN timestamptz '2020-01-01 12:00+00' WHEN -1 THEN '2019-07-01' ELSE now() END)
                    AS p (published_at)";
 
-/// All that a table has of these events, as text.
+/// Returns the test's events in `table` as text, for comparison.
 async fn contents(conn: &mut PgConnection, table: &str) -> Vec<String> {
     let columns = "event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, \
                    created_at";
@@ -38,7 +39,7 @@ async fn contents(conn: &mut PgConnection, table: &str) -> Vec<String> {
     sqlx::query_scalar(AssertSqlSafe(sql)).persistent(false).fetch_all(conn).await.unwrap()
 }
 
-/// Event ids by aggregate, in the order of their arrival.
+/// Groups the delivered event IDs by aggregate, in arrival order.
 fn arrived(output: &str) -> BTreeMap<String, Vec<String>> {
     let mut arrived = BTreeMap::<String, Vec<String>>::new();
     for line in output.lines() {
@@ -49,7 +50,7 @@ fn arrived(output: &str) -> BTreeMap<String, Vec<String>> {
     arrived
 }
 
-/// The number of events that a command has affected.
+/// Runs a command and returns the number of events it affected.
 fn affected(config: &RelayConfig, arguments: &[&str]) -> u64 {
     let output = config.call(&[arguments, &["--output", "json"]].concat());
     assert!(output.status.success(), "{output:?}");
@@ -57,7 +58,7 @@ fn affected(config: &RelayConfig, arguments: &[&str]) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn published_events_are_kept_dropped_and_replayed() {
+async fn published_events_are_retained_expired_and_replayed() {
     let Some(db) = Database::shared("history").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
@@ -66,20 +67,20 @@ async fn published_events_are_kept_dropped_and_replayed() {
         run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
         run(&mut conn, EVENTS).await;
         let written = contents(&mut conn, "events").await;
-        // The documented role suffices.
+        // The relay needs only the documented `outbox_relay` role.
         let database = db.url().rsplit('/').next().unwrap().to_owned();
         let login = format!("relay_{database}");
         run(&mut conn, &format!("CREATE ROLE \"{login}\" LOGIN IN ROLE outbox_relay")).await;
         let operator = config.clone().with("history.keep", "7d").with("route.0.stdout", "{}");
         let url = db.url().replacen("postgres://postgres@", &format!("postgres://{login}@"), 1);
         let relay = operator.clone().with("database.url", &url).start().await;
-        until(seconds(20), "all is published", || async { db.count("events").await == 0 }).await;
+        until(seconds(20), "all events are published", || async { db.count("events").await == 0 }).await;
         assert_eq!(contents(&mut conn, "history").await, written);
 
-        // Three thousand were there: a third is of today, and has moved to the partition of today.
+        // Of the 3,000 existing rows, only the 1,000 from today remain. They move to today's partition.
         let kept = "SELECT count(*) FROM outbox.history WHERE aggregate_type = 'old'";
-        until(seconds(20), "what is old is gone", || async { db.number(kept).await == 1_000 }).await;
-        until(seconds(20), "partitions are there for three days more", || async {
+        until(seconds(20), "expired rows are removed", || async { db.number(kept).await == 1_000 }).await;
+        until(seconds(20), "partitions exist for today and the next three days", || async {
             db.number("SELECT count(*) FROM outbox.history_partitions()").await == 4
         })
         .await;
@@ -89,7 +90,7 @@ async fn published_events_are_kept_dropped_and_replayed() {
         let first = arrived(&relay.output());
         let replay = ["replay", "--aggregate-type", "order", "--since", "1h"];
         assert_eq!(affected(&operator, &[&replay[..], &["--dry-run"]].concat()), 300);
-        // Two operators: each event goes once.
+        // Two concurrent replays enqueue each event only once.
         let (one, other) = tokio::task::block_in_place(|| {
             std::thread::scope(|scope| {
                 let other = scope.spawn(|| affected(&operator, &[&replay[..], &["--rate", "150"]].concat()));
@@ -97,7 +98,7 @@ async fn published_events_are_kept_dropped_and_replayed() {
             })
         });
         assert_eq!(one + other, 300);
-        until(seconds(20), "all is published again", || async {
+        until(seconds(20), "all events are published again", || async {
             relay.output().lines().count() == 600 && db.count("events").await == 0
         })
         .await;
@@ -111,9 +112,9 @@ async fn published_events_are_kept_dropped_and_replayed() {
     .await;
 }
 
-/// Two relays, and one letter more than fits into two batches.
+/// Two relays delete 2,001 expired dead letters, one more than fits in two batches.
 #[tokio::test(flavor = "multi_thread")]
-async fn dead_letters_are_deleted_when_they_are_older_than_they_are_kept() {
+async fn dead_letters_are_deleted_after_retention_period() {
     let Some(db) = Database::shared("old_letters").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(60), async {
@@ -132,17 +133,17 @@ async fn dead_letters_are_deleted_when_they_are_older_than_they_are_kept() {
         let config = config.with("database.url", &url).with("route.0.stdout", "{}");
         let keeps = config.start().await;
         let config = config.with("dead_letters.keep", "1h");
-        // The documented role may not; what is missing is told as a statement.
+        // The documented role cannot delete dead letters, so `check` prints the required `GRANT`.
         let said = || String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
         let told = said();
         let (_, grant) = told.split_once("cannot delete expired dead letters: ").expect(&told);
         run(&mut conn, grant.lines().next().unwrap()).await;
         assert!(!said().contains("dead letters"), "{}", said());
         let relays = [config.start().await, config.start().await];
-        until(seconds(20), "what is old is gone", || async { db.count("dead_letters").await == 1_000 }).await;
+        until(seconds(20), "expired dead letters are removed", || async { db.count("dead_letters").await == 1_000 }).await;
         let audit = "SELECT sum(affected)::bigint FROM outbox.audit WHERE reason = 'older than dead_letters.keep'";
         assert_eq!(db.number(audit).await, 2_001);
-        until(seconds(10), "the relays have counted them", || async {
+        until(seconds(10), "the metrics count the removed dead letters", || async {
             let mut removed = 0;
             for relay in &relays {
                 let metrics = relay.scrape().await;
@@ -154,7 +155,7 @@ async fn dead_letters_are_deleted_when_they_are_older_than_they_are_kept() {
             removed == 2_001
         })
         .await;
-        assert!(!keeps.scrape().await.contains("outbox_retention_age_seconds{"), "it keeps them for ever");
+        assert!(!keeps.scrape().await.contains("outbox_retention_age_seconds{"), "a relay without retention has no retention gauge");
         for relay in relays.into_iter().chain([keeps]) {
             assert_eq!(relay.stop().await, Some(0));
         }
@@ -163,9 +164,9 @@ async fn dead_letters_are_deleted_when_they_are_older_than_they_are_kept() {
     .await;
 }
 
-/// The history refuses some events, then all: they are delivered once, and deleted in the end.
+/// The history table rejects some events and then all of them. Each is still delivered once and eventually deleted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_history_that_refuses_events_costs_their_copies_alone() {
+async fn rejected_history_insert_does_not_block_or_duplicate_delivery() {
     let Some(db) = Database::shared("history_refuses").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
@@ -174,17 +175,17 @@ async fn a_history_that_refuses_events_costs_their_copies_alone() {
         let config = config.with("history.keep", "7d").with("route.0.stdout", "{}");
         let relay = config.with("relay.lease", "15s").start().await;
         run(&mut conn, EVENTS).await;
-        until(seconds(20), "those that are refused wait for their copies", || async {
+        until(seconds(20), "only the rejected events remain in the outbox", || async {
             (db.count("events").await, db.count("history").await) == (30, 270)
         })
         .await;
-        assert!(relay.reason().await.is_empty(), "it is no outage");
+        assert!(relay.reason().await.is_empty(), "a history failure must not affect readiness");
         run(&mut conn, "ALTER TABLE outbox.history ADD CONSTRAINT closed CHECK (attempts < 0) NOT VALID").await;
         run(&mut conn, EVENTS).await;
-        until(seconds(20), "all arrive", || std::future::ready(relay.output().lines().count() == 600)).await;
+        until(seconds(20), "all events arrive", || std::future::ready(relay.output().lines().count() == 600)).await;
         let output = relay.output();
         let events: BTreeSet<String> = arrived(&output).into_values().flatten().collect();
-        assert_eq!((events.len(), output.lines().count()), (600, 600), "no event came twice");
+        assert_eq!((events.len(), output.lines().count()), (600, 600), "no event is duplicated");
         assert_eq!(relay.stop().await, Some(0));
         assert_eq!((db.count("events").await, db.count("history").await), (0, 270));
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
@@ -192,9 +193,9 @@ async fn a_history_that_refuses_events_costs_their_copies_alone() {
     .await;
 }
 
-/// Who reads an old partition, or the whole history, for long holds up nothing but its end.
+/// A long-running query on an expired partition or the whole history delays only the removal of partitions.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_query_over_the_history_holds_up_no_event() {
+async fn long_history_query_does_not_delay_delivery() {
     let Some(db) = Database::shared("history_read").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(60), async {
@@ -204,7 +205,7 @@ async fn a_long_query_over_the_history_holds_up_no_event() {
         run(&mut of_old, "BEGIN; SELECT count(*) FROM outbox.history_20200101").await;
         let config = config.with("history.keep", "7d").with("route.0.stdout", "{}");
         let relay = config.start().await;
-        until(seconds(20), "the relay has tried to drop it", || async {
+        until(seconds(20), "the relay has tried to drop the partition", || async {
             relay.logged("partition maintenance failed") > 0
         })
         .await;
@@ -212,7 +213,7 @@ async fn a_long_query_over_the_history_holds_up_no_event() {
         let refused = config.call(&["purge", "--before", "7d"]);
         assert!(String::from_utf8_lossy(&refused.stderr).contains("try again"), "{refused:?}");
         run(&mut conn, EVENTS).await;
-        until(seconds(10), "all is published", || async { db.count("events").await == 0 }).await;
+        until(seconds(10), "all events are published", || async { db.count("events").await == 0 }).await;
         assert_eq!((relay.output().lines().count(), relay.stop().await), (300, Some(0)));
         run(&mut of_all, "COMMIT").await;
         run(&mut of_old, "COMMIT").await;
@@ -236,9 +237,10 @@ const BLOCK_AFTER_FIRST_BATCH: &str = "
     CREATE TRIGGER gate BEFORE INSERT ON outbox.history FOR EACH STATEMENT EXECUTE FUNCTION public.gate();
     SELECT pg_advisory_lock(1)";
 
-/// What was confirmed and not deleted when a relay died is sent again by the next one, and copied once.
+/// After a kill, the next relay republishes events that were acknowledged but not deleted. The history stores each
+/// once.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_is_killed_leaves_one_copy_of_each_event() {
+async fn relay_kill_leaves_one_history_row_per_event() {
     const EVENTS: i64 = 20_000;
     let Some(db) = Database::shared("history_killed").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -256,12 +258,12 @@ async fn a_relay_that_is_killed_leaves_one_copy_of_each_event() {
         let mut gate = db.connect().await;
         run(&mut gate, BLOCK_AFTER_FIRST_BATCH).await;
         let relay = config.start().await;
-        until(seconds(20), "it is in the middle", || async { db.count("history").await > 0 }).await;
+        until(seconds(20), "the first batch is in the history", || async { db.count("history").await > 0 }).await;
         relay.kill9().await;
-        assert!(db.count("events").await > 0, "it was done before it was killed");
+        assert!(db.count("events").await > 0, "the relay finished before it was killed");
         run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
         let next = config.start().await;
-        until(seconds(40), "all is published", || async { db.count("events").await == 0 }).await;
+        until(seconds(40), "all events are published", || async { db.count("events").await == 0 }).await;
         assert_eq!(next.stop().await, Some(0));
         let copies = "SELECT count(*) FROM outbox.history";
         let events = "SELECT count(DISTINCT event_id) FROM outbox.history";

@@ -1,4 +1,4 @@
-//! Events of ten megabytes: within the broker's limit, beyond what a page or a batch holds.
+//! Events of 10 MB fit the broker's limit but exceed the size of a read page or publish batch.
 
 use std::collections::BTreeMap;
 
@@ -13,12 +13,12 @@ use crate::fixtures::relay::RelayConfig;
 
 const SIZE: usize = 10_000_000;
 
-/// Far below what they are together, with what a relay needs for itself and copies on their way: `window_bytes`,
-/// `queue_bytes` and a batch by default.
+/// The memory limit, far below the total payload size of the long form. It allows for the relay's baseline, transient
+/// copies, and the default `window_bytes`, `queue_bytes` and batch size.
 const MAX_RESIDENT: u64 = 400 * 1024 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn events_of_ten_megabytes_arrive_whole_among_small_ones() {
+async fn large_events_arrive_intact_with_bounded_memory() {
     let count: u32 = if is_full() { 100 } else { 12 };
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("large_events").await else { return };
@@ -28,7 +28,7 @@ async fn events_of_ten_megabytes_arrive_whole_among_small_ones() {
         let (mut conn, outbox, mut large) =
             (db.connect().await, Outbox::default(), BTreeMap::<EventId, Vec<u8>>::new());
         for number in 0..count {
-            // Nothing that could be compressed.
+            // Random bytes cannot be compressed.
             let mut bytes = vec![0_u8; SIZE];
             fastrand::Rng::with_seed(u64::from(number)).fill(&mut bytes);
             let payload = Payload::bytes(bytes.clone(), "application/octet-stream");
@@ -40,17 +40,17 @@ async fn events_of_ten_megabytes_arrive_whole_among_small_ones() {
         }
         let relay = config.with_rabbitmq(&url, &queue.name).start().await;
         let mut most = 0;
-        until(seconds(200), "all are delivered", async || {
+        until(seconds(200), "all events are delivered", async || {
             most = most.max(relay.resident_bytes());
             db.count("events").await == 0
         })
         .await;
-        println!("{count} events of {SIZE} bytes: the relay held {} MiB at most", most / 1024 / 1024);
+        println!("{count} events of {SIZE} bytes: the relay's peak memory was {} MiB", most / 1024 / 1024);
         let messages = queue.take_all().await;
         assert_eq!(messages.len(), usize::try_from(count).unwrap() * 21);
         for message in messages {
             if let Some(bytes) = large.remove(&message.event) {
-                assert!(message.body == bytes, "it arrived otherwise than it was written");
+                assert!(message.body == bytes, "the payload changed in transit");
             }
         }
         assert!(large.is_empty());

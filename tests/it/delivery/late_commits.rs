@@ -1,5 +1,5 @@
-//! Events whose transactions commit after their successors were delivered, on a server that is silent otherwise: there
-//! nothing but the proof finds them. The full sweep is set to an hour.
+//! Late commits: events that become visible after events with higher IDs were delivered. The server is otherwise idle
+//! and the full sweep is hourly, so only the look-back can find them.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load::event;
 use crate::fixtures::recorder::Recorder;
 
-/// The most reads after a late commit that may miss its event.
+/// The maximum number of reads after a late commit that may miss its event.
 const FEW_READS: u64 = 5;
 
 struct Scene {
@@ -36,14 +36,14 @@ impl Scene {
         self.outbox.enqueue(conn, &event(Uuid::now_v7(), aggregate, 1)).await.unwrap()
     }
 
-    /// A committed event of somebody else, delivered.
+    /// Commits an event for another aggregate and waits for its delivery.
     async fn successor(&self) -> EventId {
         let committed = self.enqueue(&mut self.db.connect().await, "other").await;
         self.recorder.wait_for(committed, seconds(30)).await;
         committed
     }
 
-    /// To be called right after the commit.
+    /// Asserts that the look-back finds the event within a few reads. Call it immediately after the commit.
     async fn arrives_soon(&self, event: EventId) {
         let before = self.relay.reads_by_relay();
         until(seconds(30), "the late event is read", async || {
@@ -57,7 +57,7 @@ impl Scene {
         self.recorder.wait_for(event, seconds(30)).await;
     }
 
-    /// Ends the scene: nothing was delivered twice, nothing is left, and no sweep was needed.
+    /// Asserts that the outbox drains without duplicates and without help from the full sweep.
     async fn end(self, events: usize, late: u64) {
         let db = &self.db;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
@@ -68,7 +68,7 @@ impl Scene {
     }
 }
 
-/// Id n commits after n + 1 was delivered, `open` later.
+/// Delivers ID n + 1, then commits ID n after a further delay of `open`.
 async fn committed_late(open: Duration) {
     let Some(scene) = Scene::set().await else { return };
     let mut conn = scene.db.connect().await;
@@ -81,15 +81,15 @@ async fn committed_late(open: Duration) {
     scene.end(2, 1).await;
 }
 
-/// Long enough to be kept aside.
+/// Three seconds is long enough for the reader to track the transaction as a long-running writer.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_id_that_commits_three_seconds_after_its_successor_was_delivered() {
+async fn late_commit_is_delivered_after_three_seconds() {
     within(seconds(60), committed_late(seconds(3))).await;
 }
 
-/// Many more are written and delivered while the late one is kept aside: `low` goes far beyond it meanwhile.
+/// The low watermark advances far past the late event while its transaction is tracked as a long-running writer.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_id_that_commits_after_thousands_of_successors() {
+async fn late_commit_is_delivered_after_thousands_of_later_events() {
     within(seconds(60), async {
         let Some(scene) = Scene::set().await else { return };
         let mut conn = scene.db.connect().await;
@@ -109,9 +109,9 @@ async fn an_id_that_commits_after_thousands_of_successors() {
     .await;
 }
 
-/// The id is taken, and then the INSERT itself pauses for five seconds: it holds no row yet that anybody could see.
+/// The `INSERT` pauses for five seconds after allocating its ID and before writing its row.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_producer_that_pauses_in_a_before_insert_trigger() {
+async fn insert_paused_in_before_trigger_is_delivered() {
     const TRIGGER: &str = "
         CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$
         BEGIN
@@ -139,8 +139,8 @@ async fn a_producer_that_pauses_in_a_before_insert_trigger() {
     .await;
 }
 
-/// T2 writes its business row, T1 writes its row and its event, T2 writes its event and commits, T1 commits `open`
-/// later: T1 has the later transaction id and the earlier event id.
+/// T2 writes its business row, T1 writes its row and event, and T2 writes its event and commits. T1 commits `open`
+/// later, so it has the higher transaction ID but the lower row ID.
 async fn overtaken_by_an_older_transaction(open: Duration) {
     let Some(scene) = Scene::set().await else { return };
     run(&mut scene.db.connect().await, "CREATE TABLE business (row integer)").await;
@@ -160,6 +160,6 @@ async fn overtaken_by_an_older_transaction(open: Duration) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_transaction_overtaken_by_an_older_one_for_ten_seconds() {
+async fn late_commit_with_newer_transaction_id_is_delivered() {
     within(seconds(60), overtaken_by_an_older_transaction(seconds(10))).await;
 }

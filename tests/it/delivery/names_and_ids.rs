@@ -1,13 +1,13 @@
-//! Large IDs, schema names, and what the binary says to a bad configuration.
+//! Large row IDs, unusual schema names and invalid configuration keys.
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// Each round also fills `dead_letters`, so that write-backs see the large ids too.
+/// Each round also creates a dead letter, so that write-backs are tested with large IDs too.
 #[tokio::test(flavor = "multi_thread")]
-async fn ids_up_to_the_last_ones_work() {
+async fn row_ids_up_to_i64_max_are_delivered() {
     const EVENTS: &str = "
         INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
         SELECT 'order', (n % 7)::text, 'placed', to_json(repeat('x', CASE n WHEN 50 THEN 70000 ELSE 1 END))
@@ -24,7 +24,7 @@ async fn ids_up_to_the_last_ones_work() {
         let mut expected = 0;
         for first in [1_i64, 3_000_000_000, (1 << 53) + 1, i64::MAX - 807] {
             run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {first}")).await;
-            // Once to a relay that has come from below, once to one that starts up there.
+            // Test each range with a relay that was running before the jump, and with one that starts afterwards.
             for started_here in [false, true] {
                 if started_here {
                     assert_eq!(relay.stop().await, Some(0));
@@ -40,7 +40,7 @@ async fn ids_up_to_the_last_ones_work() {
                 assert_eq!(consumer.count(), expected);
             }
         }
-        // The very last id.
+        // Use the largest possible ID.
         run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {}", i64::MAX)).await;
         let before = consumer.count();
         db.psql(
@@ -53,9 +53,9 @@ async fn ids_up_to_the_last_ones_work() {
     .await;
 }
 
-/// Through the binary alone.
+/// Every operation goes through the binary, including the migration.
 #[tokio::test(flavor = "multi_thread")]
-async fn schemas_of_any_name_work() {
+async fn schema_names_with_special_characters_work() {
     let Some(db) = Database::shared("schema_names").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(120), async {
@@ -100,9 +100,9 @@ async fn schemas_of_any_name_work() {
     .await;
 }
 
-/// `run` refuses what it can't understand: the key, the problem, the nearest valid key.
+/// `run` rejects an invalid configuration, naming the key, the problem and the closest valid key.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_bad_configuration_is_refused_with_the_nearest_key() {
+async fn invalid_config_is_rejected_with_closest_key_before_connecting() {
     let database = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     database.set_nonblocking(true).unwrap();
     let url = format!("postgres://{}/app", database.local_addr().unwrap());

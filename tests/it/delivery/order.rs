@@ -1,4 +1,4 @@
-//! Order, copies and losses under ordinary concurrency, with the engine as a library.
+//! An embedded relay delivers concurrently written events once and in order.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::recorder::Recorder;
 
-/// The long form takes some four minutes on two busy processors.
+/// The long form takes about four minutes on two busy CPUs.
 fn limit() -> Duration {
     seconds(if is_full() { 880 } else { 280 })
 }
 
-/// What each run must show, whatever the load.
+/// Asserts that all events arrive once and in order, without retries or help from the full sweep.
 async fn judge(db: &Database, recorder: &Recorder, relay: Embedded) {
     let history = load::history(db).await;
     until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
@@ -32,9 +32,9 @@ async fn judge(db: &Database, recorder: &Recorder, relay: Embedded) {
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }
 
-/// 16 writers that lock their aggregates, and one more that stays open all the while.
+/// Runs 16 writers that lock their aggregates, while another transaction stays open.
 #[tokio::test(flavor = "multi_thread")]
-async fn writers_that_overlap_and_one_long_writer_break_no_order() {
+async fn concurrent_and_long_running_writers_keep_order() {
     let (events, open) = if is_full() { (100_000, seconds(30)) } else { (4_000, seconds(5)) };
     let Some(db) = Database::own().await else { return };
     within(limit(), async {
@@ -57,9 +57,9 @@ async fn writers_that_overlap_and_one_long_writer_break_no_order() {
     .await;
 }
 
-/// Half of the events wait when the relay starts, half are written meanwhile.
+/// Half of the events are committed before the relay starts, and the rest while it runs.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backlog_and_new_events_are_delivered_once_and_in_order() {
+async fn backlog_and_new_events_are_delivered_once_and_in_order() {
     let half = if is_full() { 500_000 } else { 25_000 };
     let Some(db) = Database::own().await else { return };
     within(limit(), async {
@@ -76,9 +76,9 @@ async fn a_backlog_and_new_events_are_delivered_once_and_in_order() {
     .await;
 }
 
-/// One aggregate has nearly all events. It goes at its own pace, and holds up nobody.
+/// One aggregate has nearly all the events, which must not delay those of other aggregates.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hot_aggregate_starves_no_other() {
+async fn hot_aggregate_does_not_starve_others() {
     let hot = if is_full() { 1_000_000 } else { 20_000 };
     let Some(db) = Database::own().await else { return };
     within(limit(), async {
@@ -90,7 +90,7 @@ async fn a_hot_aggregate_starves_no_other() {
         let others: HashSet<EventId> = others.into_iter().map(EventId::from_uuid).collect();
         let recorder = Recorder::new();
         let relay = Embedded::start(&db.url(), config(), &recorder).await;
-        until(limit(), "all are delivered", || async { db.count("events").await == 0 }).await;
+        until(limit(), "all events are delivered", || async { db.count("events").await == 0 }).await;
         let last_other = recorder.arrivals().iter().rposition(|id| others.contains(id)).unwrap();
         let hot_before = i64::try_from(last_other + 1 - others.len()).unwrap();
         assert!(hot_before < hot / 2, "the others waited for {hot_before} of {hot} events of the hot aggregate");
@@ -99,9 +99,9 @@ async fn a_hot_aggregate_starves_no_other() {
     .await;
 }
 
-/// `created_at` is the start of the transaction and no order.
+/// `created_at` is the transaction's start time, so it does not determine the order.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_order_is_that_of_the_locks_and_not_of_the_clocks() {
+async fn delivery_follows_lock_order_not_created_at() {
     let Some(db) = Database::shared("order_b02").await else { return };
     within(seconds(60), async {
         load::prepare(&db).await;
@@ -121,7 +121,7 @@ async fn the_order_is_that_of_the_locks_and_not_of_the_clocks() {
         first.commit().await.unwrap();
         let reversed = "SELECT count(*) FROM outbox.events a JOIN outbox.events b ON a.id < b.id
                         WHERE a.created_at > b.created_at";
-        assert_eq!(db.number(reversed).await, 1, "the scenario: the later event has the earlier time");
+        assert_eq!(db.number(reversed).await, 1, "the later event must have the earlier timestamp");
         let recorder = Recorder::new();
         let relay = Embedded::start(&db.url(), config(), &recorder).await;
         recorder.wait_distinct(2, seconds(30)).await;

@@ -15,9 +15,9 @@ use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::embedded::{Embedded, config};
 
-/// `on_dead = "continue"`: a dead letter leaves the order, and comes back where it is redriven.
+/// With `on_dead = "continue"`, later events overtake a dead letter. A redrive appends it to the end of its aggregate.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_redriven_dead_letter_comes_after_the_others_of_its_aggregate() {
+async fn redriven_dead_letter_is_delivered_after_earlier_enqueues() {
     let Some(db) = Database::shared("redriven").await else { return };
     within(seconds(60), async {
         let new = |name: &str| NewEvent::new("order", "a", name, Payload::raw_json("1"));
@@ -30,7 +30,7 @@ async fn a_redriven_dead_letter_comes_after_the_others_of_its_aggregate() {
         let publisher = Arc::new(MemoryPublisher::new().with_script(script));
         let relay = Embedded::start(&db.url(), config(), &publisher).await;
         let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
-        until(seconds(20), "a1 is dead and the others are delivered", || async {
+        until(seconds(20), "a1 is dead-lettered and the others are delivered", || async {
             db.count("dead_letters").await == 1 && db.count("events").await == 0
         })
         .await;
@@ -40,7 +40,7 @@ async fn a_redriven_dead_letter_comes_after_the_others_of_its_aggregate() {
         run(&mut tx, "SELECT outbox.redrive((SELECT event_id FROM outbox.dead_letters))").await;
         Outbox::default().enqueue(&mut tx, &new("a5")).await.unwrap();
         tx.commit().await.unwrap();
-        until(seconds(20), "all arrive", || std::future::ready(names().len() == 5)).await;
+        until(seconds(20), "all events arrive", || std::future::ready(names().len() == 5)).await;
         assert_eq!(names(), ["a2", "a3", "a4", "a1", "a5"]);
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         relay.stop().await;
@@ -49,9 +49,10 @@ async fn a_redriven_dead_letter_comes_after_the_others_of_its_aggregate() {
     .await;
 }
 
-/// `on_dead = "block"`: the aggregate waits, over a restart too, until an operator retries or skips its first event.
+/// With `on_dead = "block"`, the aggregate waits, even across a restart, until an operator retries or skips its first
+/// event.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_blocked_aggregate_waits_for_an_operator_and_goes_on_in_order() {
+async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
     let Some(db) = Database::shared("blocked").await else { return };
     within(seconds(100), async {
         let new = |aggregate: &str, name: &str| NewEvent::new("order", aggregate, name, Payload::raw_json("1"));
@@ -69,21 +70,24 @@ async fn a_blocked_aggregate_waits_for_an_operator_and_goes_on_in_order() {
         let publisher = Arc::new(MemoryPublisher::new().with_script(script));
         let relay = Embedded::start(&db.url(), config.clone(), &publisher).await;
         let blocked = "SELECT count(*) FROM outbox.retries WHERE blocked AND aggregate_id IN ('a', 'c')";
-        until(seconds(20), "both are blocked", || async { db.number(blocked).await == 2 }).await;
+        until(seconds(20), "both aggregates are blocked", || async { db.number(blocked).await == 2 }).await;
         relay.stop().await;
 
         let publisher = Arc::new(MemoryPublisher::new());
         let relay = Embedded::start(&db.url(), config, &publisher).await;
         let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
         Outbox::default().enqueue_many(&mut conn, &[new("a", "a3"), new("d", "d1")]).await.unwrap();
-        until(seconds(20), "another aggregate goes on", || std::future::ready(names() == ["d1"])).await;
+        until(seconds(20), "another aggregate is delivered", || std::future::ready(names() == ["d1"])).await;
         let (schema, operator) = (SchemaName::default(), Operator::default());
         let of = |id: &str| Selector::default().with_aggregate_id(id);
         assert_eq!(retry(&mut conn, &schema, &of("a"), &operator, 0).await.unwrap().affected, 1);
-        until(seconds(20), "it goes on", || std::future::ready(names() == ["d1", "a1", "a2", "a3"])).await;
-        assert_eq!(skip(&mut conn, &schema, &of("c"), &operator, 0).await.unwrap().affected, 1);
-        until(seconds(20), "it goes on without", || std::future::ready(names() == ["d1", "a1", "a2", "a3", "c2"]))
+        until(seconds(20), "the retried aggregate resumes", || std::future::ready(names() == ["d1", "a1", "a2", "a3"]))
             .await;
+        assert_eq!(skip(&mut conn, &schema, &of("c"), &operator, 0).await.unwrap().affected, 1);
+        until(seconds(20), "the aggregate resumes without the skipped event", || {
+            std::future::ready(names() == ["d1", "a1", "a2", "a3", "c2"])
+        })
+        .await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         relay.stop().await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await, db.count("audit").await), (0, 1, 2));

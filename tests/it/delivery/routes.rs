@@ -1,5 +1,5 @@
-//! Several routes in one relay: a destination in trouble costs the others nothing, and routes are changed without a
-//! copy or a loss.
+//! With several routes in one relay, a failing destination does not affect the others, and changing the routes causes
+//! no loss or duplicates.
 
 use std::time::Duration;
 
@@ -12,16 +12,16 @@ use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Events of each kind in one round.
+/// The number of events per aggregate type in each round.
 const ROUND: i64 = 2_000;
-/// What the whole relay may grow by while more and more waits for one route.
+/// The limit on the relay's memory growth while one route accumulates a backlog.
 const MAX_GROWTH: u64 = 32 * 1024 * 1024;
 
 async fn left(db: &Database, aggregate_type: &str) -> i64 {
     db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{aggregate_type}'")).await
 }
 
-/// The stream gets one aggregate type, the exchange everything else. No room for more than a part of a round.
+/// Routes the aggregate type `takes` to NATS and all others to RabbitMQ. The queue is too small for a whole round.
 fn two_brokers(config: RelayConfig, stream: &NatsStream, takes: &str, url: &str, exchange: &str) -> RelayConfig {
     let config = stream.lead(config).with("route.0.name", takes).with("route.0.match.aggregate_type", takes);
     let config = config.with("route.1.name", "rest");
@@ -55,7 +55,7 @@ async fn orders_go_on(db: &Database, relay: &Relay) {
     assert_eq!(db.count("dead_letters").await, 0);
 }
 
-/// Carts to the first exchange, everything else to the second.
+/// Routes carts to the first exchange and all other events to the second.
 fn two_routes(config: RelayConfig, carts: (&str, &str), rest: (&str, &str)) -> RelayConfig {
     let config = config.with("route.0.name", "carts").with("route.0.match.aggregate_type", "cart");
     let config = config.with("route.0.rabbitmq.url", carts.0).with("route.0.rabbitmq.exchange", carts.1);
@@ -63,7 +63,7 @@ fn two_routes(config: RelayConfig, carts: (&str, &str), rest: (&str, &str)) -> R
     config.with("route.1.rabbitmq.url", rest.0).with("route.1.rabbitmq.exchange", rest.1)
 }
 
-/// What `/readyz` tells of one route: whether it is ready, and as what.
+/// Returns a route's readiness, ownership and reason from `/readyz`.
 async fn route(relay: &Relay, place: usize) -> (bool, bool, String) {
     let (_, body) = relay.probe("/readyz").await;
     let route = &body["routes"][place];
@@ -81,7 +81,7 @@ fn both(consumers: [&Consumer; 2]) -> Vec<outbox_core::EventId> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
+async fn missing_exchange_on_one_route_does_not_block_another() {
     let Some(url) = broker() else { return };
     let Some(mut stream) = NatsStream::shared().await else { return };
     let Some(db) = Database::shared("routes_missing").await else { return };
@@ -99,7 +99,7 @@ async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
         wait_owner(&relay, 0).await;
         wait_owner(&relay, 1).await;
         orders_go_on(&db, &relay).await;
-        until(seconds(30), "the relay tells what is missing", || async {
+        until(seconds(30), "the relay reports the missing destination", || async {
             let (ready, owner, reason) = route(&relay, 1).await;
             !ready && owner && reason.contains(&missing.name)
         })
@@ -114,7 +114,7 @@ async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
         let history = load::history(&db).await;
         let orders = stream.arrived().await;
         let all = || [orders.clone(), late.events()].concat();
-        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(all()).lost == 0 }).await;
         let verdict = history.judge(all());
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
         assert!(late.messages().iter().all(|message| message.headers["aggregate-type"] == "cart"));
@@ -124,7 +124,7 @@ async fn a_missing_exchange_of_one_route_leaves_the_other_at_full_speed() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_silent_broker_of_one_route_leaves_the_other_at_full_speed() {
+async fn unresponsive_broker_on_one_route_does_not_block_another() {
     let Some(url) = broker() else { return };
     let Some(mut stream) = NatsStream::shared().await else { return };
     let Some(db) = Database::shared("routes_silent").await else { return };
@@ -147,7 +147,10 @@ async fn a_silent_broker_of_one_route_leaves_the_other_at_full_speed() {
         wait_owner(&relay, 1).await;
         proxy.set_mode(Mode::Blackhole);
         orders_go_on(&db, &relay).await;
-        until(seconds(60), "the silent one is noticed", || async { !route(&relay, 0).await.0 }).await;
+        until(seconds(60), "the route with the unresponsive broker is not ready", || async {
+            !route(&relay, 0).await.0
+        })
+        .await;
         assert_eq!(route(&relay, 1).await, (true, true, String::new()));
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 
@@ -157,17 +160,17 @@ async fn a_silent_broker_of_one_route_leaves_the_other_at_full_speed() {
         let history = load::history(&db).await;
         let carts = stream.arrived().await;
         let all = || [carts.clone(), consumer.events()].concat();
-        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(all()).lost == 0 }).await;
         let verdict = history.judge(all());
         assert!(verdict.holds() && verdict.duplicates <= 500, "{verdict}");
-        assert_eq!(consumer.copies(), 0, "what went well was sent once");
+        assert_eq!(consumer.copies(), 0, "the healthy route must have no duplicates");
     })
     .await;
 }
 
-/// A rolling change of routes under load: the relay with the new ones stands by, ready, until the old one has stopped.
+/// Changes the routes in a rolling update under load. The new relay is a ready standby until the old one stops.
 #[tokio::test(flavor = "multi_thread")]
-async fn routes_are_changed_without_a_copy_or_a_loss() {
+async fn rolling_route_change_causes_no_loss_or_duplicates() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("routes_changed").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -175,7 +178,7 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
         let (first, second) = (Queue::declared(&url).await, Queue::declared(&url).await);
         let (first_consumer, second_consumer) = (first.consume().await, second.consume().await);
         load::prepare(&db).await;
-        // The aggregates of the load are orders: to the second exchange before, to the first one after.
+        // The writers produce orders, which the old routes send to the second exchange and the new routes to the first.
         let old = two_routes(config, (&url, &first.name), (&url, &second.name));
         let new = old.clone().with("route.0.match.aggregate_type", "cart,order");
         // This lease outlasts the test, so the new relay can take over only if it is released.
@@ -191,10 +194,10 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
         })
         .await;
         let told = || after.logged("active relays have a different route configuration");
-        until(seconds(30), "each route tells of it", || async { told() >= 2 }).await;
+        until(seconds(30), "each route logs the mismatch", || async { told() >= 2 }).await;
         second_consumer.wait_for(second_consumer.count() + 500, seconds(30)).await;
-        assert_eq!(first_consumer.count(), 0, "the old routes are in force");
-        assert_eq!(told(), 2, "once for each route in a minute");
+        assert_eq!(first_consumer.count(), 0, "the old routes are still active");
+        assert_eq!(told(), 2, "each route logs the mismatch once per minute");
         assert_eq!(before.stop().await, Some(0));
         wait_owner(&after, 0).await;
         wait_owner(&after, 1).await;
@@ -204,20 +207,20 @@ async fn routes_are_changed_without_a_copy_or_a_loss() {
         assert_eq!(after.stop().await, Some(0));
         let history = load::history(&db).await;
         let all = || both([&second_consumer, &first_consumer]);
-        until(seconds(30), "everything was consumed", || async { history.judge(all()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(all()).lost == 0 }).await;
         let verdict = history.judge(all());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-        assert!(first_consumer.count() > 500 && second_consumer.count() > 500, "both were in force for a while");
+        assert!(first_consumer.count() > 500 && second_consumer.count() > 500, "both configurations delivered events");
         assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
     })
     .await;
 }
 
-/// Events that no route takes wait, are told of once a minute, and go when a route takes them.
+/// Unrouted events stay in the outbox, are logged once per minute, and are delivered once a route matches them.
 #[tokio::test(flavor = "multi_thread")]
-async fn events_without_a_route_wait_for_one() {
+async fn unrouted_events_wait_until_a_route_matches() {
     let Some(db) = Database::shared("routes_unrouted").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
@@ -225,8 +228,8 @@ async fn events_without_a_route_wait_for_one() {
         load::fill_types(&db, 1_000, &["cart", "order"]).await;
         let config = config.with("route.0.name", "carts").with("route.0.stdout", "{}");
         let relay = config.clone().with("route.0.match.aggregate_type", "cart").start().await;
-        until(seconds(20), "the carts are gone", || async { left(&db, "cart").await == 0 }).await;
-        until(seconds(20), "the first of the others is told of", || async {
+        until(seconds(20), "the carts are delivered", || async { left(&db, "cart").await == 0 }).await;
+        until(seconds(20), "the first unrouted event is reported", || async {
             let (status, body) = relay.probe("/readyz").await;
             let unrouted = &body["unrouted"];
             status == 200 && unrouted["aggregate_type"] == "order" && unrouted["event_type"] == "changed"

@@ -1,4 +1,4 @@
-//! Runs until idle over PostgreSQL: what is committed before the call is sent when it returns, whoever writes beside it.
+//! `run_until_idle` returns only after all previously committed events are published, even with concurrent writers.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -21,9 +21,9 @@ fn store(db: &Database) -> Arc<PgStore> {
     Arc::new(PgStore::new(&PgConfig::new(db.url()), "idle").unwrap())
 }
 
-/// As `docs/testing.md` has it.
+/// Follows the example in `docs/testing.md`.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_service_is_tested_through_a_publisher_that_records() {
+async fn memory_publisher_records_committed_and_due_events() {
     let Some(db) = Database::shared("idle_service").await else { return };
     within(seconds(60), async {
         let (mut conn, outbox) = (db.connect().await, Outbox::default());
@@ -54,12 +54,12 @@ async fn a_service_is_tested_through_a_publisher_that_records() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_was_committed_before_is_sent_while_others_write() {
+async fn run_until_idle_publishes_prior_commits_under_concurrent_writes() {
     let Some(db) = Database::shared("idle_load").await else { return };
     within(seconds(120), async {
         load::prepare(&db).await;
         let recorder = Recorder::new();
-        // With pauses, so that the outbox is empty now and then.
+        // The writers pause so that the outbox is sometimes empty.
         let mut writers =
             load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, pause_ms: 20..150, ..Load::ordinary(300) });
         let (mut conn, outbox) = (db.connect().await, Outbox::default());
@@ -72,7 +72,7 @@ async fn what_was_committed_before_is_sent_while_others_write() {
             assert_eq!(relay.run_until_idle(std::future::pending()).await.unwrap(), Rest::Idle);
             let arrived: HashSet<EventId> = recorder.arrivals().into_iter().collect();
             let missing = before.iter().filter(|event| !arrived.contains(event)).count();
-            assert_eq!(missing, 0, "of {} events in run {runs}", before.len());
+            assert_eq!(missing, 0, "missing from {} events in run {runs}", before.len());
             runs += 1;
             if written {
                 break;
@@ -84,7 +84,7 @@ async fn what_was_committed_before_is_sent_while_others_write() {
         let verdict = load::history(&db).await.judge(recorder.arrivals());
         println!("{runs} runs: {verdict}");
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-        assert!(runs > 2, "it never was idle while others wrote");
+        assert!(runs > 2, "the relay never became idle while the writers ran");
         assert_eq!(db.count("events").await, 0);
     })
     .await;

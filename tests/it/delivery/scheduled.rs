@@ -1,4 +1,4 @@
-//! Scheduled events with real relays: on time, each once and in order whoever stands still or dies, and cancelled or sent.
+//! Scheduled events are promoted on time, once and in order, despite frozen or killed relays and racing cancellations.
 
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ fn event() -> NewEvent {
 }
 
 async fn is_printed(relay: &Relay, id: EventId) {
-    until(seconds(15), "it is printed", async || relay.output().contains(&id.to_string())).await;
+    until(seconds(15), "the event is printed", async || relay.output().contains(&id.to_string())).await;
 }
 
-/// Producer and relay have the rights of `migrate roles`, and then the relay lacks one.
+/// The producer and the relay start with the privileges from `migrate roles`. One of the relay's is then revoked.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_goes_when_it_is_due_and_a_missing_right_holds_up_no_other() {
+async fn due_event_is_delivered_and_missing_privilege_blocks_only_promotion() {
     let Some(db) = Database::shared("scheduled_rights").await else { return };
     let mut admin = db.connect().await;
     run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await;
-    // Roles belong to the whole server.
+    // Roles are cluster-wide, so their names must be unique.
     let names = ["producer", "relay"].map(|role| format!("{role}_{}", Uuid::now_v7().simple()));
     let [producer, relay] = &names;
     run(&mut admin, &format!("CREATE ROLE {producer} LOGIN IN ROLE outbox_producer")).await;
@@ -50,7 +50,7 @@ async fn an_event_goes_when_it_is_due_and_a_missing_right_holds_up_no_other() {
 
         run(&mut admin, "REVOKE UPDATE (id) ON outbox.scheduled FROM outbox_relay").await;
         let held_up = outbox.enqueue_in(&mut conn, Duration::ZERO, &event()).await.unwrap();
-        until(seconds(15), "the relay tells what it lacks", async || relay.logged("check --connect") > 0).await;
+        until(seconds(15), "the relay logs the missing privilege", async || relay.logged("check --connect") > 0).await;
         let other = outbox.enqueue(&mut conn, &event()).await.unwrap();
         is_printed(&relay, other).await;
         assert!(relay.reason().await.is_empty() && !relay.output().contains(&held_up.to_string()));
@@ -65,7 +65,7 @@ async fn an_event_goes_when_it_is_due_and_a_missing_right_holds_up_no_other() {
     }
 }
 
-/// Events of fifty aggregates of this type, written in no order, that were due in the last hours.
+/// Inserts overdue scheduled events for 50 aggregates, in random order.
 async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
     let sql = format!(
         "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
@@ -76,26 +76,27 @@ async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relays_that_stand_still_and_die_promote_each_event_once_and_in_order() {
+async fn events_are_promoted_once_in_order_despite_freeze_and_kill() {
     const EVENTS: i64 = 20_000;
     let Some(db) = Database::shared("scheduled_kills").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
-    // No route takes what is promoted: it stays where it can be counted.
+    // No route matches the promoted events, so they stay in `events` and can be counted.
     let config = config.with("route.0.stdout", "{}").with("route.0.match.aggregate_type", "none");
     let config = config.with_short_lease().with("relay.poll_interval", "20ms");
     within(seconds(100), async {
         let mut conn = db.connect().await;
         let (dies, stands) = (config.start().await, config.start().await);
         backlog(&mut conn, "order", EVENTS).await;
-        until(seconds(20), "some are promoted", async || db.count("events").await > 0).await;
+        until(seconds(20), "some events are promoted", async || db.count("events").await > 0).await;
         dies.kill9().await;
         stands.signal("STOP");
         println!("{} of {EVENTS} were promoted when one was killed and the other stopped", db.count("events").await);
         let third = config.start().await;
-        until(seconds(30), "the third promotes the others", async || db.count("scheduled").await == 0).await;
+        until(seconds(30), "the third relay promotes the remaining events", async || db.count("scheduled").await == 0)
+            .await;
         stands.signal("CONT");
         backlog(&mut conn, "cart", EVENTS / 10).await;
-        until(seconds(30), "all are promoted", async || db.count("scheduled").await == 0).await;
+        until(seconds(30), "all events are promoted", async || db.count("scheduled").await == 0).await;
         assert_eq!(db.count("events").await, EVENTS + EVENTS / 10);
         assert_eq!(db.number("SELECT count(DISTINCT event_id) FROM outbox.events").await, EVENTS + EVENTS / 10);
         let disordered = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER
@@ -108,7 +109,7 @@ async fn relays_that_stand_still_and_die_promote_each_event_once_and_in_order() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cancel_and_a_promotion_at_the_same_moment_have_one_winner() {
+async fn cancel_racing_with_promotion_has_one_winner() {
     let Some(db) = Database::shared("scheduled_race").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(100), async {
@@ -116,7 +117,8 @@ async fn a_cancel_and_a_promotion_at_the_same_moment_have_one_winner() {
         relay.wait_owner(seconds(20)).await;
         let (outbox, mut conn) = (Outbox::default(), db.connect().await);
         let (mut cancelled, mut sent) = (Vec::new(), Vec::new());
-        // Close to the moment of the promotion, wherever that is: later after a cancel, earlier after an event that was sent.
+        // Converge on the moment of promotion: wait longer after a successful cancellation, and less after a failed
+        // one.
         let mut pause = Duration::from_millis(30);
         for _ in 0..50 {
             let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();
@@ -134,7 +136,7 @@ async fn a_cancel_and_a_promotion_at_the_same_moment_have_one_winner() {
         }
         println!("{} were cancelled, {} were sent", cancelled.len(), sent.len());
         assert!(!cancelled.is_empty() && !sent.is_empty());
-        until(seconds(20), "the others are printed", async || {
+        until(seconds(20), "the uncancelled events are printed", async || {
             let output = relay.output();
             sent.iter().all(|id| output.contains(id))
         })

@@ -1,4 +1,4 @@
-//! The relay as a library: dropped, aborted and started again in one process, and publishers that panic.
+//! An embedded relay can be dropped or aborted at any point and restarted in the same process.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn rounds() -> usize {
 }
 const WINDOW: usize = 100;
 
-/// Confirms after a moment, so that events are at the broker when a run ends.
+/// Delays each publish, so that events are in flight when a run ends.
 #[derive(Debug)]
 struct Slow(Arc<Recorder>);
 
@@ -57,12 +57,12 @@ fn short() -> RouteConfig {
     config
 }
 
-/// Sessions of this database but those of the test itself: its own, and the writers'.
+/// Counts the relay's sessions, excluding those of the test and its writers.
 const SESSIONS: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database()
                           AND application_name = 'outbox-relay'";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
+async fn aborted_embedded_relay_restarts_without_losing_events() {
     let Some(db) = Database::shared("embedding").await else { return };
     within(seconds(280), async {
         load::prepare(&db).await;
@@ -70,7 +70,7 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
         let writers = Background::start(&db.url(), 4);
         let (mut stores, mut most, mut working) = (Vec::new(), 0, 0);
         for round in 0..rounds() {
-            // One store for several runs, and now and then another one.
+            // Reuse each store for five runs.
             if round % 5 == 0 {
                 stores.clear();
                 stores.push(Arc::new(PgStore::new(&PgConfig::new(db.url()), "embedding").unwrap()));
@@ -88,7 +88,7 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
                     () = drop_it.cancelled() => {}
                 }
             });
-            // Some end while they wait for the lease of the one before, or connect; others in the middle of work.
+            // Some runs end while connecting or waiting for the previous run's lease, and others while publishing.
             if round % 3 > 0 {
                 until(seconds(20), "the route is owned", || async { health.routes()[0].status().owner }).await;
                 working += 1;
@@ -111,7 +111,7 @@ async fn runs_that_are_dropped_or_aborted_anywhere_and_started_again() {
             }
             println!("round {round}: {} arrived", recorder.arrivals().len() - before);
         }
-        println!("{working} runs were ended at work; at most {most} sessions");
+        println!("{working} runs ended while publishing; at most {most} sessions");
         writers.stop().await;
         let last = Embedded::start(&db.url(), short(), &recorder).await;
         until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;

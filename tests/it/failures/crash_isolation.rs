@@ -1,4 +1,4 @@
-//! Events that kill the relay's process, and relays that are killed for no fault of an event.
+//! Crash isolation dead-letters an event that crashes the relay, but not events in flight during external kills.
 
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::load::{self, Load};
 
-/// A relay that its own events may kill, started again and again as a supervisor would.
+/// Starts and restarts the `killable` binary, as a process supervisor would.
 struct Killable {
     dir: PathBuf,
     guard: Guard,
@@ -34,7 +34,7 @@ impl Killable {
         let mut command = Command::new(env!("CARGO_BIN_EXE_killable"));
         let child =
             command.args(&self.arguments).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap();
-        let process = Identity::of(child.id()).expect("it runs");
+        let process = Identity::of(child.id()).expect("the relay is running");
         self.guard.watch(&process).unwrap();
         (child, process)
     }
@@ -46,11 +46,11 @@ impl Killable {
     }
 }
 
-/// What is left of the charges and deaths.
+/// Returns zero once no retry rows remain and all buckets' crash counters are reset.
 const LEFT: &str = "SELECT (SELECT count(*) FROM outbox.retries) + (SELECT max(deaths) FROM outbox.buckets)";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killing_event_is_a_dead_letter_after_a_few_deaths_and_all_others_arrive_in_order() {
+async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
     let Some(db) = Database::shared("killing_event").await else { return };
     let mut killable = Killable::new(&db, "killer", 50);
     within(seconds(200), async {
@@ -63,7 +63,7 @@ async fn a_killing_event_is_a_dead_letter_after_a_few_deaths_and_all_others_arri
         let (mut child, process) = loop {
             let (mut child, process) = killable.start();
             let mut dead = None;
-            until(seconds(40), "it dies, or all is done", || {
+            until(seconds(40), "the relay crashes or the outbox is empty", || {
                 dead = child.try_wait().unwrap();
                 let over = async { db.count("events").await == 0 };
                 let dead = dead.is_some();
@@ -74,12 +74,12 @@ async fn a_killing_event_is_a_dead_letter_after_a_few_deaths_and_all_others_arri
                 break (child, process);
             }
             deaths += 1;
-            assert!(deaths <= 5, "the killer is not convicted after {deaths} deaths");
+            assert!(deaths <= 5, "the poison event is not isolated after {deaths} crashes");
         };
-        assert!((4..=5).contains(&deaths), "{deaths} deaths");
-        until(seconds(30), "nobody is charged any more", || async { db.number(LEFT).await == 0 }).await;
+        assert!((4..=5).contains(&deaths), "{deaths} crashes");
+        until(seconds(30), "the crash counters are reset", || async { db.number(LEFT).await == 0 }).await;
         process.signal("TERM").unwrap();
-        until(seconds(20), "it stops", || std::future::ready(child.try_wait().unwrap().is_some())).await;
+        until(seconds(20), "the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
         let dead = "SELECT count(*) FROM outbox.dead_letters WHERE aggregate_id = 'killer' AND reason_kind = 'crash' \
                       AND attempts = 0 AND reason LIKE '3 relays in a row%'";
         assert_eq!((db.number(dead).await, db.count("dead_letters").await), (1, 1));
@@ -95,14 +95,14 @@ async fn a_killing_event_is_a_dead_letter_after_a_few_deaths_and_all_others_arri
                 |arrived: &EventId| ids.iter().position(|id| id == arrived).filter(|n| *n != 60 && n % 15 == aggregate);
             assert!(first.iter().filter_map(of).is_sorted(), "aggregate a{aggregate}");
         }
-        println!("{deaths} deaths, {} copies", killable.arrived().len() - first.len());
+        println!("{deaths} crashes, {} duplicates", killable.arrived().len() - first.len());
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn ten_ordinary_kills_in_a_row_charge_nobody_in_the_end() {
+async fn repeated_external_kills_dead_letter_no_events() {
     let (events, kills) = (8_000, 10);
     let Some(db) = Database::shared("ordinary_kills").await else { return };
     let mut killable = Killable::new(&db, "nobody", 200);
@@ -114,18 +114,20 @@ async fn ten_ordinary_kills_in_a_row_charge_nobody_in_the_end() {
             let (mut child, process) = killable.start();
             let before = killable.arrived().len();
             let more = some_up_to(150);
-            until(seconds(60), "some arrive", || std::future::ready(killable.arrived().len() > before + more)).await;
+            until(seconds(60), "more events arrive", || std::future::ready(killable.arrived().len() > before + more))
+                .await;
             process.signal("KILL").unwrap();
-            until(seconds(20), "it is dead", || std::future::ready(child.try_wait().unwrap().is_some())).await;
+            until(seconds(20), "the relay has exited", || std::future::ready(child.try_wait().unwrap().is_some()))
+                .await;
             let charged = db.number("SELECT count(*) FROM outbox.retries WHERE crashes > 0").await;
-            assert!(charged <= kill + 1, "{charged} charged after {} kills", kill + 1);
+            assert!(charged <= kill + 1, "{charged} events have a crash count after {} kills", kill + 1);
         }
         let (mut child, process) = killable.start();
         load::finish(writers).await;
         until(seconds(100), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(30), "nobody is charged any more", || async { db.number(LEFT).await == 0 }).await;
+        until(seconds(30), "the crash counters are reset", || async { db.number(LEFT).await == 0 }).await;
         process.signal("TERM").unwrap();
-        until(seconds(20), "it stops", || std::future::ready(child.try_wait().unwrap().is_some())).await;
+        until(seconds(20), "the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         let verdict = load::history(&db).await.judge(killable.arrived());
         assert!(verdict.holds(), "{verdict}");
@@ -134,7 +136,7 @@ async fn ten_ordinary_kills_in_a_row_charge_nobody_in_the_end() {
     .await;
 }
 
-/// Below `most`, by the clock: when a kill comes is not to be the same in each run.
+/// Returns a random number below `most`, so that the timing of kills varies between runs.
 fn some_up_to(most: usize) -> usize {
     usize::try_from(Uuid::new_v4().as_u128() % (most as u128)).unwrap()
 }

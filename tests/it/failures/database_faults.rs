@@ -1,4 +1,4 @@
-//! The database goes away under load: restarted, cut off, silent.
+//! The relay recovers from database restarts, connection resets and network blackholes under load.
 
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres;
@@ -12,10 +12,10 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 
 const WINDOW: usize = 500;
 
-/// The most log lines of one outage: the first error, a repetition every 20 s, what ended it.
+/// The limit on log lines per outage. The relay logs the first error, a reminder every 20 s and the recovery.
 const MAX_LINES: usize = 40;
 
-/// A relay between a database and a broker, with writers at work.
+/// A relay that connects to a dedicated database through a fault proxy, with writers running.
 struct Scene {
     db: Database,
     proxy: FaultProxy,
@@ -51,7 +51,7 @@ impl Scene {
         self.consumer.wait_for(self.consumer.count() + messages, seconds(40)).await;
     }
 
-    /// All is delivered, in order; no more copies than the faults explain; nobody was charged.
+    /// Asserts that all events arrive in order, with at most one window of duplicates per fault and no attempts used.
     async fn end(self, faults: usize) {
         let (db, relay) = (&self.db, self.relay);
         self.writers.stop().await;
@@ -63,7 +63,7 @@ impl Scene {
         assert!(lines < faults * MAX_LINES, "{lines} lines: {:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &self.consumer;
-        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{faults} faults: {verdict}; {lines} log lines");
         assert!(verdict.holds(), "{verdict}");
@@ -73,7 +73,7 @@ impl Scene {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_restarted_under_load() {
+async fn database_restart_under_load_loses_no_events() {
     within(seconds(150), async {
         let Some(mut scene) = Scene::set().await else { return };
         for _ in 0..2 {
@@ -87,7 +87,7 @@ async fn a_database_restarted_under_load() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connections_to_the_database_that_are_cut_again_and_again() {
+async fn repeated_database_connection_resets_lose_no_events() {
     const CUTS: usize = 8;
     within(seconds(150), async {
         let Some(scene) = Scene::set().await else { return };
@@ -102,15 +102,15 @@ async fn connections_to_the_database_that_are_cut_again_and_again() {
     .await;
 }
 
-/// No reset, no answer: only the deadlines of the calls end this.
+/// The connections are neither reset nor answered, so only the relay's timeouts can detect the outage.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_database_that_falls_silent() {
+async fn unresponsive_database_times_out_and_delivery_resumes() {
     within(seconds(200), async {
         let Some(scene) = Scene::set().await else { return };
         scene.more_arrive(500).await;
         scene.proxy.set_mode(Mode::Blackhole);
-        until(seconds(45), "the relay tells why it is not ready", || async {
+        until(seconds(45), "the relay reports why it is not ready", || async {
             scene.relay.reason().await.starts_with("database: ")
         })
         .await;
@@ -118,15 +118,14 @@ async fn a_database_that_falls_silent() {
         scene.proxy.set_mode(Mode::Pass);
         let passes = tokio::time::Instant::now();
         scene.more_arrive(1).await;
-        println!("delivery went on {:?} after the silence", passes.elapsed());
+        println!("delivery resumed {:?} after the blackhole ended", passes.elapsed());
         scene.end(1).await;
     })
     .await;
 }
 
-/// The relay is there before its database.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_comes_after_the_relay() {
+async fn relay_waits_for_database_at_startup() {
     let Some(url) = broker() else { return };
     let Some(mut db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -137,7 +136,7 @@ async fn a_database_that_comes_after_the_relay() {
         let consumer = queue.consume().await;
         block_in_place(|| db.server().stop(postgres::Mode::Fast)).unwrap();
         let relay = config.with_rabbitmq(&url, &queue.name).start().await;
-        until(seconds(20), "the relay tells why it is not ready", || async {
+        until(seconds(20), "the relay reports why it is not ready", || async {
             relay.reason().await.starts_with("database: ")
         })
         .await;

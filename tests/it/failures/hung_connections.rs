@@ -1,4 +1,4 @@
-//! Connections that are dropped without a word: nothing is refused, nothing is reset, nothing answers.
+//! Network blackholes, in which connections are neither refused nor reset but never respond.
 
 use std::time::Duration;
 
@@ -13,9 +13,9 @@ use crate::fixtures::relay::RelayConfig;
 
 const WINDOW: usize = 200;
 
-/// The broker, the database, and both; the loop of the route turns all the while.
+/// Blackholes the broker, the database and then both. The route must stay live throughout.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_hung_call_ends_by_a_deadline() {
+async fn hung_broker_and_database_calls_time_out() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("silence").await else { return };
     within(seconds(280), async {
@@ -41,15 +41,15 @@ async fn each_hung_call_ends_by_a_deadline() {
                 proxy.set_mode(Mode::Blackhole);
             }
             let begun = Instant::now();
-            until(seconds(45), "the relay tells why it is not ready", || async {
+            until(seconds(45), "the relay reports why it is not ready", || async {
                 let reason = relay.reason().await;
                 reasons.iter().any(|start| reason.starts_with(start))
             })
             .await;
             let told = begun.elapsed();
-            // New connections are made and hang as well: the old ones have been given up. Without a lease, which the
-            // database gives, the broker is not tried.
-            let tried = silent.last().expect("somebody is silent");
+            // The relay abandons the hung connections and opens new ones, which also hang. It does not contact the
+            // broker while the database is unreachable, because it has no lease.
+            let tried = silent.last().expect("at least one proxy is blackholed");
             let before = tried.accepted();
             until(seconds(60), "another connection is tried", || std::future::ready(tried.accepted() > before)).await;
             assert_eq!(relay.probe("/livez").await.0, 200);
@@ -58,7 +58,10 @@ async fn each_hung_call_ends_by_a_deadline() {
             }
             let passes = Instant::now();
             consumer.wait_for(consumer.count() + 300, seconds(40)).await;
-            println!("{who}: told after {told:?}, delivery went on {:?} after the silence", passes.elapsed());
+            println!(
+                "{who}: reported after {told:?}, delivery resumed {:?} after the blackhole ended",
+                passes.elapsed()
+            );
             until(seconds(20), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         }
         drop(writers);
@@ -68,19 +71,19 @@ async fn each_hung_call_ends_by_a_deadline() {
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         assert!(relay.logged("") < 60, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
-        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
-        // A silent connection may be given up twice before it passes: once for each of its deadlines.
+        // Each of the three blackholes can cause two resends, one for each timeout on the connection.
         assert_eq!((verdict.lost, verdict.order_violations), (0, 0), "{verdict}");
         assert!(verdict.duplicates <= 6 * WINDOW, "{verdict}");
     })
     .await;
 }
 
-/// The session that listens is half dead. What it does not hear the fallback finds, and it is replaced.
+/// While the listener connection is half-open, fallback polling delivers events until the connection is replaced.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listening_session_that_hears_nothing_is_replaced() {
+async fn half_open_listener_connection_is_replaced() {
     let length = if is_full() { 600 } else { 0 };
     let Some(db) = Database::shared("half_dead").await else { return };
     within(seconds(length + 200), async {
@@ -103,15 +106,15 @@ async fn a_listening_session_that_hears_nothing_is_replaced() {
         let mut conn = db.connect().await;
         while ear.accepted() == heard || begun.elapsed() < seconds(length) {
             load::write(&mut conn, "one").await.unwrap();
-            until(seconds(30), "it is delivered", || async { db.count("events").await == 0 }).await;
+            until(seconds(30), "the event is delivered", || async { db.count("events").await == 0 }).await;
             by_fallback += usize::from(ear.accepted() == heard);
             pass(Duration::from_millis(fastrand::u64(0..1_000))).await;
         }
         assert!(by_fallback > 0, "no event was delivered before the session was replaced");
-        until(seconds(30), "the metrics tell that nobody listens", async || up(" 0").await).await;
+        until(seconds(30), "the metrics report the listener as down", async || up(" 0").await).await;
         ear.set_mode(Mode::Pass);
-        until(seconds(60), "it listens again", || async { db.number(sleeps).await == 1 }).await;
-        until(seconds(30), "the metrics tell that it listens", async || up(" 1").await).await;
+        until(seconds(60), "the listener reconnects", || async { db.number(sleeps).await == 1 }).await;
+        until(seconds(30), "the metrics report the listener as up", async || up(" 1").await).await;
         assert!(relay.logged("") < 30, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
     })

@@ -1,5 +1,4 @@
-//! Outages that last: nothing is charged, little is said, the server that comes back is not run down, and delivery goes
-//! on soon.
+//! During a long outage the relay uses no attempts and limits its logging and reconnects. Delivery resumes promptly.
 
 use std::time::Duration;
 
@@ -16,14 +15,14 @@ use crate::fixtures::load;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// A hundred events a second.
+/// The interval for 100 events per second.
 const GAP: Duration = Duration::from_millis(10);
 const WINDOW: usize = 500;
 const LINES_A_MINUTE: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_rabbitmq_away_for_long() {
+async fn own_broker_long_rabbitmq_outage_uses_no_attempts() {
     if let Some(queue) = RabbitMqQueue::own().await {
         stays_away(queue).await;
     }
@@ -31,7 +30,7 @@ async fn own_broker_rabbitmq_away_for_long() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn nats_away_for_long() {
+async fn long_nats_outage_uses_no_attempts() {
     if let Some(stream) = NatsStream::own(Version::New).await {
         stays_away(stream).await;
     }
@@ -68,15 +67,15 @@ async fn stays_away(mut destination: impl Mortal) {
         let waited = db.count("events").await;
         let newest = db.number("SELECT max(id) FROM outbox.events").await;
         destination.come_back().await;
-        // The launcher returns when the broker answers a client.
+        // The restart returns only once the broker accepts clients.
         let back = Instant::now();
         let waiting = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest}");
-        until(seconds(60), "delivery goes on", || async { db.number(&waiting).await < waited }).await;
+        until(seconds(60), "delivery resumes", || async { db.number(&waiting).await < waited }).await;
         let went_on = back.elapsed();
-        until(seconds(60), "what waited is delivered", || async { db.number(&waiting).await == 0 }).await;
+        until(seconds(60), "the backlog is delivered", || async { db.number(&waiting).await == 0 }).await;
         println!(
-            "{}: {waited} events waited {minutes} min, {told} log lines; delivery went on {went_on:?} after the broker \
-             answered, and what waited was delivered after {:?}",
+            "{}: {waited} events waited {minutes} min, {told} log lines; delivery resumed {went_on:?} after the broker \
+             restarted, and the backlog was delivered after {:?}",
             destination.kind(),
             back.elapsed()
         );
@@ -93,9 +92,9 @@ async fn stays_away(mut destination: impl Mortal) {
     .await;
 }
 
-/// Connections are tried at a pace that does not run the server down when it comes back, and the relay does no work.
+/// The relay limits its connection rate so that it does not overload a recovering server, and does not spin.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_stays_away() {
+async fn long_database_outage_limits_reconnects_and_logging() {
     let length = if is_full() { seconds(90) } else { seconds(20) };
     let Some(url) = broker() else { return };
     let Some(mut db) = Database::own().await else { return };
@@ -105,14 +104,15 @@ async fn a_database_that_stays_away() {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        // The default: a renewal that fails is tried ten times a lease.
+        // Use the default lease, because a failed renewal is retried ten times per lease period.
         let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
         relay.wait_owner(seconds(20)).await;
         let writer = load::trickle(&db.url(), GAP, 100);
         consumer.wait_for(200, seconds(30)).await;
 
         block_in_place(|| db.server().stop(postgres::Mode::Immediate)).unwrap();
-        until(seconds(30), "it tells why", || async { relay.reason().await.starts_with("database: ") }).await;
+        until(seconds(30), "the relay reports the outage", || async { relay.reason().await.starts_with("database: ") })
+            .await;
         let (lines, tried, worked, begun) =
             (relay.logged(""), proxy.accepted(), relay.processor_time(), Instant::now());
         pass(length).await;
@@ -123,10 +123,10 @@ async fn a_database_that_stays_away() {
         let back = Instant::now();
         consumer.wait_for(consumer.count() + 1, seconds(60)).await;
         println!(
-            "{tried} connections tried in {took:?}, {worked:?} of the processor, {told} lines; went on after {:?}",
+            "{tried} connection attempts in {took:?}, {worked:?} of CPU time, {told} log lines; resumed after {:?}",
             back.elapsed()
         );
-        // Once a second or less for reads and settles, for the lease, and, more rarely, for the doorbell.
+        // Reads and settles reconnect at most once per second, as does the lease. The doorbell reconnects less often.
         assert!(tried < 3 * took.as_secs(), "{tried} connections tried in {took:?}");
         assert!(told <= 20, "{told} lines");
 
@@ -135,7 +135,7 @@ async fn a_database_that_stays_away() {
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&db).await;
-        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         assert!(history.judge(consumer.events()).holds());
     })
     .await;

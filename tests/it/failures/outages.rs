@@ -1,5 +1,4 @@
-//! Brokers killed three times while producers write and the relay publishes: nothing is lost, nothing overtakes, and
-//! nobody pays for it.
+//! Kills each broker three times under load. No event is lost or reordered, and no attempts are used.
 
 use outbox_testkit::services::nats::Version;
 
@@ -11,19 +10,19 @@ use crate::fixtures::relay::{RelayConfig, relays};
 
 const KILLS: usize = 3;
 const AGGREGATES: usize = 300;
-/// The events that may be at the broker at once, and so the copies that one kill may make.
+/// The limit on events in flight, and therefore on duplicates per kill.
 const WINDOW: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_rabbitmq() {
+async fn own_broker_rabbitmq_kills_lose_no_events() {
     if let Some(queue) = RabbitMqQueue::own().await {
         is_killed_again_and_again(queue).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nats_new_server() {
+async fn current_nats_server_kills_lose_no_events() {
     if let Some(stream) = NatsStream::own(Version::New).await {
         is_killed_again_and_again(stream).await;
     }
@@ -31,7 +30,7 @@ async fn nats_new_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn nats_old_server() {
+async fn old_nats_server_kills_lose_no_events() {
     if let Some(stream) = NatsStream::own(Version::Old).await {
         is_killed_again_and_again(stream).await;
     }
@@ -39,25 +38,25 @@ async fn nats_old_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn kafka() {
+async fn kafka_broker_kills_lose_no_events() {
     if let Some(topic) = KafkaTopic::own() {
         is_killed_again_and_again(topic).await;
     }
 }
 
-/// Stopped politely, not killed: no emulator of SQS keeps its data through a kill.
+/// The emulator is stopped gracefully, because it loses its data when killed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn sqs_fifo_queue() {
+async fn sqs_fifo_restarts_lose_no_events() {
     if let Some(queue) = SqsQueue::own(SqsKind::Fifo) {
         is_killed_again_and_again(queue).await;
     }
 }
 
-/// Stopped politely as well. A standard queue promises no order, so none is judged.
+/// The emulator is stopped gracefully. Order is not checked, because standard queues do not guarantee it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn sqs_standard_queue() {
+async fn sqs_standard_restarts_lose_no_events() {
     if let Some(queue) = SqsQueue::own(SqsKind::Standard) {
         is_killed_again_and_again(queue).await;
     }
@@ -65,16 +64,16 @@ async fn sqs_standard_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn webhook() {
+async fn webhook_endpoint_kills_lose_no_events() {
     is_killed_again_and_again(WebhookEndpoint::own().await).await;
 }
 
 async fn is_killed_again_and_again(mut destination: impl Mortal) {
-    // Twenty thousand with `--full`.
+    // With `--full`, the four rounds add up to 20,000 events.
     let part = if is_full() { 5_000 } else { 1_250 };
     let Some(db) = Database::shared(&format!("outage_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
-    // An emulator of SQS takes tens of events a second on a busy machine.
+    // On a busy machine, an SQS emulator accepts only tens of events per second.
     let patience = seconds(if is_full() { 240 } else { 60 });
     within(patience * 4 + seconds(40), async {
         load::prepare(&db).await;
@@ -87,7 +86,7 @@ async fn is_killed_again_and_again(mut destination: impl Mortal) {
             let third = before + i64::try_from(part / 3).unwrap();
             until(patience, "a third of the events is delivered", || async { delivered(&db).await > third }).await;
             destination.go_down().await;
-            until(seconds(30), "the relay tells why it is not ready", || async {
+            until(seconds(30), "the relay reports why it is not ready", || async {
                 relay.reason().await.starts_with("destination: ")
             })
             .await;
@@ -97,11 +96,14 @@ async fn is_killed_again_and_again(mut destination: impl Mortal) {
             assert_nothing_is_charged(&db).await;
             destination.come_back().await;
             let back = tokio::time::Instant::now();
-            until(seconds(30), "delivery goes on", || async { db.count("events").await < left }).await;
-            println!("kill {kill}: {left} events waited, delivery went on {:?} after the return", back.elapsed());
+            until(seconds(30), "delivery resumes", || async { db.count("events").await < left }).await;
+            println!(
+                "kill {kill}: {left} events were pending, delivery resumed {:?} after the restart",
+                back.elapsed()
+            );
         }
         load::finish(load::spawn(&db.url(), &load)).await;
-        // The long form drains more through an emulator than it was given time for.
+        // The long form needs extra time to drain its backlog through an emulator.
         let drains = if is_full() { patience * 2 } else { patience };
         until(drains, "the outbox is empty", || async { db.count("events").await == 0 }).await;
         until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
@@ -119,11 +121,11 @@ async fn is_killed_again_and_again(mut destination: impl Mortal) {
     .await;
 }
 
-/// Committed and not in the outbox any more.
+/// Counts the committed events that have left the outbox.
 async fn delivered(db: &Database) -> i64 {
     db.number("SELECT (SELECT count(*) FROM ledger) - (SELECT count(*) FROM outbox.events)").await
 }
 
 async fn assert_nothing_is_charged(db: &Database) {
-    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "an outage charges nothing");
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "an outage must use no attempts");
 }

@@ -1,4 +1,4 @@
-//! kill -9 of the relay, and a relay that was there before its broker.
+//! Relays killed with `SIGKILL`, and a relay that starts before its broker.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::fixtures::relay::{RelayConfig, relays};
 const WINDOW: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twice() {
+async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
     let (events, written, kills) = if is_full() { (60_000, 6_000, 20) } else { (14_000, 1_500, 3) };
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("kills").await else { return };
@@ -32,12 +32,13 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
         for kill in 1..=kills {
             let relay = config.start().await;
             let before = consumer.count();
-            // Not at a quiet moment: so many have gone out, and the rest is on its way.
+            // Wait until delivery is under way, so that the kill happens with events in flight.
             consumer.wait_for(before + events / (2 * kills), seconds(120)).await;
             assert!(db.count("events").await > 0, "kill {kill} came too late");
-            // Those of the kill before: a relay sends what its predecessor left open first.
+            // These duplicates stem from the previous kill, because a relay first resends its predecessor's unsettled
+            // events.
             let so_far = consumer.copies();
-            assert!(so_far - copies <= WINDOW * relays(), "{} copies before kill {kill}", so_far - copies);
+            assert!(so_far - copies <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - copies);
             copies = so_far;
             relay.kill9().await;
         }
@@ -47,7 +48,7 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
         until(seconds(120), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let committed = db.number("SELECT count(*) FROM ledger").await;
-        until(seconds(30), "everything was consumed", || async {
+        until(seconds(30), "all events are consumed", || async {
             history.judge(consumer.events()).delivered == usize::try_from(committed).unwrap()
         })
         .await;
@@ -55,7 +56,7 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
         assert!(verdict.holds(), "{verdict}");
         assert!(verdict.committed >= events, "{verdict}");
         assert!(verdict.duplicates - copies <= WINDOW * relays(), "{copies} before the last kill; {verdict}");
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "a kill charges nothing");
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "a kill must use no attempts");
         println!("{kills} kills: {verdict}");
     })
     .await;
@@ -63,7 +64,7 @@ async fn relays_killed_in_the_middle_lose_nothing_and_send_at_most_a_window_twic
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_that_comes_after_the_relay_is_waited_for() {
+async fn relay_waits_for_own_broker_at_startup() {
     let Some(mut node) = block_in_place(|| require_or_skip("amqp", RabbitMq::start())) else { return };
     let Some(db) = Database::shared("broker_late").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -73,7 +74,7 @@ async fn own_broker_that_comes_after_the_relay_is_waited_for() {
         load::prepare(&db).await;
         load::fill(&db, 100, 10).await;
         let relay = config.with_rabbitmq(&node.url(), &queue.name).start().await;
-        until(seconds(30), "the relay tells why it is not ready", || async {
+        until(seconds(30), "the relay reports why it is not ready", || async {
             relay.reason().await.starts_with("destination: ") && !relay.reason().await.contains("not checked")
         })
         .await;

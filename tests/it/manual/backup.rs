@@ -14,7 +14,7 @@ use crate::fixtures::pages::{below, page};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// Ten events have failed three times, one was given up, and one is not due yet.
+/// Adds ten events with three failed attempts each, one dead letter and one scheduled event that is not due yet.
 const BESIDE: &str = "
     INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts)
     SELECT id, event_id, bucket, aggregate_type, aggregate_id, 3 FROM outbox.events ORDER BY id LIMIT 10;
@@ -26,10 +26,10 @@ const BESIDE: &str = "
     INSERT INTO outbox.scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, due_at)
     SELECT event_id, 'order', 'scheduled', 'order.changed', '1', now() + interval '2 seconds' FROM made";
 
-/// A cluster that has seen many transactions; a cursor made of their ids would never reach those of a new one.
+/// Advances the transaction ID far beyond that of a new cluster, which would break a cursor based on transaction IDs.
 const OLD: &str = "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
 
-/// Runs commands of the page with the server's own programs.
+/// Runs shell commands from the manual with the server's client programs on `PATH`.
 fn shell(commands: &str, server: &Postgres, directory: &Path, variables: &[(&str, &str)]) {
     let path = format!("{}:{}", server.binaries().dir.display(), std::env::var("PATH").unwrap());
     let mut bash = Command::new("bash");
@@ -38,18 +38,18 @@ fn shell(commands: &str, server: &Postgres, directory: &Path, variables: &[(&str
     assert!(output.status.success(), "{commands}\n{}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The same database for a member of the relays' role.
+/// Returns the database URL for a login that is a member of `outbox_relay`.
 fn as_relay(db: &Database) -> String {
     db.url().replacen("postgres://postgres@", "postgres://relay@", 1)
 }
 
-/// Whether nothing waits, and so many are published.
+/// Whether the outbox is empty and the history has `events` rows.
 async fn published(db: &Database, events: i64) -> bool {
     db.count("events").await == 0 && db.count("history").await == events
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dump_is_restored_into_a_new_cluster() {
+async fn restored_dump_delivers_without_loss_or_duplicates() {
     let Some(url) = broker() else { return };
     let Some(mut db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&as_relay(&db)) else { return };
@@ -67,7 +67,7 @@ async fn a_dump_is_restored_into_a_new_cluster() {
         load::fill(&db, 1_000, 50).await;
         let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("history.keep", "7d");
         let relay = config.start().await;
-        until(seconds(30), "a thousand are published", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the first 1000 events are published", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
 
         load::fill(&db, 1_000, 50).await;
@@ -82,10 +82,10 @@ async fn a_dump_is_restored_into_a_new_cluster() {
         let (transaction, written) = ("SELECT pg_current_xact_id()::text::bigint", "SELECT count(*) FROM ledger");
         let before = (db.number(transaction).await, db.number(written).await);
         drop(db.moves_to(new));
-        assert!(db.number(transaction).await < before.0, "the new cluster is no younger");
-        assert!(db.number(written).await < before.1, "nobody wrote during the dump");
+        assert!(db.number(transaction).await < before.0, "the new cluster must have lower transaction IDs");
+        assert!(db.number(written).await < before.1, "producers must write during the dump");
 
-        // Nothing else is done.
+        // Only the URL changes; the restored database needs no repair.
         let config = config.with("database.url", &as_relay(&db));
         let pending = db.count("events").await;
         assert!(pending > 1_000, "{pending}");
@@ -95,23 +95,24 @@ async fn a_dump_is_restored_into_a_new_cluster() {
         let redriven = operator.call(&["dead-letters", "redrive", "--all", "--reason", "restored"]);
         assert!(redriven.status.success(), "{redriven:?}");
         let written = db.number(written).await;
-        until(seconds(30), "all is published", || published(&db, written)).await;
+        until(seconds(30), "all events are published", || published(&db, written)).await;
         let verdict = load::history(&db).await.judge(consumer.events());
         println!("{pending} were pending: {verdict}");
         assert_eq!(db.number("SELECT count(*) FROM outbox.history WHERE attempts = 3").await, 10);
 
-        // The outbox alone goes back to an earlier state, under a relay that knows a later one: ids come again.
+        // Restore an older dump of the outbox schema while the relay is running, so that row IDs are reused.
         let database = db.url();
         let variables = [("DATABASE", database.as_str())];
         shell(dump_outbox, db.server(), directory.path(), &variables);
         load::fill(&db, 300, 50).await;
-        until(seconds(30), "these are published", || published(&db, written + 300)).await;
+        until(seconds(30), "the events written after the dump are published", || published(&db, written + 300)).await;
         shell(restore_outbox, db.server(), directory.path(), &variables);
         load::fill(&db, 400, 50).await;
-        until(seconds(30), "the last are published", || published(&db, written + 400)).await;
+        until(seconds(30), "the events written after the restore are published", || published(&db, written + 400))
+            .await;
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&db).await;
-        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         assert!(verdict.holds_with(0), "{verdict}");
     })

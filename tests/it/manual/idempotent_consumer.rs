@@ -1,4 +1,4 @@
-//! The example of an idempotent consumer bills each order once, whatever is delivered how often and whoever dies.
+//! The `idempotent-consumer` example bills each order once, despite duplicate deliveries and consumer crashes.
 
 use std::process::Stdio;
 use std::time::SystemTime;
@@ -30,7 +30,7 @@ fn placed(order: i64) -> Envelope {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_idempotent_consumer_bills_each_order_once() {
+async fn idempotent_consumer_bills_each_order_once() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("idempotent_consumer").await else { return };
     let Some(program) = binary().map(|relay| relay.with_file_name("idempotent-consumer")) else { return };
@@ -49,13 +49,13 @@ async fn the_idempotent_consumer_bills_each_order_once() {
         let billed = "SELECT count(DISTINCT order_id) FROM invoices";
         let events: Vec<Envelope> = (1..=ORDERS).map(placed).collect();
         let (mut first, _second) = (start(), start());
-        // Copies side by side and after each other; one of the two consumers dies in the middle of them.
+        // Publish duplicates both concurrently and sequentially, and kill one of the two consumers partway through.
         tokio::join!(publish(&events), publish(&events), publish(&events));
         until(seconds(30), "some orders are billed", async || db.number(billed).await > ORDERS / 4).await;
         first.kill().await.unwrap();
         publish(&events).await;
         until(seconds(30), "all orders are billed", async || db.number(billed).await == ORDERS).await;
-        // Whoever bills the last one has read all copies before it.
+        // The queue is FIFO, so all duplicates have been delivered by the time this final order is billed.
         publish(&[placed(ORDERS + 1)]).await;
         until(seconds(30), "the last order is billed", async || db.number(billed).await == ORDERS + 1).await;
         assert_eq!(db.number("SELECT count(*) FROM invoices").await, ORDERS + 1);

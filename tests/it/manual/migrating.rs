@@ -1,4 +1,4 @@
-//! Services move to our outbox from others, and back, while they write: with the scripts of `docs/migrating.md`.
+//! Runs the cut-over and rollback scripts in `docs/migrating.md` while services keep writing.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -19,26 +19,27 @@ use crate::fixtures::load;
 use crate::fixtures::pages::{below, page};
 use crate::fixtures::relay::RelayConfig;
 
-/// So many, and one event each 40 ms from each: 200 a second.
+/// Each writer commits one event every 40 ms, for a total of 200 per second.
 const WRITERS: usize = 8;
 
-/// Another outbox, as services and its relay use it. `$1` is the event, `$2` its aggregate.
+/// The SQL of a legacy outbox and its relay. `$1` is the event ID and `$2` the aggregate ID.
 struct Other {
-    /// The heading of its scripts.
+    /// The heading of the section that contains the migration scripts.
     heading: &'static str,
     table: &'static str,
     insert: &'static str,
-    /// Some services delete what they have inserted at once: the log has it.
+    /// Some services delete each row immediately after inserting it, because their relay reads the WAL.
     delete: Option<&'static str>,
-    /// Publishes some events.
+    /// Returns the next batch of events and marks it as published.
     publish: &'static str,
-    /// It sorts by the beginning of transactions, which is right only where they don't wait for each other.
+    /// Whether the relay sorts by transaction start time, which preserves order only if writers do not share
+    /// aggregates.
     sorts_by_time: bool,
 }
 
 const DEBEZIUM: Other = Other {
     heading: "## From Debezium",
-    // A slot is made by a transaction that has written nothing.
+    // A replication slot must be created in a transaction that has not written anything.
     table: "BEGIN;
             CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype varchar(255) NOT NULL,
               aggregateid varchar(255) NOT NULL, type varchar(255) NOT NULL, payload jsonb);
@@ -103,8 +104,8 @@ const STATUS: Other = Other {
     sorts_by_time: false,
 };
 
-/// The events that were inserted into a table of this name, as a connector reads them from the log: see "Logical
-/// Replication Message Formats" in PostgreSQL's manual.
+/// Extracts the IDs of the events inserted into `table` from `pgoutput` messages. See "Logical Replication Message
+/// Formats" in the PostgreSQL manual.
 fn inserted(messages: &[Vec<u8>], table: &str) -> Vec<Uuid> {
     let mut relation = None;
     let mut events = Vec::new();
@@ -116,7 +117,7 @@ fn inserted(messages: &[Vec<u8>], table: &str) -> Vec<Uuid> {
                     relation = Some(&message[1..5]);
                 }
             }
-            // `N`, the number of columns; then `t` and the length before the text of the first.
+            // The first column's text follows `N`, the column count, `t` and the value's length.
             b'I' if relation == Some(&message[1..5]) => {
                 let id = std::str::from_utf8(&message[13..49]).unwrap();
                 events.push(id.parse().unwrap());
@@ -127,7 +128,7 @@ fn inserted(messages: &[Vec<u8>], table: &str) -> Vec<Uuid> {
     events
 }
 
-/// One round of the other relay: the transaction is open while it publishes.
+/// Publishes one batch as the legacy relay would, with its transaction open throughout.
 async fn publish(conn: &mut PgConnection, other: &Other, seen: &Mutex<Vec<EventId>>) -> sqlx::Result<()> {
     let mut seen = seen.lock().await;
     let mut tx = conn.begin().await?;
@@ -143,8 +144,8 @@ async fn publish(conn: &mut PgConnection, other: &Other, seen: &Mutex<Vec<EventI
     Ok(())
 }
 
-/// Changes an aggregate and writes its event, in the caller's transaction. For the outbox's table it waits no longer than a
-/// second; for other services that change the same aggregate, as long as they take.
+/// Updates an aggregate and inserts its event in the caller's transaction. The one-second lock timeout applies only to
+/// the outbox table, not to contention on the aggregate.
 async fn write(tx: &mut PgConnection, other: &Other, aggregate: &str) -> sqlx::Result<()> {
     let event = Uuid::now_v7();
     let sql = "WITH changed AS (
@@ -155,7 +156,7 @@ async fn write(tx: &mut PgConnection, other: &Other, aggregate: &str) -> sqlx::R
     sqlx::query(sql).bind(event).bind(aggregate).execute(&mut *tx).await?;
     run(tx, "SET LOCAL lock_timeout = '1s'").await;
     let written = sqlx::query(other.insert).bind(event).bind(aggregate).execute(&mut *tx).await?;
-    assert_eq!(written.rows_affected(), 1, "object-relational mappers want to see the row");
+    assert_eq!(written.rows_affected(), 1, "ORMs require an affected row count of 1");
     if let Some(sql) = other.delete {
         let deleted = sqlx::query(sql).bind(event).execute(&mut *tx).await?;
         assert_eq!(deleted.rows_affected(), 1);
@@ -163,15 +164,15 @@ async fn write(tx: &mut PgConnection, other: &Other, aggregate: &str) -> sqlx::R
     Ok(())
 }
 
-/// What the services tell and are told.
+/// State shared between the test and the writers.
 #[derive(Debug, Default)]
 struct Service {
     is_over: AtomicBool,
-    /// How often one was held up for a second. On a busy machine that may happen to whatever they wait for.
+    /// The number of lock timeouts. On a busy machine, even a normally short wait can exceed one second.
     late: AtomicU64,
 }
 
-/// A service. One transaction in twenty is rolled back.
+/// Writes events as an application would. About 5% of transactions roll back.
 async fn serve(url: String, other: &'static Other, number: usize, service: Arc<Service>) {
     let mut conn = PgConnection::connect(&url).await.unwrap();
     let mut ticks = interval(Duration::from_millis(40));
@@ -189,7 +190,7 @@ async fn serve(url: String, other: &'static Other, number: usize, service: Arc<S
     }
 }
 
-/// Runs a script that waits for a lock for a while. Whether it got it.
+/// Runs a script that has a lock timeout. Returns `false` if it timed out.
 async fn try_to(conn: &mut PgConnection, script: &str) -> bool {
     let Err(error) = sqlx::raw_sql(AssertSqlSafe(script)).execute(&mut *conn).await else { return true };
     assert!(is_refused_lock(&error), "{error}");
@@ -197,18 +198,18 @@ async fn try_to(conn: &mut PgConnection, script: &str) -> bool {
     false
 }
 
-/// It has waited for a lock as long as it may.
+/// Whether the error is a lock timeout (`lock_not_available`).
 fn is_refused_lock(error: &sqlx::Error) -> bool {
     error.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
 }
 
-/// The events in the order in which our relay has written them.
+/// Returns the event IDs in the order in which the relay printed them.
 fn written(output: &str) -> Vec<EventId> {
     let event = |line: &str| serde_json::from_str::<Value>(line).unwrap()["payload"]["event"].as_str().unwrap().parse();
     output.lines().map(|line| EventId::from_uuid(event(line).unwrap())).collect()
 }
 
-/// To our outbox and back, under load: `cut`, `drained`, perhaps `given_up`, and `back` are the page's scripts.
+/// Cuts over to this outbox and rolls back under load, using the manual's scripts. Unused scripts are empty.
 async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&str; 5]) {
     let options = Options::default().with_setting("wal_level", "logical");
     let Some(db) = Database::own_with(options).await else { return };
@@ -240,50 +241,50 @@ async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&s
         for number in 0..WRITERS {
             services.spawn(serve(url.clone(), other, number, Arc::clone(&service)));
         }
-        until(seconds(20), "the old relay works", async || seen.lock().await.len() >= 200).await;
+        until(seconds(20), "the old relay publishes", async || seen.lock().await.len() >= 200).await;
 
-        // The old relay is behind, and a service is slow: the cut waits for it, for a while.
+        // Stall the old relay and keep a service's transaction open. The cut-over must wait for it and time out.
         let behind = seen.lock().await;
         let mut slow = PgConnection::connect(&url).await.unwrap();
         let mut tx = slow.begin().await.unwrap();
         write(&mut tx, other, "slow").await.unwrap();
-        until(seconds(20), "a try that holds no service up for a second", async || {
+        until(seconds(20), "a cut-over attempt blocks no service for a second", async || {
             let before = service.late.load(Relaxed);
-            assert!(!try_to(&mut conn, cut).await, "it went past an open transaction");
+            assert!(!try_to(&mut conn, cut).await, "the cut-over did not wait for an open transaction");
             service.late.load(Relaxed) == before
         })
         .await;
         let late = service.late.load(Relaxed);
         tx.commit().await.unwrap();
-        until(seconds(20), "the cut", async || try_to(&mut conn, cut).await).await;
+        until(seconds(20), "the cut-over succeeds", async || try_to(&mut conn, cut).await).await;
         let drained = if place.is_empty() { drained.to_owned() } else { drained.replace("0/15B5898", &db.psql(place)) };
-        assert_eq!(db.psql(&drained), "f", "the old relay has published nothing since");
+        assert_eq!(db.psql(&drained), "f", "the stalled old relay still has a backlog");
         drop(behind);
-        until(seconds(20), "the old relay has nothing left", async || db.psql(&drained) == "t").await;
+        until(seconds(20), "the old relay has drained its backlog", async || db.psql(&drained) == "t").await;
         let before = seen.lock().await.len();
         run(&mut conn, given_up).await;
-        until(seconds(20), "events wait", async || db.count("events").await > 100).await;
+        until(seconds(20), "events accumulate in the new outbox", async || db.count("events").await > 100).await;
 
         let relay = config.with("route.0.stdout", "{}").start_with(&[]).await;
-        until(seconds(20), "our relay works", async || relay.output().lines().count() > 400).await;
-        assert_eq!(seen.lock().await.len(), before, "the old relay saw events of ours");
+        until(seconds(20), "the new relay publishes", async || relay.output().lines().count() > 400).await;
+        assert_eq!(seen.lock().await.len(), before, "the old relay published events after the cut-over");
         relay.signal("TERM");
         let mut relay = relay;
         assert_eq!(relay.exit_code().await, Some(0));
         let ours = written(&relay.output());
-        until(seconds(20), "events wait again", async || db.count("events").await > 50).await;
-        until(seconds(20), "the way back", async || try_to(&mut conn, back).await).await;
-        until(seconds(20), "the old relay works again", async || seen.lock().await.len() > before + 200).await;
+        until(seconds(20), "events accumulate again", async || db.count("events").await > 50).await;
+        until(seconds(20), "the rollback succeeds", async || try_to(&mut conn, back).await).await;
+        until(seconds(20), "the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
 
         service.is_over.store(true, Relaxed);
         load::finish(services).await;
-        assert_eq!(service.late.load(Relaxed), late, "a service was held up for a second");
+        assert_eq!(service.late.load(Relaxed), late, "a service was blocked for a second");
         let history = load::history(&db).await;
         let arrived = async || {
             let seen = seen.lock().await;
             [&seen[..before], &ours, &seen[before..]].concat()
         };
-        until(seconds(20), "all is published", async || history.judge(arrived().await).lost == 0).await;
+        until(seconds(20), "all events are published", async || history.judge(arrived().await).lost == 0).await;
         old_relay.shutdown().await;
         let verdict = history.judge(arrived().await);
         println!("{} by the old relay, {} by ours: {verdict}", seen.lock().await.len(), ours.len());
@@ -294,21 +295,21 @@ async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&s
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn from_debezium_and_back() {
+async fn debezium_outbox_migrates_and_rolls_back_under_load() {
     let page = page("migrating.md");
     let [cut, place, drained, back] = below(&page, DEBEZIUM.heading, "sql");
     moves(&DEBEZIUM, [cut, place, drained, "", back]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn from_a_table_with_processed_at_and_back() {
+async fn processed_at_outbox_migrates_and_rolls_back_under_load() {
     let page = page("migrating.md");
     let [cut, drained, given_up, back] = below(&page, PROCESSED_AT.heading, "sql");
     moves(&PROCESSED_AT, [cut, "", drained, given_up, back]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn from_a_table_with_a_status_and_back() {
+async fn status_column_outbox_migrates_and_rolls_back_under_load() {
     let page = page("migrating.md");
     let [cut, drained, given_up, back] = below(&page, STATUS.heading, "sql");
     moves(&STATUS, [cut, "", drained, given_up, back]).await;

@@ -6,7 +6,7 @@ use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::{seconds, within};
 use crate::fixtures::pages::{below, page};
 
-/// Heading, table, and the table's columns for aggregate type, aggregate ID and event type.
+/// The section heading, the table name, and the table's columns for aggregate type, aggregate ID and event type.
 type Recipe = [&'static str; 5];
 
 const RECIPES: [Recipe; 3] = [
@@ -15,7 +15,7 @@ const RECIPES: [Recipe; 3] = [
     ["## From `outbox` with `status`", "outbox", "aggregate_type", "aggregate_id", "event_type"],
 ];
 
-/// Column, its type, the inserted value, and a condition on the forwarded event.
+/// Each case has a column, its type, the inserted value, and a condition that the forwarded event must meet.
 const CONVERSIONS: &[[&str; 4]] = &[
     ["id", "uuid", "$uuid", "event_id = $uuid AND headers IS NULL"],
     ["id", "varchar(36)", "$uuid", "event_id = $uuid AND headers IS NULL"],
@@ -38,7 +38,7 @@ const CONVERSIONS: &[[&str; 4]] = &[
     ["payload", "bytea", "NULL", "payload::text = 'null' AND headers ->> 'outbox-null-payload' = 'true'"],
 ];
 
-/// The table concerned (empty for all), a change to the setup, and part of the cut-over's error.
+/// Each case has the affected table (empty for all), a change to the setup, and part of the expected cut-over error.
 const REFUSALS: &[[&str; 3]] = &[
     ["", "ALTER TABLE $table DROP payload, ADD payload oid", "unsupported payload type oid"],
     ["", "ALTER TABLE $table RENAME payload TO body", "not found in data type"],
@@ -69,7 +69,7 @@ const PRIVILEGES: &[&str] = &[
 const ROLES: &str = "CREATE ROLE table_owner; CREATE ROLE service;
     DO $$ BEGIN EXECUTE format('GRANT CREATE ON DATABASE %I TO table_owner', current_database()); END $$";
 
-/// An empty old table. The service has no privileges on the schema `outbox`.
+/// Recreates the legacy table, empty. The service has no privileges on the schema `outbox`.
 const RESET: &str = "RESET ROLE; DROP SCHEMA IF EXISTS cutover, public CASCADE; DELETE FROM outbox.events;
     CREATE SCHEMA public; GRANT ALL ON SCHEMA public TO PUBLIC;
     GRANT outbox_producer TO table_owner; REVOKE outbox_operator, service FROM table_owner;
@@ -136,7 +136,7 @@ impl Migration {
     }
 }
 
-/// A private server, because roles are cluster-wide.
+/// Starts a dedicated server, because roles are cluster-wide.
 async fn database() -> Option<Database> {
     let db = Database::own().await?;
     let mut conn = db.connect().await;

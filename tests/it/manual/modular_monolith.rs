@@ -1,4 +1,4 @@
-//! The example of a modular monolith bills each order as its last change left it, also when it is killed on the way.
+//! The `modular-monolith` example keeps each invoice consistent with its order, even if the process is killed.
 
 use std::process::Stdio;
 
@@ -11,14 +11,14 @@ use crate::fixtures::relay::binary;
 
 const ORDERS: i64 = 20;
 
-/// Items for the orders in turn, of as many cents as the order's number.
+/// Adds one item to each order per round. The item's price in cents equals the order number.
 async fn order(program: &mut Child, rounds: usize) {
     let lines: String = (1..=ORDERS).map(|order| format!("{order} {order}\n")).collect();
     program.stdin.as_mut().unwrap().write_all(lines.repeat(rounds).as_bytes()).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_modular_monolith_bills_each_change_once_and_in_order() {
+async fn modular_monolith_bills_each_change_once_and_in_order() {
     let Some(db) = Database::shared("monolith").await else { return };
     let Some(path) = binary().map(|relay| relay.with_file_name("modular-monolith")) else { return };
     within(seconds(90), async {
@@ -28,7 +28,7 @@ async fn the_modular_monolith_bills_each_change_once_and_in_order() {
         };
         let placed = "SELECT coalesce(sum(version), 0)::bigint FROM orders";
         let mut first = start();
-        // More than it places until it is killed.
+        // Submit more items than the process can handle before it is killed.
         order(&mut first, 100).await;
         until(seconds(30), "the orders are placed", async || {
             db.count("events").await > 0 && db.number(placed).await > 50
@@ -41,8 +41,8 @@ async fn the_modular_monolith_bills_each_change_once_and_in_order() {
         second.stdin.as_mut().unwrap().write_all(b"0 1\n").await.unwrap();
         let last = "SELECT count(*) FROM orders WHERE id = 0";
         until(seconds(30), "the last order is placed", async || db.number(last).await == 1).await;
-        // The dead one's lease ends first.
-        until(seconds(60), "all is billed", async || db.count("events").await == 0).await;
+        // Billing resumes only after the killed process's lease expires.
+        until(seconds(60), "all changes are billed", async || db.count("events").await == 0).await;
         drop(second.stdin.take());
         assert!(second.wait().await.unwrap().success());
         let changes = db.number(placed).await;

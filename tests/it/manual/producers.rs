@@ -1,5 +1,5 @@
-//! Producers without `outbox-pg`: the programs of `examples/producers` write what `Outbox::enqueue` would, one or many, all
-//! or nothing, and a relay delivers it.
+//! The programs in `examples/producers` write the same rows as `Outbox::enqueue`, singly or in bulk and atomically, and
+//! the relay delivers them.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,10 +18,10 @@ use crate::fixtures::deadline::{seconds, within};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
-/// What shows the programs.
+/// The pages that embed the example programs.
 const PAGES: [&str; 2] = [include_str!("../../../docs/producers.md"), include_str!("../../../docs/writing-events.md")];
 
-/// The rows without what differs by nature, and with JSON as values: its white space is the affair of each language.
+/// Selects the rows without their generated columns. JSON is normalized, because whitespace differs between languages.
 const EVENTS: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at}'::text[])::text FROM outbox.events AS e";
 const SCHEDULED: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at,due_at}'::text[])::text
     || round(extract(epoch FROM due_at - now()) / 86400) || ' days' FROM outbox.scheduled AS e";
@@ -30,32 +30,33 @@ fn file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/producers").join(name)
 }
 
-/// What a program prints that ends well.
+/// Runs a program, asserts that it succeeds and returns its output.
 fn printed(command: &mut Command) -> String {
     let output = block_in_place(|| command.output()).unwrap();
     let errors = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{}: {errors}", output.status);
-    // `psql` tells errors here.
+    // `psql` reports SQL errors on stderr.
     format!("{}{errors}", String::from_utf8_lossy(&output.stdout))
 }
 
-/// The event id that a program prints. It has also told which column of the bad event was wrong.
+/// Returns the event ID in a program's output, after checking that it named the constraint that its invalid event
+/// violated.
 fn told(output: &str) -> EventId {
-    let refused = output.lines().find(|line| line.starts_with("refused: ")).expect("it tells of the bad event");
+    let refused =
+        output.lines().find(|line| line.starts_with("refused: ")).expect("the program reports the invalid event");
     assert!(refused.contains("events_event_type"), "{refused}");
-    let id = output.lines().find_map(|line| line.strip_prefix("enqueued: ")).expect("it tells the event id");
+    let id = output.lines().find_map(|line| line.strip_prefix("enqueued: ")).expect("the program prints the event ID");
     EventId::from_uuid(id.parse().unwrap())
 }
 
-/// The query finds two rows that are the same.
+/// Asserts that the query returns two identical rows.
 async fn assert_twins(conn: &mut PgConnection, sql: &'static str) {
     let rows: Vec<String> = sqlx::query_scalar(sql).fetch_all(conn).await.unwrap();
     assert_eq!(rows.len(), 2, "{rows:?}");
     assert_eq!(rows[0], rows[1]);
 }
 
-/// Lets a producer write, then writes the same with `Outbox`: nobody can tell them apart, neither in the tables nor at the
-/// end of a queue.
+/// Runs a producer, then writes the same events with `Outbox`. The rows and the delivered messages must be equivalent.
 async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
     let Some(db) = Database::shared(name).await else { return };
     let Some(url) = broker() else { return };
@@ -64,8 +65,8 @@ async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId)
         let mut conn = db.connect().await;
         run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, state text NOT NULL)").await;
         let theirs = produce(&db.url()).await;
-        assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "the other was rolled back");
-        // More at once than a statement with a parameter for each value could hold, and in their order.
+        assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "the second order must be rolled back");
+        // The bulk insert keeps its order, with more events than one bind parameter per value would allow.
         let in_order = "SELECT count(*) FROM (SELECT aggregate_id::bigint - lag(aggregate_id::bigint, 1, -1::bigint)
                           OVER (ORDER BY id) AS step FROM outbox.events WHERE event_type = 'order.imported') AS e WHERE step = 1";
         assert_eq!(number(&mut conn, in_order).await, 20_000);
@@ -86,7 +87,7 @@ async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId)
         consumer.wait_for(2, seconds(30)).await;
         assert_eq!(relay.stop().await, Some(0));
         assert_eq!(consumer.events(), [theirs, ours]);
-        let [theirs, ours] = consumer.messages().try_into().expect("two have come");
+        let [theirs, ours] = consumer.messages().try_into().expect("two messages arrived");
         let read = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap();
         assert_eq!(read(&theirs.body), read(&ours.body));
         assert_eq!(theirs.content_type, ours.content_type);
@@ -97,7 +98,7 @@ async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn python_writes_what_rust_would() {
+async fn python_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::psycopg(&|line| println!("{line}")));
     let Some(driver) = require_or_skip("python", driver) else { return };
     writes_the_same("producers_python", async |url| {
@@ -108,7 +109,7 @@ async fn python_writes_what_rust_would() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_writes_what_rust_would() {
+async fn node_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::node_pg(&|line| println!("{line}")));
     let Some(driver) = require_or_skip("node", driver) else { return };
     writes_the_same("producers_node", async |url| {
@@ -118,17 +119,17 @@ async fn node_writes_what_rust_would() {
     .await;
 }
 
-/// The same address as JDBC has it.
+/// Converts a PostgreSQL URL to a JDBC URL.
 fn jdbc_url(url: &str) -> String {
     let (_, rest) = url.split_once("://").expect("a URL");
-    let (login, place) = rest.split_once('@').expect("it names the user");
+    let (login, place) = rest.split_once('@').expect("the URL has a user");
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
     let separator = if place.contains('?') { '&' } else { '?' };
     format!("jdbc:postgresql://{place}{separator}user={user}&password={password}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn java_writes_what_rust_would() {
+async fn java_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::jdbc(&|line| println!("{line}")));
     let Some(driver) = require_or_skip("java", driver) else { return };
     writes_the_same("producers_java", async |url| {
@@ -139,7 +140,7 @@ async fn java_writes_what_rust_would() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn psql_writes_what_rust_would() {
+async fn psql_producer_matches_rust_enqueue() {
     writes_the_same("producers_psql", async |url| {
         let program = Binaries::find(None).map_or_else(|_| PathBuf::from("psql"), |found| found.path("psql"));
         told(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))))
@@ -148,7 +149,7 @@ async fn psql_writes_what_rust_would() {
 }
 
 #[test]
-fn the_pages_show_the_programs_as_they_are() {
+fn manual_embeds_current_producer_examples() {
     for entry in fs::read_dir(file("")).unwrap() {
         let path = entry.unwrap().path();
         let block = format!("\n{}```\n", fs::read_to_string(&path).unwrap());

@@ -1,5 +1,4 @@
-//! The example of a saga: each order is paid, or cancelled with its item back on the shelf, whatever comes twice and
-//! whoever dies.
+//! In the `saga` example, each order is either paid or cancelled and restocked, despite duplicates and crashes.
 
 use std::collections::HashSet;
 use std::process::Stdio;
@@ -23,7 +22,7 @@ use crate::fixtures::relay::binary;
 
 const ORDERS: i64 = 200;
 
-/// Sends a copy of each message of the exchange, and tells how many it has sent.
+/// Republishes each message of the exchange once. The returned channel counts the confirmed duplicates.
 async fn copy_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
     let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
     let (name, none) = (exchange.into(), FieldTable::default);
@@ -56,7 +55,7 @@ async fn copy_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_saga_loses_no_money_and_no_item() {
+async fn saga_keeps_balance_and_stock_consistent() {
     let Some(url) = broker() else { return };
     let Some(orders) = Database::shared("saga_orders").await else { return };
     let Some(payments) = Database::shared("saga_payments").await else { return };
@@ -80,9 +79,10 @@ async fn the_saga_loses_no_money_and_no_item() {
         };
         let concluded = "SELECT count(*) FROM orders WHERE state <> 'placed'";
 
-        // A relay starts when its service has a queue.
-        let ready =
-            async |db: &Database| until(seconds(30), "it listens", async || db.count("relays").await == 1).await;
+        // Each service starts its relay only after declaring its queue.
+        let ready = async |db: &Database| {
+            until(seconds(30), "the service is consuming", async || db.count("relays").await == 1).await
+        };
         let mut first = start("payments", &payments);
         ready(&payments).await;
         let mut taking = start("orders", &orders);
@@ -92,10 +92,10 @@ async fn the_saga_loses_no_money_and_no_item() {
         first.kill().await.unwrap();
         let _second = start("payments", &payments);
         until(seconds(30), "all orders are concluded", async || orders.number(concluded).await == ORDERS).await;
-        // Each order was told of twice, and each time a copy was sent.
+        // Each order produces two events, and each event is duplicated once.
         let all = usize::try_from(2 * ORDERS).unwrap();
-        until(seconds(30), "all copies are sent", async || *copies.borrow() == all).await;
-        // Whoever has concluded the last order has read all copies before it.
+        until(seconds(30), "all duplicates are sent", async || *copies.borrow() == all).await;
+        // The queues are FIFO, so all duplicates have been processed by the time this final order completes.
         order(&mut taking, "0 1\n".to_owned()).await;
         until(seconds(30), "the last order is concluded", async || orders.number(concluded).await == ORDERS + 1).await;
 

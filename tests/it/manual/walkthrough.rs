@@ -1,4 +1,4 @@
-//! `docs/operations/walkthrough.md` and `docs/getting-started.md` are scripts: they do what they say.
+//! Runs `docs/operations/walkthrough.md` and `docs/getting-started.md` as scripts and checks their documented output.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -19,7 +19,7 @@ use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::binary;
 
-/// What the page calls `broker`: it asks this test, which stands between the relays and the broker.
+/// Defines the page's `broker` command, which asks the test to close or reopen its proxy in front of the broker.
 const BROKER: &str = r#"broker() {
     echo "$1" >asked.new
     mv asked.new asked
@@ -27,14 +27,14 @@ const BROKER: &str = r#"broker() {
 }
 "#;
 
-/// A block of the shell, and what the page says that it prints.
+/// A shell block and its documented output.
 #[derive(Debug, PartialEq, Eq)]
 struct Step<'a> {
     shell: &'a str,
     prints: Option<&'a str>,
 }
 
-/// The `sh` blocks of a page, each with the `text` block that follows it.
+/// Returns the `sh` blocks of a page, each paired with the `text` block that follows it.
 fn steps(page: &str) -> Vec<Step<'_>> {
     let mut steps: Vec<Step<'_>> = Vec::new();
     for (kind, text) in blocks(page) {
@@ -47,7 +47,7 @@ fn steps(page: &str) -> Vec<Step<'_>> {
     steps
 }
 
-/// Whether a text is the expected one, in which `…` stands for anything.
+/// Whether `text` matches `expected`, in which `…` is a wildcard.
 fn is_as_told(text: &str, expected: &str) -> bool {
     let (text, expected) = (text.trim_end(), expected.trim_end());
     let Some((start, rest)) = expected.split_once('…') else { return text == expected };
@@ -57,7 +57,7 @@ fn is_as_told(text: &str, expected: &str) -> bool {
     found.is_some()
 }
 
-/// The page as one script: each step writes into a file of its own.
+/// Joins the steps into one script, redirecting each step's output to a separate file.
 fn script(steps: &[Step<'_>]) -> String {
     let mut script = format!("set -euo pipefail\n{BROKER}");
     for (number, step) in steps.iter().enumerate() {
@@ -66,7 +66,7 @@ fn script(steps: &[Step<'_>]) -> String {
     script
 }
 
-/// The shell that lives through the page, with the relays that it starts; they end with this value.
+/// The shell that runs a page's script. The shell and the relays it starts are killed on drop.
 struct Evening {
     shell: Child,
     dir: PathBuf,
@@ -90,7 +90,7 @@ impl Evening {
         Self { shell, dir, guard, watched: BTreeSet::new() }
     }
 
-    /// Remembers the relays that the shell has started. Whether it has ended.
+    /// Registers the relays that the shell has started for cleanup. Returns whether the shell has exited.
     fn watch(&mut self) -> bool {
         for name in ["relay.pid", "first.pid", "second.pid"] {
             let pid = self.read(name).trim().parse().ok().filter(|pid| !self.watched.contains(pid));
@@ -102,7 +102,7 @@ impl Evening {
         self.shell.try_wait().unwrap().is_some()
     }
 
-    /// The same, and does what the shell asks of the broker.
+    /// Like [`Self::watch`], but first handles any pending `broker` command.
     async fn attend(&mut self, proxy: &FaultProxy) -> bool {
         let asked = self.read("asked");
         if asked != self.read("done") {
@@ -112,12 +112,12 @@ impl Evening {
         self.watch()
     }
 
-    /// A file of the directory; empty when there is none yet.
+    /// Reads a file in the working directory. Returns an empty string if it does not exist yet.
     fn read(&self, name: &str) -> String {
         fs::read_to_string(self.dir.join(name)).unwrap_or_default()
     }
 
-    /// Every step has printed what the page says, and the last one has succeeded.
+    /// Asserts that every step printed its documented output and that the script succeeded.
     fn judge(&mut self, steps: &[Step<'_>]) {
         let logs = |evening: &Self| {
             ["shell.log", "relay.log", "first.log", "second.log"].map(|name| {
@@ -129,7 +129,7 @@ impl Evening {
         for (number, step) in steps.iter().enumerate() {
             let printed = self.read(&format!("{number}.out"));
             let Some(expected) = step.prints else { continue };
-            // The page tells of a hundred events at a time.
+            // The page uses batches of 100 events, whereas the long form uses 1,000.
             let expected = if is_full() { expected.replace("100", "1000") } else { expected.to_owned() };
             assert!(
                 is_as_told(&printed, &expected),
@@ -145,19 +145,19 @@ impl Evening {
     }
 }
 
-/// Everything that was written has come, but for the payment that was skipped, and in the order of its aggregate.
+/// Asserts that every event except the skipped payment arrived, in order within its aggregate.
 fn assert_arrived(consumer: &Consumer, written: &str) {
     let places: BTreeMap<EventId, usize> =
         written.lines().enumerate().map(|(place, id)| (EventId::from_uuid(id.parse().unwrap()), place)).collect();
     let (mut seen, mut last) = (BTreeSet::new(), BTreeMap::new());
     for message in consumer.messages() {
-        let place = *places.get(&message.event).expect("nobody else writes");
+        let place = *places.get(&message.event).expect("the event was written by the walkthrough");
         if !seen.insert(place) {
-            continue; // a copy
+            continue; // Skip duplicates.
         }
         let aggregate = (message.headers["aggregate-type"].clone(), message.headers["aggregate-id"].clone());
         let before = last.insert(aggregate, (place, message.body.len()));
-        // The long ones were given up, and sent again after the short ones of later.
+        // The oversized events were dead-lettered and redriven, so they arrive after later, smaller events.
         let in_order = before.is_none_or(|(before, length)| before < place || length != message.body.len());
         assert!(in_order, "{:?} came after {before:?}", (place, message));
     }
@@ -165,13 +165,13 @@ fn assert_arrived(consumer: &Consumer, written: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_walkthrough_does_what_it_says() {
+async fn walkthrough_commands_print_documented_output() {
     let Some(relay) = binary() else { return };
     let Some(url) = broker() else { return };
     let curl = Command::new("curl").arg("--version").output();
     let curl = curl.map_err(|error| ServiceError::new(format!("the walkthrough needs `curl`: {error}")));
     let Some(_) = require_or_skip("curl", curl) else { return };
-    // Its roles would be those of all tests.
+    // Use a dedicated server, because the walkthrough creates cluster-wide roles.
     let Some(server) = block_in_place(|| require_or_skip("pg", Postgres::start(Options::default()))) else { return };
     let page = page("operations/walkthrough.md");
     let steps = steps(&page);
@@ -191,11 +191,11 @@ async fn the_walkthrough_does_what_it_says() {
                 ("FIRST", &probes[0]),
                 ("SECOND", &probes[1]),
                 ("BATCH", if is_full() { "1000" } else { "100" }),
-                // The page has the default, with which a new relay waits for its share for five seconds.
+                // With the page's default lease, a new relay would wait five seconds for its share.
                 ("OUTBOX__RELAY__LEASE", "3s"),
             ],
         );
-        until(seconds(220), "the evening ends", async || evening.attend(&proxy).await).await;
+        until(seconds(220), "the script exits", async || evening.attend(&proxy).await).await;
         evening.judge(&steps);
         let written = evening.read("written");
         consumer.wait_for(written.lines().count() - 1, seconds(20)).await;
@@ -205,7 +205,7 @@ async fn the_walkthrough_does_what_it_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_steps_lead_to_a_consumer() {
+async fn getting_started_commands_print_documented_output() {
     let Some(relay) = binary() else { return };
     let Some(server) = block_in_place(|| require_or_skip("pg", Postgres::start(Options::default()))) else { return };
     let page = page("getting-started.md");
@@ -216,14 +216,14 @@ async fn the_first_steps_lead_to_a_consumer() {
         let variables =
             [("BUILT", relay.to_str().unwrap()), ("DATABASE", database), ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0")];
         let mut shell = Evening::begin(&steps, &server, &variables);
-        until(seconds(50), "the page ends", || std::future::ready(shell.watch())).await;
+        until(seconds(50), "the script exits", || std::future::ready(shell.watch())).await;
         shell.judge(&steps);
     })
     .await;
 }
 
 #[test]
-fn a_page_is_taken_apart_and_its_output_compared() {
+fn page_is_split_into_steps_and_output_matches_wildcards() {
     let page = "# A\n\n```sh\na\nb\n```\n\nText.\n\n```sh\nc\n```\n\n```text\nd …\n```\n";
     assert_eq!(steps(page), [Step { shell: "a\nb", prints: None }, Step { shell: "c", prints: Some("d …") }]);
     for (text, expected, same) in [

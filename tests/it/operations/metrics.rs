@@ -1,5 +1,5 @@
-//! `/metrics` of a real relay: it parses, tells what happened, holds nothing of the events, and answers at once also when
-//! the database is gone. Alert rules are tried with Prometheus' own tool.
+//! The relay's `/metrics` output is valid and accurate, contains no event data and does not depend on the database
+//! being available. `promtool` checks the alert rules and dashboard queries.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,17 +14,17 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Samples by name and labels.
+/// Sample values, keyed by metric name and labels.
 type Samples = BTreeMap<(String, Vec<(String, String)>), f64>;
 
-/// Takes the text apart, strictly: what it does not understand is wrong.
+/// Parses the Prometheus text format strictly, panicking on any unrecognized line.
 fn parse(text: &str) -> Samples {
     assert!(text.ends_with('\n'));
     let (mut samples, mut family, mut kind, mut known) = (Samples::new(), "", "", Vec::new());
     for line in text.lines() {
         if let Some(help) = line.strip_prefix("# HELP ") {
             family = help.split_once(' ').expect("a help text").0;
-            assert!(!known.contains(&family), "{family} comes in two places");
+            assert!(!known.contains(&family), "{family} is declared twice");
             known.push(family);
             kind = "";
         } else if let Some(typed) = line.strip_prefix("# TYPE ") {
@@ -33,11 +33,11 @@ fn parse(text: &str) -> Samples {
             kind = told;
         } else {
             let (name, labels, value) = sample(line);
-            let end = name.strip_prefix(family).unwrap_or_else(|| panic!("{line} stands under {family}"));
+            let end = name.strip_prefix(family).unwrap_or_else(|| panic!("{line} does not belong to {family}"));
             let ends: &[&str] = if kind == "histogram" { &["_bucket", "_sum", "_count"] } else { &[""] };
-            assert!(!kind.is_empty() && ends.contains(&end), "{line} is no {kind}");
+            assert!(!kind.is_empty() && ends.contains(&end), "{line} is not a valid {kind} sample");
             assert!(value.is_finite() && value >= 0.0, "{line}");
-            assert!(samples.insert((name, labels), value).is_none(), "twice: {line}");
+            assert!(samples.insert((name, labels), value).is_none(), "duplicate sample: {line}");
         }
     }
     samples
@@ -51,7 +51,7 @@ fn sample(line: &str) -> (String, Vec<(String, String)>, f64) {
         let (label, value) = rest.split_once("=\"").unwrap_or_else(|| panic!("no label: {line}"));
         let (mut text, mut characters) = (String::new(), value.char_indices());
         let end = loop {
-            match characters.next().unwrap_or_else(|| panic!("an open quote: {line}")) {
+            match characters.next().unwrap_or_else(|| panic!("unterminated quote: {line}")) {
                 (at, '"') => break at,
                 (_, '\\') => match characters.next() {
                     Some((_, 'n')) => text.push('\n'),
@@ -78,7 +78,7 @@ fn value(samples: &Samples, name: &str, labels: &[(&str, &str)]) -> Option<f64> 
     samples.get(&(name.to_owned(), labels)).copied()
 }
 
-/// The sample of the whole outbox.
+/// Returns the value of an outbox-wide metric, which has the label `route="*"`.
 fn of_all(samples: &Samples, name: &str) -> Option<f64> {
     value(samples, name, &[("route", "*")])
 }
@@ -91,7 +91,7 @@ async fn assert_scrape_is_cached(db: &Database, relay: &Relay) {
     run(&mut conn, "ROLLBACK").await;
 }
 
-/// 300 aggregates; each tenth event's payload is more than the endpoint is sent. Its type has its own name.
+/// Inserts 3,000 events. Every tenth exceeds the webhook's size limit and has a unique event type.
 const EVENTS: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
     SELECT 'order', 'id-planted-' || n,
@@ -101,7 +101,7 @@ const EVENTS: &str = "
       FROM generate_series(1, 3000) AS n";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_scrape_tells_what_happened_and_needs_no_database() {
+async fn scrape_reports_activity_and_works_without_database() {
     let Some(mut db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(150), async {
@@ -117,7 +117,7 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
         let route = ("route", "to \"all\"");
         let of_route = |samples: &Samples, name: &str| value(samples, name, &[route]);
         let mut last = String::new();
-        until(seconds(40), "the database was asked after all was done", async || {
+        until(seconds(40), "the gauges reflect the drained outbox", async || {
             last = relay.scrape().await;
             let samples = parse(&last);
             of_all(&samples, "outbox_dead_letters") == Some(300.0)
@@ -132,7 +132,7 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
         assert_eq!((dead("rejected"), dead("failed")), (Some(300.0), Some(0.0)));
         let failed = samples.iter().filter(|((name, _), _)| name == "outbox_events_failed_total");
         let (types, failures) = failed.fold((0, 0.0), |(types, sum), (_, value)| (types + 1, sum + value));
-        assert_eq!((types, failures), (101, 300.0), "a hundred event types and all others");
+        assert_eq!((types, failures), (101, 300.0), "100 event types and one overflow series");
         for (gauge, expected) in [
             ("outbox_events_pending_estimated", 0.0),
             ("outbox_oldest_pending_age_seconds", 0.0),
@@ -155,7 +155,7 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
         checked_by_promtool(&last);
 
         block_in_place(|| db.server().stop(postgres::Mode::Fast)).unwrap();
-        until(seconds(40), "what can't be asked is left out", async || {
+        until(seconds(40), "the gauges that need the database are omitted", async || {
             last = relay.scrape().await;
             let samples = parse(&last);
             let left_out = ["outbox_events_pending", "outbox_dead_letters", "outbox_oldest_xmin_age_transactions"];
@@ -168,9 +168,9 @@ async fn a_scrape_tells_what_happened_and_needs_no_database() {
     .await;
 }
 
-/// One event waits for an hour already, and the transaction that writes another stays open.
+/// One unrouted event is an hour old, and the transaction that inserts another stays open.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_event_that_no_route_takes_and_an_open_writer_show() {
+async fn gauges_report_unrouted_event_and_open_writer() {
     let Some(db) = Database::shared("metrics_gauges").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
@@ -184,7 +184,7 @@ async fn an_event_that_no_route_takes_and_an_open_writer_show() {
         run(&mut writer, "BEGIN").await;
         run(&mut writer, insert).await;
         let relay = config.start().await;
-        until(seconds(60), "the gauges tell of both", || async {
+        until(seconds(60), "the gauges report the unrouted event and the open writer", || async {
             let samples = parse(&relay.scrape().await);
             of_all(&samples, "outbox_unrouted_oldest_age_seconds") >= Some(3600.0)
                 && of_all(&samples, "outbox_oldest_pending_age_seconds") >= Some(3600.0)
@@ -203,7 +203,7 @@ fn promtool() -> Option<Command> {
     require_or_skip("promtool", found).map(Command::new)
 }
 
-/// Beside the parser above, that of Prometheus.
+/// Validates the output with Prometheus's own parser, in addition to [`parse`].
 fn checked_by_promtool(text: &str) {
     let Some(mut tool) = promtool() else { return };
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -214,7 +214,7 @@ fn checked_by_promtool(text: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn alert_rules_fire_when_they_should_and_not_else() {
+async fn alert_rules_pass_promtool_tests() {
     let Some(mut tool) = promtool() else { return };
     let rules = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/prometheus");
     let output = tool.args(["test", "rules", "alerts_test.yml"]).current_dir(&rules).output().unwrap();
@@ -224,7 +224,7 @@ async fn alert_rules_fire_when_they_should_and_not_else() {
 
 /// Grafana's variables are replaced before a query reaches Prometheus.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_queries_of_the_dashboard_are_understood() {
+async fn dashboard_queries_are_valid_promql() {
     let Some(mut tool) = promtool() else { return };
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/grafana/outbox.json");
     let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();
@@ -236,7 +236,7 @@ async fn the_queries_of_the_dashboard_are_understood() {
     });
     let rules: Vec<Value> = rules.collect();
     assert!(rules.len() >= panels.len() && !json!(rules).to_string().contains('$'), "{rules:?}");
-    // JSON is YAML.
+    // JSON is valid YAML, so `promtool` accepts it as a rule file.
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), json!({ "groups": [{ "name": "dashboard", "rules": rules }] }).to_string()).unwrap();
     let output = tool.args(["check", "rules"]).arg(file.path()).output().unwrap();

@@ -1,4 +1,5 @@
-//! SIGTERM while things are in the way: exit code and time, and what the next relay finds.
+//! `SIGTERM` while the broker or database is slow or unavailable. The tests check the exit code, the shutdown time and
+//! the next relay's deliveries.
 
 use std::time::Duration;
 
@@ -11,7 +12,7 @@ use crate::fixtures::load;
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Also the events that are unconfirmed when the signal comes.
+/// The window size, which is also the number of unacknowledged events when the signal arrives.
 const WINDOW: usize = 200;
 const EVENTS: i64 = 1_000;
 const GRACE: Duration = Duration::from_secs(3);
@@ -42,13 +43,13 @@ impl Scene {
         Some(Self { db, to_database, to_broker, config, consumer, _queue: queue })
     }
 
-    /// A relay that has its connections and channels: a first event has passed.
+    /// Starts a relay and delivers one event, so that its connections and channels are open.
     async fn relay(&self, config: &RelayConfig) -> Relay {
         let relay = config.start_with(&[]).await;
         relay.wait_owner(seconds(20)).await;
         load::fill(&self.db, 1, 1).await;
         self.consumer.wait_for(1, seconds(20)).await;
-        until(seconds(30), "it is settled", || async { self.db.count("events").await == 0 }).await;
+        until(seconds(30), "the first event is settled", || async { self.db.count("events").await == 0 }).await;
         relay
     }
 
@@ -64,7 +65,7 @@ impl Scene {
         relay
     }
 
-    /// Asks a relay to stop; tells its exit code and how long it took.
+    /// Sends `SIGTERM` and returns the exit code and the shutdown time.
     async fn stop(&self, mut relay: Relay, what: &str) -> (Option<i32>, Duration) {
         let asked = Instant::now();
         relay.signal("TERM");
@@ -73,7 +74,7 @@ impl Scene {
         (code, asked.elapsed())
     }
 
-    /// Faults are over: the next relay delivers what is left, with at most a window of copies. Tells how many.
+    /// Clears the faults and lets a new relay drain the outbox. Returns the number of duplicates, at most one window.
     async fn rest_is_delivered(&self) -> usize {
         for proxy in [&self.to_database, &self.to_broker] {
             proxy.cut();
@@ -84,7 +85,7 @@ impl Scene {
         until(seconds(40), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&self.db).await;
-        until(seconds(30), "everything was consumed", || async { history.judge(self.consumer.events()).lost == 0 })
+        until(seconds(30), "all events are consumed", || async { history.judge(self.consumer.events()).lost == 0 })
             .await;
         let verdict = history.judge(self.consumer.events());
         println!("{verdict}");
@@ -100,7 +101,7 @@ async fn begin_shutdown(relay: &Relay) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_slow_broker_is_waited_for() {
+async fn shutdown_waits_for_slow_acknowledgements() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_slow").await else { return };
         let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
@@ -113,47 +114,50 @@ async fn a_slow_broker_is_waited_for() {
         let events = usize::try_from(EVENTS).unwrap();
         // The consumer's count includes the event that opened the connections.
         scene.consumer.wait_for(events + 1 - left, seconds(30)).await;
-        assert_eq!(scene.consumer.count() + left, events + 1, "what was sent is settled, and nothing else");
-        assert!(left >= events - 2 * WINDOW, "it went on sending: {left} left");
-        assert_eq!(scene.rest_is_delivered().await, 0, "a stop that is waited for makes no copies");
+        assert_eq!(scene.consumer.count() + left, events + 1, "exactly the published events are settled");
+        assert!(left >= events - 2 * WINDOW, "the relay kept publishing: {left} left");
+        assert_eq!(scene.rest_is_delivered().await, 0, "a graceful shutdown must cause no duplicates");
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_away_is_not_waited_for() {
+async fn shutdown_does_not_wait_for_unavailable_broker() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_away").await else { return };
         let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
         let relay = scene.relay(&scene.config).await;
         scene.to_broker.apply(Mode::Closed).await;
         load::fill(&scene.db, EVENTS, EVENTS).await;
-        until(seconds(30), "it tells why", || async { relay.reason().await.starts_with("destination: ") }).await;
-        let (code, _) = scene.stop(relay, "a broker that is away").await;
+        until(seconds(30), "the relay reports the outage", || async {
+            relay.reason().await.starts_with("destination: ")
+        })
+        .await;
+        let (code, _) = scene.stop(relay, "unavailable broker").await;
         assert_eq!(code, Some(0));
         assert_eq!(scene.rest_is_delivered().await, 0);
     })
     .await;
 }
 
-/// The answers are lost: the grace ends, and what is unconfirmed is left to the next relay.
+/// The acknowledgements never arrive, so the grace period expires and the next relay resends those events.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_broker_that_is_silent_is_waited_for_until_the_grace_ends() {
+async fn shutdown_waits_grace_period_for_unresponsive_broker() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_silent").await else { return };
         let relay = scene.relay_awaiting_confirms().await;
-        let (code, took) = scene.stop(relay, "a silent broker").await;
+        let (code, took) = scene.stop(relay, "unresponsive broker").await;
         assert_eq!(code, Some(0));
         assert!(took >= GRACE, "{took:?}");
-        assert_eq!(scene.db.count("events").await, EVENTS, "unconfirmed is not published");
-        assert_eq!(scene.rest_is_delivered().await, WINDOW, "what was unconfirmed comes twice");
+        assert_eq!(scene.db.count("events").await, EVENTS, "unacknowledged events must stay in the outbox");
+        assert_eq!(scene.rest_is_delivered().await, WINDOW, "unacknowledged events are published again");
     })
     .await;
 }
 
-/// Confirmed, and the deletion impossible: the next relay sends it again.
+/// The events are acknowledged but cannot be deleted, so the next relay publishes them again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_that_is_away_is_waited_for_until_the_grace_ends() {
+async fn shutdown_waits_grace_period_for_unavailable_database() {
     within(seconds(150), async {
         for mode in [Mode::Closed, Mode::Blackhole] {
             let Some(scene) = Scene::set("stop_database").await else { return };
@@ -169,10 +173,10 @@ async fn a_database_that_is_away_is_waited_for_until_the_grace_ends() {
     .await;
 }
 
-/// Neither has ever answered.
+/// The signal arrives while the first connection to the database or the broker is still hanging.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_stop_during_connect_ends_soon() {
+async fn shutdown_interrupts_hanging_connect() {
     within(seconds(150), async {
         for (database, to_broker) in
             [(Mode::Blackhole, Mode::Pass), (Mode::Pass, Mode::Blackhole), (Mode::Blackhole, Mode::Blackhole)]
@@ -199,7 +203,7 @@ async fn a_stop_during_connect_ends_soon() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_signal_does_not_wait_for_a_silent_database() {
+async fn second_signal_exits_despite_unresponsive_database() {
     within(seconds(120), async {
         let Some(scene) = Scene::set("stop_twice").await else { return };
         let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
@@ -208,7 +212,7 @@ async fn a_second_signal_does_not_wait_for_a_silent_database() {
         scene.to_broker.release_replies();
         begin_shutdown(&relay).await;
         assert!(relay.is_alive());
-        until(seconds(20), "a later signal ends it", async || {
+        until(seconds(20), "a second signal ends the process", async || {
             relay.signal("TERM");
             !relay.is_alive()
         })

@@ -1,4 +1,4 @@
-//! What an operator is told, from any machine: why events wait; and at once, however many wait.
+//! `status` explains from any host why events are waiting, and stays fast on a large backlog.
 
 use serde_json::{Value, json};
 
@@ -8,7 +8,7 @@ use crate::fixtures::load;
 use crate::fixtures::queue::broker;
 use crate::fixtures::relay::RelayConfig;
 
-/// Nobody listens there.
+/// A URL at which no server listens.
 const AWAY: &str = "http://127.0.0.1:1/hook";
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 
@@ -18,14 +18,14 @@ fn status(config: &RelayConfig) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-/// What the relay of this name tells of a route.
+/// Returns the status entry of the named relay for a route.
 fn told(status: &Value, route: &str, relay: &str) -> Value {
     let owners = status["owners"].as_array().unwrap();
     owners.iter().find(|owner| owner["route"] == route && owner["relay"] == relay).cloned().unwrap_or_default()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_tells_why_events_wait() {
+async fn status_explains_why_events_wait() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("why").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -38,15 +38,15 @@ async fn it_tells_why_events_wait() {
         let orders =
             config.with_short_lease().with("route.0.name", "orders").with("route.0.match.aggregate_type", "order");
         let orders = orders.with("route.0.webhook.url", AWAY).with("route.0.webhook.secret", SECRET);
-        // To an exchange from which nothing leads on.
+        // No queue is bound to this routing key, so the topic pauses.
         let both = orders.clone().with("route.1.name", "carts").with("route.1.rabbitmq.url", &url);
         let both = both
             .with("route.1.rabbitmq.exchange", "amq.direct")
             .with("route.1.rabbitmq.topic", "no-queue.{aggregate_type}");
         let first = both.with("relay.name", "first").start().await;
         let second = orders.with("relay.name", "second");
-        // Whoever comes first has its routes in force.
-        until(seconds(30), "the first one owns both routes", async || {
+        // The first relay to start determines the active route configuration.
+        until(seconds(30), "the first relay owns both routes", async || {
             let now = status(&second);
             ["orders", "carts"].iter().all(|route| told(&now, route, "first")["buckets"] == 64)
         })
@@ -54,7 +54,7 @@ async fn it_tells_why_events_wait() {
         let waiting = second.start().await;
 
         let mut last = Value::Null;
-        until(seconds(30), "all of it is told", async || {
+        until(seconds(30), "the status reports every problem", async || {
             last = status(&second);
             let (orders, carts) = (told(&last, "orders", "first"), told(&last, "carts", "first"));
             !orders["condition"]["destination_error"].is_null()
@@ -79,9 +79,9 @@ async fn it_tells_why_events_wait() {
         for part in ["scheduled       3\n", "breaker ", "1 paused, including topic `no-queue.cart`", "standby"] {
             assert!(text.contains(part), "no {part:?} in {text}");
         }
-        // Who takes over stands by no more, under no name.
+        // After taking over, the second relay has a single row and is no longer listed as a standby.
         assert_eq!(first.stop().await, Some(0));
-        until(seconds(30), "the second has taken over", async || {
+        until(seconds(30), "the second relay has taken over", async || {
             last = status(&second);
             told(&last, "orders", "second")["buckets"] == 64 && db.count("relays").await == 1
         })
@@ -121,13 +121,13 @@ async fn assert_backlog_is_estimated(db: &Database, config: &RelayConfig, when: 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn it_answers_at_once_over_a_large_backlog() {
+async fn status_estimates_large_backlog_with_bounded_reads() {
     let Some(db) = Database::own().await else { return };
     let Some(config) = RelayConfig::new(&db.url().replace("postgres@", "measured@")) else { return };
     within(seconds(150), async {
         let events = if is_full() { 2_000_000 } else { 300_000 };
         let mut conn = db.connect().await;
-        // The planner takes the table for one of ten rows.
+        // Keep stale statistics, so that the planner believes the table has ten rows.
         run(&mut conn, "ALTER TABLE outbox.events SET (autovacuum_enabled = false)").await;
         let fill = |count: i64| {
             format!(

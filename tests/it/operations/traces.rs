@@ -1,4 +1,4 @@
-//! Spans of a real relay, as a collector gets them, and what a dead collector changes: nothing.
+//! The relay exports spans over OTLP, and an unavailable collector does not affect delivery.
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -35,7 +35,7 @@ use crate::fixtures::relay::RelayConfig;
 const TRACE: &str = "0af7651916cd43dd8448eb211c80319c";
 const PARENT: &str = "b7ad6b7169203331";
 
-/// Takes spans as the OpenTelemetry Collector does.
+/// A mock OTLP/HTTP collector that records spans.
 struct Collector {
     address: SocketAddr,
     received: Arc<Mutex<Vec<ResourceSpans>>>,
@@ -43,7 +43,7 @@ struct Collector {
 }
 
 impl Collector {
-    /// Over plain HTTP, or with a certificate.
+    /// Starts the collector, using TLS if an acceptor is given.
     async fn at(address: SocketAddr, tls: Option<TlsAcceptor>) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let (address, received) = (listener.local_addr().unwrap(), Arc::<Mutex<Vec<_>>>::default());
@@ -92,7 +92,7 @@ async fn take(
     assert_eq!(request.headers()["content-type"], "application/x-protobuf");
     assert_eq!(request.headers()["authorization"], "Bearer geheim");
     let body = request.into_body().collect().await?.to_bytes();
-    let request = ExportTraceServiceRequest::decode(body).expect("it is what OTLP defines");
+    let request = ExportTraceServiceRequest::decode(body).expect("the body is a valid OTLP request");
     into.lock().unwrap().extend(request.resource_spans);
     Ok(Response::new(Full::default()))
 }
@@ -121,12 +121,12 @@ fn with_collector(config: RelayConfig, address: SocketAddr) -> RelayConfig {
     config.with("traces.authorization", "Bearer geheim").with("relay.retry_initial", "10ms")
 }
 
-/// The context that all events of a trace have here.
+/// Returns the sampled `traceparent` value used by these tests.
 fn sampled() -> String {
     format!("00-{TRACE}-{PARENT}-01")
 }
 
-/// Writes an event of each number with this trace context.
+/// Inserts one event per number, with the given `traceparent` header.
 fn insert(db: &Database, numbers: std::ops::Range<usize>, traceparent: &str) {
     let (first, last) = (numbers.start, numbers.end - 1);
     db.psql(&format!(
@@ -137,7 +137,7 @@ fn insert(db: &Database, numbers: std::ops::Range<usize>, traceparent: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_span_tells_of_each_time_that_an_event_of_a_trace_was_sent() {
+async fn each_publish_attempt_of_sampled_event_exports_a_span() {
     let Some(db) = Database::shared("traces").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(60), async {
@@ -149,10 +149,10 @@ async fn a_span_tells_of_each_time_that_an_event_of_a_trace_was_sent() {
         let begun = nanoseconds_now();
         let relay = config.start().await;
         insert(&db, 0..1, &sampled());
-        until(seconds(20), "it has arrived", || async { endpoint.received().len() == 1 }).await;
+        until(seconds(20), "the first event arrives", || async { endpoint.received().len() == 1 }).await;
         insert(&db, 1..2, &format!("00-{TRACE}-{PARENT}-00"));
         insert(&db, 2..3, "nonsense");
-        until(seconds(20), "all have arrived", || async { endpoint.received().len() == 3 }).await;
+        until(seconds(20), "all events arrive", || async { endpoint.received().len() == 3 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let ended = nanoseconds_now();
 
@@ -189,18 +189,18 @@ async fn a_span_tells_of_each_time_that_an_event_of_a_trace_was_sent() {
         let received = collector.received.lock().unwrap();
         let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
         assert_eq!(resource["service.name"], "shop");
-        assert!(!format!("{received:?}").contains("secret"), "neither payload nor headers");
+        assert!(!format!("{received:?}").contains("secret"), "spans must not contain payloads or headers");
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_never_answers_holds_up_neither_events_nor_the_end() {
+async fn unresponsive_collector_blocks_neither_delivery_nor_shutdown() {
     const EVENTS: usize = 20_000;
     let Some(db) = Database::shared("traces_into_nothing").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
-        // The kernel takes the connections, and nobody ever reads from them.
+        // The kernel accepts connections on this socket, but the test never reads from them.
         let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
         let config = with_collector(config, silent.local_addr().unwrap()).with("route.0.stdout", "{}");
         let mut relay = config.start().await;
@@ -216,7 +216,7 @@ async fn a_collector_that_never_answers_holds_up_neither_events_nor_the_end() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_collector_that_comes_late_gets_what_waited_also_over_tls() {
+async fn buffered_spans_reach_late_collector_over_tls() {
     let Some(db) = Database::shared("traces_late").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(60), async {
@@ -225,16 +225,17 @@ async fn a_collector_that_comes_late_gets_what_waited_also_over_tls() {
         let file = dir.path().join("ca.pem");
         std::fs::write(&file, authority.pem()).unwrap();
         let config = with_collector(config, address).with("traces.endpoint", &format!("https://{address}"));
-        // What the system trusts is what this file holds.
+        // `SSL_CERT_FILE` replaces the system trust store.
         let trusts = [("SSL_CERT_FILE", file.to_str().unwrap())];
         let relay = config.with("route.0.stdout", "{}").start_with(&trusts).await;
         insert(&db, 0..1, &sampled());
         let away = "trace export failed";
-        until(seconds(20), "the log tells of it", || async { relay.logged(away) == 1 }).await;
+        until(seconds(20), "the export failure is logged", || async { relay.logged(away) == 1 }).await;
         let identity = authority.issue("127.0.0.1", Validity::Valid);
         let collector = Collector::at(address, Some(acceptor(&identity))).await;
-        until(seconds(20), "the span comes", || async { collector.spans().len() == 1 }).await;
-        until(seconds(20), "the log tells of it", || async { relay.logged("trace export has recovered") == 1 }).await;
+        until(seconds(20), "the span arrives", || async { collector.spans().len() == 1 }).await;
+        until(seconds(20), "the recovery is logged", || async { relay.logged("trace export has recovered") == 1 })
+            .await;
         assert_eq!((relay.logged(away), relay.logged("geheim")), (1, 0));
         assert_eq!(relay.stop().await, Some(0));
     })

@@ -1,4 +1,4 @@
-//! Relays whose clocks are wrong.
+//! Clock skew on a relay's host does not affect leases or retry delays.
 
 use std::fs;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clock_that_is_hours_off_changes_nothing() {
+async fn clock_skew_does_not_affect_leases_or_delivery() {
     let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
     let Some(library) = require_or_skip("faketime", library) else { return };
     let Some(url) = broker() else { return };
@@ -26,7 +26,7 @@ async fn a_clock_that_is_hours_off_changes_nothing() {
     }
 }
 
-/// One relay is wrong by `offset` when it starts, and by `later` from then on.
+/// Runs two relays. The clock of one is off by `offset` at startup, and jumps to `later` during delivery.
 async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &str) {
     let Some(db) = Database::shared("clocks").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -43,23 +43,30 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
         wrong.wait_owner(seconds(20)).await;
         let started = wrong.log()[0]["timestamp"].as_str().unwrap().to_owned();
         let off = format!("SELECT round(extract(epoch FROM '{started}'::timestamptz - now()) / 3600)::bigint");
-        assert_eq!(db.number(&off).await, offset.trim_end_matches('h').parse::<i64>().unwrap(), "the clock is wrong");
+        assert_eq!(
+            db.number(&off).await,
+            offset.trim_end_matches('h').parse::<i64>().unwrap(),
+            "libfaketime must skew the clock"
+        );
         let right = config.start().await;
         let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_500) });
-        until(seconds(20), "half is delivered", || std::future::ready(consumer.count() > 1_000)).await;
+        until(seconds(20), "half of the events are delivered", || std::future::ready(consumer.count() > 1_000)).await;
         fs::write(&file, later).unwrap();
         let changed = db.psql("SELECT clock_timestamp()");
         load::finish(writers).await;
         until(seconds(20), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        // The leases that they had when the clock changed have ended since; the route was neither stolen nor lost.
+        // Wait for more than one lease period after the clock jump, then check that ownership has not changed.
         let early =
             format!("SELECT count(*) FROM outbox.relays WHERE renewed_at <= '{changed}'::timestamptz + interval '8 s'");
-        until(seconds(30), "both have renewed for longer", || async { db.number(&early).await == 0 }).await;
+        until(seconds(30), "both relays have renewed a full lease period after the jump", || async {
+            db.number(&early).await == 0
+        })
+        .await;
         let (_, body) = wrong.probe("/readyz").await;
         assert_eq!(body["routes"][0]["owner"], true, "{offset} {later}: {body}");
         assert_eq!(wrong.logged("lost the route lease"), 0);
         assert_eq!(right.logged("this relay owns the route"), 0);
-        // Leases are written with the database's clock.
+        // Lease expiry is computed from the database clock.
         let far = "SELECT count(*) FROM outbox.relays WHERE abs(extract(epoch FROM lease_end - now())) > 60";
         assert_eq!(db.number(far).await, 0);
         let stopping = Instant::now();
@@ -70,7 +77,7 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
         right.wait_owner(seconds(20)).await;
         assert_eq!(right.stop().await, Some(0));
         let history = load::history(&db).await;
-        until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         assert!(verdict.holds() && verdict.duplicates == 0, "{offset} {later}: {verdict}");
     })
@@ -88,9 +95,9 @@ const RECORD_RETRIES: &str = "
     END $$;
     CREATE TRIGGER record_retry AFTER INSERT ON outbox.retries FOR EACH ROW EXECUTE FUNCTION public.record_retry()";
 
-/// A delay is added to the database's clock, whatever that of the relay says.
+/// The retry time is computed from the database clock, regardless of the relay's clock.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
+async fn clock_skew_does_not_affect_retry_delay() {
     let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
     let Some(library) = require_or_skip("faketime", library) else { return };
     for offset in ["+2h", "-2h"] {
@@ -110,9 +117,9 @@ async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
             let relay = config.start_with(&fake(&library, &file)).await;
             relay.wait_owner(seconds(20)).await;
             load::write(&mut db.connect().await, "one").await.unwrap();
-            until(seconds(30), "it arrives", || async { db.count("events").await == 0 }).await;
+            until(seconds(30), "the event is delivered", || async { db.count("events").await == 0 }).await;
             let left = db.number("SELECT due_ms - written_ms FROM recorded_retries").await;
-            assert!(left <= 3_000, "{offset}: {left} ms are left");
+            assert!(left <= 3_000, "{offset}: the retry was scheduled {left} ms ahead");
             let due = db.number("SELECT due_ms FROM recorded_retries").await;
             let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
             let late = db.number(now).await - due;
@@ -124,7 +131,7 @@ async fn a_retry_comes_after_its_delay_and_not_hours_before_or_after() {
     }
 }
 
-/// What makes a process believe the time that this file tells.
+/// Returns the environment variables that make libfaketime apply the clock offset stored in `file`.
 fn fake<'a>(library: &'a Path, file: &'a Path) -> [(&'static str, &'a str); 4] {
     [
         ("LD_PRELOAD", library.to_str().unwrap()),

@@ -1,4 +1,4 @@
-//! Takeover by the liveness lock. Leases last an hour here, so none expires.
+//! Takeover after crash detection through the liveness lock. Leases last an hour in these tests, so none expires.
 
 use std::borrow::Cow;
 use std::sync::Arc;

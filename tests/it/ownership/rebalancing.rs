@@ -1,4 +1,4 @@
-//! Several relays share a route: who joins, leaves, dies, or stands still.
+//! Buckets are rebalanced when relays join, leave, crash or freeze.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 
 const WINDOW: usize = 200;
 
-/// Waits until each of these has its share and none is left over. How long that took.
+/// Waits until all 64 buckets are divided evenly among `relays`, and returns the time that took.
 async fn shared(relays: &[&Relay], limit: Duration) -> Duration {
     let (began, count) = (Instant::now(), relays.len() as u64);
     until(limit, "each relay has its share", || async {
@@ -30,19 +30,19 @@ async fn shared(relays: &[&Relay], limit: Duration) -> Duration {
     began.elapsed()
 }
 
-/// Waits until all is delivered and gone.
+/// Waits for the outbox to drain, then asserts that all events arrived in order with at most `copies` duplicates.
 async fn finished(db: &Database, consumer: &Consumer, copies: usize) {
     until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
     let history = load::history(db).await;
-    until(seconds(30), "everything was consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
     let verdict = history.judge(consumer.events());
     println!("{verdict}");
     assert!(verdict.holds() && verdict.duplicates <= copies, "{verdict}");
-    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "nothing is charged");
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "no attempts are used");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relays_that_join_leave_and_die_share_a_route() {
+async fn buckets_rebalance_when_relays_join_leave_and_crash() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("shares").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -61,14 +61,14 @@ async fn relays_that_join_leave_and_die_share_a_route() {
         let report = String::from_utf8(report.stdout).unwrap();
         assert_eq!(report.lines().filter(|line| line.contains("buckets owned by")).count(), 3, "{report}");
         let fourth = config.start().await;
-        println!("one joined: {:?}", shared(&[&first, &second, &third, &fourth], seconds(30)).await);
+        println!("rebalanced after a join: {:?}", shared(&[&first, &second, &third, &fourth], seconds(30)).await);
         assert_eq!(second.stop().await, Some(0));
-        println!("one left: {:?}", shared(&[&first, &third, &fourth], seconds(30)).await);
+        println!("rebalanced after a shutdown: {:?}", shared(&[&first, &third, &fourth], seconds(30)).await);
         let history = load::history(&db).await;
-        assert_eq!(history.judge(consumer.events()).duplicates, 0, "who joins or leaves makes no copies");
+        assert_eq!(history.judge(consumer.events()).duplicates, 0, "joining and leaving must cause no duplicates");
         consumer.wait_for(consumer.count() + 100, seconds(20)).await;
         first.kill9().await;
-        println!("one died: {:?}", shared(&[&third, &fourth], seconds(60)).await);
+        println!("rebalanced after a kill: {:?}", shared(&[&third, &fourth], seconds(60)).await);
         writers.stop().await;
         finished(&db, &consumer, WINDOW).await;
         assert_eq!((third.stop().await, fourth.stop().await), (Some(0), Some(0)));
@@ -78,31 +78,31 @@ async fn relays_that_join_leave_and_die_share_a_route() {
     .await;
 }
 
-/// What a dead relay owned nobody works on until its lease ends: so one that is started and dies again and again must get
-/// nothing. One that lives gets its share.
+/// A crashed relay's buckets are unserved until its lease expires, so a relay in a crash loop must not receive any. A
+/// relay that stays up does get its share.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_relay_that_dies_again_and_again_takes_nothing_from_the_others() {
+async fn crash_looping_relay_receives_no_buckets() {
     let Some(db) = Database::shared("dying").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(100), async {
         let config = config.with("route.0.stdout", "{}").with("relay.lease", "15s");
         let healthy = config.start().await;
         healthy.wait_owner(seconds(20)).await;
-        // Nobody counts before it has lived for a third of its lease.
+        // A relay becomes eligible for a share after running for a third of its lease.
         let shares = "SELECT count(*) FROM outbox.relays WHERE shares_until IS NOT NULL";
-        until(seconds(15), "it counts", || async { db.number(shares).await == 1 }).await;
-        // Not their number: whoever joins removes those that died long enough ago.
+        until(seconds(15), "the relay is eligible for a share", || async { db.number(shares).await == 1 }).await;
+        // The row count cannot show a join, because a joining relay also removes the rows of long-expired relays.
         let newest = "SELECT coalesce((extract(epoch FROM max(started_at)) * 1000000)::bigint, 0) FROM outbox.relays";
         for dead in 1..=12 {
             let before = db.number(newest).await;
             let dies = config.start().await;
-            until(seconds(30), "it has joined", || async { db.number(newest).await > before }).await;
+            until(seconds(30), "the new relay has joined", || async { db.number(newest).await > before }).await;
             assert_eq!(healthy.buckets().await, 64, "after {dead}");
             dies.kill9().await;
         }
         let lives = config.start().await;
-        println!("one lived: {:?}", shared(&[&healthy, &lives], seconds(20)).await);
+        println!("rebalanced with a stable relay: {:?}", shared(&[&healthy, &lives], seconds(20)).await);
         assert_eq!(healthy.logged("this relay owns a share of the route"), 1);
         assert_eq!((healthy.stop().await, lives.stop().await), (Some(0), Some(0)));
     })
@@ -110,7 +110,7 @@ async fn a_relay_that_dies_again_and_again_takes_nothing_from_the_others() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
+async fn frozen_relay_resumes_without_losing_or_reordering_events() {
     let rounds = if is_full() { 20 } else { 1 };
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("frozen").await else { return };
@@ -129,13 +129,16 @@ async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
             consumer.wait_for(consumer.count() + 200, seconds(20)).await;
             frozen.signal("STOP");
             let stopped = Instant::now();
-            until(seconds(30), "the other has taken over", || async { other.buckets().await == 64 }).await;
+            until(seconds(30), "the other relay has taken over", || async { other.buckets().await == 64 }).await;
             println!("round {round}: taken over after {:?}", stopped.elapsed());
-            until(seconds(30), "it has stood still", || std::future::ready(stopped.elapsed() > seconds(12))).await;
+            until(seconds(30), "the relay has been frozen for 12 s", || {
+                std::future::ready(stopped.elapsed() > seconds(12))
+            })
+            .await;
             frozen.signal("CONT");
             shared(&[&frozen, &other], seconds(20)).await;
             let so_far = consumer.copies();
-            assert!(so_far - copies <= WINDOW, "round {round}: {} copies", so_far - copies);
+            assert!(so_far - copies <= WINDOW, "round {round}: {} duplicates", so_far - copies);
             copies = so_far;
         }
         writers.stop().await;
@@ -146,11 +149,11 @@ async fn a_relay_that_stood_still_changes_nothing_when_it_goes_on() {
     .await;
 }
 
-/// The buckets of a relay that died hold very many events (a hundred thousand with `--full`): the next owner begins with
-/// the first of them before it has read more than it holds in memory.
+/// A crashed relay's buckets hold a large backlog (100,000 events with `--full`). The next owner must start publishing
+/// before it has read more events than its queue can hold.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_backlog_that_is_taken_over_is_begun_before_it_is_read() {
+async fn takeover_publishes_before_reading_whole_backlog() {
     let Some(url) = broker() else { return };
     let Some(db) = Database::shared("taken_backlog").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -163,9 +166,9 @@ async fn a_backlog_that_is_taken_over_is_begun_before_it_is_read() {
         load::prepare(&db).await;
         // The backlog keeps the database busy, and neither relay may lose its lease before the kill.
         let config = config.with("relay.lease", "10s");
-        // One that can't reach the broker, and one that can.
+        // The first relay cannot reach the broker, so its buckets accumulate a backlog.
         let lame = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
-        until(seconds(20), "it owns all", || async { lame.buckets().await == 64 }).await;
+        until(seconds(20), "the first relay owns all buckets", || async { lame.buckets().await == 64 }).await;
         let well = config.with_rabbitmq(&url, &queue.name).with("log.level", "debug").start().await;
         shared(&[&lame, &well], seconds(20)).await;
         let events = if is_full() { 200_000 } else { 40_000 };
@@ -186,7 +189,7 @@ async fn a_backlog_that_is_taken_over_is_begun_before_it_is_read() {
         let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
         let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
         println!("{waiting} events taken over, {read} of them read before the first was confirmed");
-        // The default of `queue_events`.
+        // The default of `queue_events` is 10,000.
         assert!((1..=10_000).contains(&read), "{read}");
         finished(&db, &consumer, 0).await;
         assert_eq!(well.stop().await, Some(0));

@@ -1,5 +1,6 @@
-//! What an event costs the database, in figures that no machine changes: round trips, WAL, updates. `plans.rs` of `outbox-pg`
-//! has the plans and messages of each call; here is how many calls a relay makes.
+//! Bounds the database cost per event in hardware-independent units: round trips, WAL bytes and row updates.
+//!
+//! These tests count a relay's calls. `plans.rs` in `outbox-pg` checks the query plan and messages of each call.
 
 use std::collections::BTreeMap;
 
@@ -13,15 +14,15 @@ use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::recorder::Recorder;
 use crate::fixtures::tap::Tap;
 
-/// Enough that what an end costs, some round trips, is lost among them.
+/// The backlog is large enough that the few round trips at shutdown are negligible.
 const EVENTS: usize = 50_000;
 
-/// Round trips for each thousand events, notes not counted: three for a read, which brings up to five thousand, one for a
-/// settle, and what a start and an end cost.
+/// The limit on round trips per 1,000 events, excluding watermark queries. A read takes three and returns up to 5,000
+/// events, a settle takes one, and startup and shutdown add a few.
 const MOST_ROUND_TRIPS: f64 = 3.0;
 
-/// PostgreSQL's record of one DELETE has 54 bytes and begins at a multiple of eight. The rest is for the heads of WAL's own
-/// pages, the commits, and the relay's start.
+/// The limit on WAL bytes per event. A `DELETE` record has 54 bytes and is aligned to 8 bytes. The remainder covers WAL
+/// page headers, commit records and relay startup.
 const MOST_WAL_BYTES: f64 = 60.0;
 
 const WAL: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::bigint";
@@ -35,12 +36,12 @@ async fn write(conn: &mut PgConnection, events: usize) {
     run(conn, &write).await;
 }
 
-/// Without a vacuum, which writes WAL of its own.
+/// Starts a server with autovacuum disabled, because vacuum also writes WAL.
 async fn database() -> Option<Database> {
     Database::own_with(Options::default().with_setting("autovacuum", "off")).await
 }
 
-/// Round trips for each thousand events from the first read on, but those that bring a note.
+/// Returns the round trips per 1,000 events, starting at the first read and excluding watermark queries.
 #[allow(clippy::cast_precision_loss, reason = "small numbers")]
 fn per_thousand(trips: &[String]) -> f64 {
     let makes_note = |trip: &String| trip.contains("pg_lock_status");
@@ -52,15 +53,15 @@ fn per_thousand(trips: &[String]) -> f64 {
     }
     let notes = trips.iter().filter(|trip| makes_note(trip)).count();
     let counted = (trips.len() - notes) as f64 * 1000.0 / EVENTS as f64;
-    println!("{counted:.2} round trips for 1000 events, and {notes} notes in all: {kinds:#?}");
+    println!("{counted:.2} round trips per 1000 events, and {notes} watermark queries in total: {kinds:#?}");
     counted
 }
 
-/// The server counts a session's updates when that has ended.
+/// Waits for the statistics first, because a session may report its row counts only when it ends.
 async fn assert_nothing_was_updated(conn: &mut PgConnection) {
     let counted =
         |what| format!("SELECT {what} FROM pg_stat_user_tables WHERE schemaname = 'outbox' AND relname = 'events'");
-    until(seconds(30), "the server has counted all", async || {
+    until(seconds(30), "the statistics include all deletions", async || {
         number(conn, &counted("n_tup_del")).await == i64::try_from(EVENTS).unwrap()
     })
     .await;
@@ -78,7 +79,7 @@ async fn drains_a_backlog(ordering: Ordering) {
         config.ordering = ordering;
         let relay = Embedded::alone(&tap.url(&db.url()), config, &recorder).await;
         recorder.wait_distinct(EVENTS, seconds(40)).await;
-        // It deletes what is confirmed before it ends. Asked meanwhile, the server would tidy up pages, and write that down.
+        // Shutdown deletes all acknowledged events. Polling the table instead would prune pages, which writes WAL.
         relay.stop().await;
         let (trips, wal) = (per_thousand(&tap.take()), number(&mut conn, WAL).await - written);
         let wal = wal as f64 / EVENTS as f64;
@@ -91,11 +92,11 @@ async fn drains_a_backlog(ordering: Ordering) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backlog_in_order_costs_little() {
+async fn ordered_backlog_stays_within_round_trip_and_wal_limits() {
     drains_a_backlog(Ordering::Aggregate).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backlog_without_order_costs_little() {
+async fn unordered_backlog_stays_within_round_trip_and_wal_limits() {
     drains_a_backlog(Ordering::None).await;
 }

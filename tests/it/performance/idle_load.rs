@@ -1,4 +1,4 @@
-//! What many idle relays cost the database, as the database itself counts it.
+//! Measures the transaction rate of many idle relays, using PostgreSQL's statistics.
 
 use std::time::{Duration, Instant};
 
@@ -10,26 +10,26 @@ use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Whatever was asked is one: a look for new events, a renewal, the figures for `/metrics`.
+/// Each poll, lease renewal and metrics query counts as one transaction.
 const TRANSACTIONS: &str =
     "SELECT xact_commit + xact_rollback FROM pg_stat_database WHERE datname = current_database()";
 
-/// Transactions a second. Sessions tell what they have done every ten seconds at the latest.
+/// Returns transactions per second. Sessions report their statistics at least every ten seconds.
 async fn rate(db: &Database, watched: Duration) -> f64 {
     let begun = Instant::now();
     let before = db.number(TRANSACTIONS).await;
     pass(watched).await;
     let done = db.number(TRANSACTIONS).await - before;
-    // Far below 2^53, so exact.
+    // The count is far below 2^53, so the conversion is exact.
     #[allow(clippy::cast_precision_loss)]
     let done = done as f64;
     done / begun.elapsed().as_secs_f64()
 }
 
-/// With everything as it is by default.
+/// Uses the default lease and sweep intervals.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn idle_relays_ask_little() {
+async fn idle_relays_keep_transaction_rate_low() {
     let (count, watched) = if is_full() { (50, seconds(60)) } else { (10, seconds(15)) };
     let Some(db) = Database::own_with(postgres::Options::default().with_setting("max_connections", "600")).await else {
         return;
@@ -45,16 +45,18 @@ async fn idle_relays_ask_little() {
         }
         let owners =
             "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
-        until(seconds(100), "each has a share", || async { db.number(owners).await == i64::try_from(count).unwrap() })
-            .await;
-        // Until then a session that has gone idle may keep to itself what it did at the start.
+        until(seconds(100), "each relay owns buckets", || async {
+            db.number(owners).await == i64::try_from(count).unwrap()
+        })
+        .await;
+        // Idle sessions may take ten seconds to report the transactions from their startup.
         pass(seconds(11)).await;
         let idle = rate(&db, watched).await;
         let trickle = load::trickle(&db.url(), seconds(1), 1_000);
         let rung = rate(&db, watched).await;
         drop(trickle);
         println!("{count} relays: {idle:.1} transactions a second, {rung:.1} with one event a second");
-        // So few relays renew their leases more often, each.
+        // Each relay renews its lease more often when there are fewer relays.
         let (most_idle, most_rung) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
         assert!(idle < most_idle, "{idle} a second");
         assert!(rung < most_rung, "{rung} a second with one event a second");

@@ -1,4 +1,4 @@
-//! A relay that starts in front of millions of events, with a time-out on its statements.
+//! A relay starts on a backlog of millions of events, under a short `statement_timeout`.
 
 use std::time::Duration;
 
@@ -9,15 +9,15 @@ use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::relay::RelayConfig;
 
-/// What a relay may hold, whatever waits.
+/// The memory limit, regardless of the size of the backlog.
 const MAX_RESIDENT: u64 = 256 * 1024 * 1024;
 
-/// The first event that is still there.
+/// Returns the lowest pending row ID, or 0 if the outbox is empty.
 const LOWEST: &str = "SELECT coalesce(min(id), 0) FROM outbox.events";
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn the_first_event_goes_soon_and_nothing_grows() {
+async fn startup_on_large_backlog_delivers_promptly_with_bounded_memory() {
     let events: u64 = if is_full() { 10_000_000 } else { 500_000 };
     let Some(mut db) = Database::own().await else { return };
     within(seconds(if is_full() { 800 } else { 200 }), async {
@@ -29,7 +29,7 @@ async fn the_first_event_goes_soon_and_nothing_grows() {
                FROM generate_series(1, {events}) AS n"
         );
         run(&mut conn, &fill).await;
-        // Nothing of it is in the server's own memory, and no statistics are there.
+        // Restart the server so that its buffer cache is cold. The table has no statistics either.
         block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
         let Some(config) = RelayConfig::new(&db.url().replace("postgres@", "hurried@")) else { return };
         let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
@@ -43,7 +43,7 @@ async fn the_first_event_goes_soon_and_nothing_grows() {
             relay.scrape().await;
             most = most.max(relay.resident_bytes());
             let mut now = 0;
-            until(seconds(30), "it goes on", async || {
+            until(seconds(30), "delivery progresses", async || {
                 now = db.number(LOWEST).await;
                 now > before || now == 0
             })

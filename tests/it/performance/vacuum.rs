@@ -1,5 +1,5 @@
-//! The busiest table under autovacuum as PostgreSQL has it, beside a relay that works: what was deleted makes room for what
-//! comes. The figures of `docs/performance.md` come from the long form.
+//! Autovacuum reclaims the space of deleted events, so the `events` table stays small under constant load. The figures
+//! in `docs/performance.md` come from the long form of this test.
 
 use std::time::Duration;
 
@@ -11,14 +11,14 @@ use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// Twenty events each ten milliseconds: 2000 a second.
+/// Inserts 20 events. Running it every 10 ms produces 2,000 events per second.
 const INSERT: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
     SELECT 'order', random()::text, 'order.placed', json_build_object('total_cents', 4200, 'note', repeat('-', 80))
       FROM generate_series(1, 20)";
 const EACH: Duration = Duration::from_millis(10);
 
-/// What an eager administrator would set.
+/// Aggressive per-table autovacuum settings, for comparison with the defaults.
 const EAGER: &str = "
     ALTER TABLE outbox.events SET (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000,
       autovacuum_vacuum_insert_scale_factor = 0, autovacuum_vacuum_cost_delay = 0, vacuum_truncate = off)";
@@ -28,13 +28,13 @@ const DEAD: &str = "SELECT pg_stat_get_dead_tuples('outbox.events'::regclass)";
 const WRITTEN: &str = "SELECT last_value FROM outbox.events_id_seq";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_busy_table_stays_small() {
-    // A server looks once a minute which tables need it; the short form does not wait for that.
+async fn events_table_stays_small_under_load() {
+    // Autovacuum checks tables once per minute by default. The short form lowers that interval.
     let (length, naptime) = if is_full() { (150, "1min") } else { (2, "1s") };
     within(seconds(2 * length + 120), async {
         println!("{}", busy("with PostgreSQL's options", "", seconds(length), naptime).await);
         if is_full() {
-            println!("{}", busy("with eager options", EAGER, seconds(length), naptime).await);
+            println!("{}", busy("with aggressive options", EAGER, seconds(length), naptime).await);
         }
     })
     .await;
@@ -67,8 +67,8 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
         }
     }
     let after = reads(&relay).await;
-    // A row takes some 200 bytes. While no room is used again all that were ever written would still have theirs.
-    until(seconds(60), "less than half of what was written has room of its own", async || {
+    // A row takes about 200 bytes, so less than 100 bytes per written row shows that space is being reused.
+    until(seconds(60), "the table is less than half the size of all rows written", async || {
         number(&mut conn, SIZE).await < 100 * number(&mut conn, WRITTEN).await
     })
     .await;
@@ -84,11 +84,11 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
     )
 }
 
-/// The seconds that all reads took, and how many they were.
+/// Returns the total duration of all reads in seconds, and their count.
 async fn reads(relay: &Relay) -> (f64, f64) {
     let text = relay.scrape().await;
     let value = |name: &str| {
-        let line = text.lines().find(|line| line.starts_with(name)).expect("the relay tells it");
+        let line = text.lines().find(|line| line.starts_with(name)).expect("the metric is exported");
         line.rsplit(' ').next().unwrap().parse().unwrap()
     };
     (value("outbox_read_duration_seconds_sum"), value("outbox_read_duration_seconds_count"))

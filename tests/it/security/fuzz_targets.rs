@@ -1,4 +1,4 @@
-//! The fuzzer's targets without the fuzzer: its seeds and a fixed set of mutations. `cargo xtask fuzz` runs the
+//! Runs each fuzz target on its seeds and on a fixed set of mutations, without libFuzzer. `cargo xtask fuzz` runs the
 //! coverage-guided search.
 
 use std::fs;
@@ -8,10 +8,10 @@ use std::path::Path;
 /// Mutated inputs per target.
 const MUTATIONS: usize = 300;
 
-/// The most bytes that a change inserts or removes at once.
+/// The maximum number of bytes that one mutation inserts or removes.
 const MOST_BYTES: usize = 16;
 
-/// What a target finds in the place of the fuzzer's crate.
+/// A stand-in for the `libfuzzer_sys` crate, which the targets import.
 pub(crate) mod fuzzer {
     macro_rules! fuzz_target {
         (|$data:ident: &[u8]| $read:block) => {
@@ -29,34 +29,34 @@ pub(crate) mod fuzzer {
     pub(crate) use fuzz_target;
 }
 
-/// Each file of `fuzz/targets`, as a module with a function `run`.
+/// Includes each file of `fuzz/targets` as a module with a `run` function, and defines a test for it.
 macro_rules! targets {
-    ($($name:ident $file:literal)*) => {$(
-        #[allow(unused_attributes, reason = "what a program of the fuzzer has at its head")]
+    ($($name:ident $file:literal $test:ident)*) => {$(
+        #[allow(unused_attributes, reason = "each target starts with `#![no_main]`")]
         #[path = $file]
         mod $name;
 
         #[test]
-        fn $name() {
+        fn $test() {
             try_seeds(stringify!($name), $name::run);
         }
     )*};
 }
 
 targets! {
-    answer "../../../fuzz/targets/answer.rs"
-    config "../../../fuzz/targets/config.rs"
-    lines "../../../fuzz/targets/lines.rs"
-    message "../../../fuzz/targets/message.rs"
-    request "../../../fuzz/targets/request.rs"
-    topic "../../../fuzz/targets/topic.rs"
-    url "../../../fuzz/targets/url.rs"
-    wal_message "../../../fuzz/targets/wal_message.rs"
-    wal_stream "../../../fuzz/targets/wal_stream.rs"
+    answer "../../../fuzz/targets/answer.rs" answer_target_survives_mutated_seeds
+    config "../../../fuzz/targets/config.rs" config_target_survives_mutated_seeds
+    lines "../../../fuzz/targets/lines.rs" lines_target_survives_mutated_seeds
+    message "../../../fuzz/targets/message.rs" message_target_survives_mutated_seeds
+    request "../../../fuzz/targets/request.rs" request_target_survives_mutated_seeds
+    topic "../../../fuzz/targets/topic.rs" topic_target_survives_mutated_seeds
+    url "../../../fuzz/targets/url.rs" url_target_survives_mutated_seeds
+    wal_message "../../../fuzz/targets/wal_message.rs" wal_message_target_survives_mutated_seeds
+    wal_stream "../../../fuzz/targets/wal_stream.rs" wal_stream_target_survives_mutated_seeds
 }
 
 #[test]
-fn every_target_is_here() {
+fn every_fuzz_target_has_a_test() {
     let targets = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz/targets")).unwrap();
     let names = targets.map(|entry| entry.unwrap().file_name().into_string().unwrap());
     let missing: Vec<_> = names.filter(|name| !include_str!("fuzz_targets.rs").contains(name)).collect();
@@ -86,7 +86,7 @@ fn any(seeds: &[Vec<u8>]) -> &Vec<u8> {
     &seeds[fastrand::usize(..seeds.len())]
 }
 
-/// Another byte, some bytes less, or some of another seed's.
+/// Replaces a byte, removes a range, or splices in a range from another seed.
 fn change(input: &mut Vec<u8>, other: &[u8]) {
     let at = fastrand::usize(..=input.len());
     let end = input.len().min(at + fastrand::usize(..=MOST_BYTES));
@@ -103,7 +103,7 @@ fn change(input: &mut Vec<u8>, other: &[u8]) {
 
 fn try_one(run: fn(&[u8]), input: &[u8]) {
     if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(input))) {
-        eprintln!("keep this in fuzz/seeds: b\"{}\"", input.escape_ascii());
+        eprintln!("add this input to fuzz/seeds: b\"{}\"", input.escape_ascii());
         resume_unwind(panic);
     }
 }

@@ -1,4 +1,4 @@
-//! No output holds a secret, whatever the log level and whatever goes wrong. Payloads show in `dead-letters show` alone.
+//! No output contains a secret, at any log level or after any failure. Only `dead-letters show` displays a payload.
 
 use std::path::Path;
 
@@ -10,15 +10,15 @@ use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::queue::broker;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// A part of each secret, header and payload of this test, as texts show it, and as a client that logs bytes would.
+/// The marker in every secret, header and payload of these tests, as text and as a debug-printed byte slice.
 const PLANTED: [&str; 2] = ["planted", "112, 108, 97, 110, 116, 101, 100"];
 
-/// The same, as webhooks are signed with it: planted-secret-of-webhooks-123.
+/// A webhook signing secret, which is `planted-secret-of-webhooks-123` in Base64.
 const SIGNING: &str = "whsec_cGxhbnRlZC1zZWNyZXQtb2Ytd2ViaG9va3MtMTIz";
 
 const TOKEN: &str = "Authorization: Bearer planted-secret-of-the-api\r\n";
 
-/// What was said, and by whom.
+/// Captured output, as pairs of source and text.
 #[derive(Default)]
 struct Heard(Vec<(String, String)>);
 
@@ -27,7 +27,7 @@ impl Heard {
         self.0.push((who.into(), text.into()));
     }
 
-    /// Both streams of a command, in both formats. Returns what it printed as text.
+    /// Runs a command with JSON and text output and captures stdout and stderr. Returns the text output.
     fn call(&mut self, config: &RelayConfig, arguments: &[&str]) -> String {
         let [_, printed] = ["json", "text"].map(|format| {
             let output = config.call(&[arguments, &["--output", format]].concat());
@@ -54,7 +54,7 @@ impl Heard {
                 let at = text.find(planted);
                 let near = at.map(|at| &text[text.floor_char_boundary(at.saturating_sub(300))..]);
                 let near = near.map(|near| &near[..near.floor_char_boundary(600)]);
-                assert!(near.is_none(), "{who} tells {planted:?}: {}", near.unwrap_or_default());
+                assert!(near.is_none(), "{who} leaks {planted:?}: {}", near.unwrap_or_default());
             }
         }
     }
@@ -79,7 +79,7 @@ const PATHS: [&str; 8] = [
     "/api/v1/dead-letters/unknown",
 ];
 
-/// One route to each broker, each with all the secrets that it can have. Only the webhook takes events.
+/// Configures one route per broker, each with every secret it supports. Only the webhook accepts events.
 fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Path) -> RelayConfig {
     let file = |name: &str, secret: &str| {
         let path = dir.join(name);
@@ -123,7 +123,7 @@ fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Pa
 
 const LETTER: &str = "SELECT event_id::text FROM outbox.dead_letters LIMIT 1";
 
-/// Events as (aggregate type, payload as SQL), each with a header.
+/// Inserts events, given as pairs of aggregate type and SQL payload expression. Each gets a marked header.
 async fn write(db: &Database, events: &[(&str, &str)]) {
     for (aggregate_type, payload) in events {
         let insert = format!(
@@ -134,7 +134,7 @@ async fn write(db: &Database, events: &[(&str, &str)]) {
     }
 }
 
-/// Why each route is not ready; empty where it is.
+/// Returns each route's reason for not being ready, which is empty for a ready route.
 async fn reasons(relay: &Relay) -> Vec<String> {
     let (_, ready) = relay.probe("/readyz").await;
     let routes = ready["routes"].as_array().unwrap();
@@ -142,7 +142,7 @@ async fn reasons(relay: &Relay) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_output_holds_a_secret() {
+async fn logs_commands_and_api_do_not_leak_secrets() {
     let Some(amqp) = broker() else { return };
     let Some(db) = Database::shared("secrets").await else { return };
     let address = FaultProxy::start(db.authority()).await.unwrap();
@@ -159,24 +159,25 @@ async fn no_output_holds_a_secret() {
             let relay = config.start().await;
             let text = "to_json('planted-payload'::text)";
             write(&db, &[("order", text), ("cart", text), ("sale", text), ("visit", text), ("job", text)]).await;
-            until(seconds(20), "the path of the endpoint is paused", async || {
+            until(seconds(20), "the webhook's topic is paused", async || {
                 heard.call(&config, &["status"]).contains("1 paused")
             })
             .await;
             heard.ask(&relay, &PATHS).await;
             endpoint.make().await;
-            until(seconds(20), "one is delivered", async || endpoint.received().len() == 1).await;
+            until(seconds(20), "one event is delivered", async || endpoint.received().len() == 1).await;
             heard.add(format!("the first log as {format}"), relay.log_text());
             assert_eq!(relay.stop().await, Some(0));
             let relay = config.clone().with("relay.blame_after", "0s").start().await;
-            // Refused with an answer that quotes the event, or its headers alone; and one that is too long.
+            // The endpoint rejects two events with responses that echo the payload or only the headers. The third is
+            // oversized.
             endpoint.refuse(2);
             write(&db, &[("order", text), ("order", "'1'"), ("order", "to_json(repeat('planted', 200))")]).await;
-            until(seconds(20), "two wait and one is dead", async || {
+            until(seconds(20), "two events await a retry and one is dead-lettered", async || {
                 (db.count("retries").await, db.count("dead_letters").await) == (2, 1)
             })
             .await;
-            until(seconds(30), "the relay tells of each broker that is away or refuses it", async || {
+            until(seconds(30), "the relay reports all four unavailable brokers", async || {
                 let paused = reasons(&relay).await.into_iter().filter(|why| why.starts_with("destination: "));
                 paused.filter(|why| !why.contains("not checked yet")).count() == 4
             })
@@ -193,7 +194,7 @@ async fn no_output_holds_a_secret() {
             assert!(shown.contains("planted-header") && !shown.contains("planted-secret"), "{shown}");
 
             address.apply(Mode::Closed).await;
-            until(seconds(20), "each route misses the database", async || {
+            until(seconds(20), "each route reports the database outage", async || {
                 reasons(&relay).await.iter().all(|why| why.starts_with("database: "))
             })
             .await;
@@ -205,7 +206,7 @@ async fn no_output_holds_a_secret() {
             heard.add("the relay's output", relay.output());
             assert!(
                 relay.log_text().contains("answered") && relay.log_text().contains("TRACE"),
-                "not every line was written"
+                "the log lacks the expected detail"
             );
             assert_eq!(relay.stop().await, Some(0));
             run(&mut db.connect().await, "TRUNCATE outbox.events, outbox.retries, outbox.dead_letters").await;
@@ -215,10 +216,10 @@ async fn no_output_holds_a_secret() {
     heard.assert_silent();
 }
 
-/// The keys that a broker needs, with their values, and the keys of its secrets.
+/// The settings that a destination requires, and the keys of its secrets.
 type BrokerKeys = (&'static [(&'static str, &'static str)], &'static [&'static str]);
 
-/// One more word in a key than there is stands for a misspelt one.
+/// Each list of secret keys also includes misspelled keys.
 const KEYS: [BrokerKeys; 6] = [
     (
         &[("route.0.stdout", "{}")],
@@ -246,9 +247,9 @@ const KEYS: [BrokerKeys; 6] = [
     ),
 ];
 
-/// A mistake in a secret, or beside one, is told without it.
+/// A configuration error in or near a secret is reported without the secret's value.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_mistake_shows_a_secret() {
+async fn config_errors_do_not_leak_secrets() {
     let Some(config) = RelayConfig::new("postgres://relay:planted@127.0.0.1:1/app") else { return };
     let (mut heard, mut refused) = (Heard::default(), 0);
     for (needed, keys) in KEYS {
@@ -264,7 +265,7 @@ async fn no_mistake_shows_a_secret() {
     let file = dir.path().join("outbox.toml");
     let mut check = |arguments: &[&str]| {
         let told = heard.call(&config, &[&["check"], arguments].concat());
-        assert!(told.contains("problem"), "taken for right: {told}");
+        assert!(told.contains("problem"), "the invalid configuration was accepted: {told}");
     };
     for text in [
         "[database]\nurl = \"postgres://relay:planted@127.0.0.1/app\n",

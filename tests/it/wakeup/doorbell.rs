@@ -1,4 +1,4 @@
-//! An idle relay sleeps until a commit rings. The fallback is an hour away, so nothing but the doorbell wakes it.
+//! An idle relay sleeps until a commit notifies it. Fallback polling is set to an hour, so only the doorbell wakes it.
 
 use std::time::{Duration, Instant};
 
@@ -14,11 +14,11 @@ use crate::fixtures::load::event;
 use crate::fixtures::recorder::Recorder;
 use crate::fixtures::relay::RelayConfig;
 
-/// How long a commit may take to arrive. A missed ring would take the fallback.
+/// The delivery timeout for one commit. After a missed notification, delivery would take the whole fallback interval.
 const SOON: Duration = Duration::from_secs(30);
 
-/// Bursts of one to four commits at the same time, each burst after the one before has arrived: a commit that nobody
-/// heard could not be found by the next one's ring.
+/// Commits bursts of one to four concurrent transactions. Each burst starts after the previous one was delivered, so a
+/// later notification cannot mask a missed one.
 async fn no_commit_is_slept_over(relays: usize) {
     let Some(db) = Database::shared(&format!("doorbell_{relays}")).await else { return };
     let recorder = Recorder::new();
@@ -32,7 +32,7 @@ async fn no_commit_is_slept_over(relays: usize) {
     let (mut committed, mut slowest, begun) = (0, Duration::ZERO, Instant::now());
     while committed < commits {
         let burst = fastrand::usize(1..=4);
-        // Between "still awake" and "asleep for long".
+        // Vary the delay so that commits occur both while the relay is still awake and after it has gone to sleep.
         pass(Duration::from_micros(fastrand::u64(0..if fastrand::bool() { 2_000 } else { 40_000 }))).await;
         let mut writers = JoinSet::new();
         for mut conn in conns.drain(..burst) {
@@ -65,18 +65,19 @@ async fn no_commit_is_slept_over(relays: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn no_commit_is_slept_over_by_one_relay() {
+async fn no_commit_is_missed_by_one_sleeping_relay() {
     within(seconds(if is_full() { 3_000 } else { 250 }), no_commit_is_slept_over(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_commit_is_slept_over_by_three_relays() {
+async fn no_commit_is_missed_by_three_sleeping_relays() {
     within(seconds(if is_full() { 3_000 } else { 250 }), no_commit_is_slept_over(3)).await;
 }
 
-/// A route that its broker holds up never comes to rest, so its process never does. Then nobody rings any more.
+/// A route with an unavailable broker never becomes idle, so its process never sleeps and producers stop notifying. The
+/// other routes must still poll.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_route_that_is_held_up_keeps_no_other_from_the_fallback() {
+async fn stalled_route_does_not_stop_other_routes_from_polling() {
     let Some(db) = Database::shared("doorbell_held_up").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let config = config.with("route.0.name", "away").with("route.0.match.aggregate_type", "away");
@@ -103,9 +104,9 @@ async fn a_route_that_is_held_up_keeps_no_other_from_the_fallback() {
     .await;
 }
 
-/// Who is awake need not be rung: a sleeping relay is woken once, and gives the key back at once.
+/// Producers notify only while a relay holds the doorbell lock, which the relay releases as soon as it wakes.
 #[tokio::test(flavor = "multi_thread")]
-async fn commits_ring_only_while_a_relay_sleeps() {
+async fn commits_notify_only_while_a_relay_sleeps() {
     let Some(db) = Database::shared("doorbell_rings").await else { return };
     let recorder = Recorder::new();
     let mut conn = db.connect().await;
@@ -113,7 +114,7 @@ async fn commits_ring_only_while_a_relay_sleeps() {
     let mut heard = sqlx::postgres::PgListener::connect(&db.url()).await.unwrap();
     heard.listen(&format!("outbox_{events}")).await.unwrap();
     within(seconds(60), async {
-        // Nobody listens yet, so nobody is rung.
+        // No relay is listening yet, so these commits send no notification.
         for _ in 0..20 {
             enqueue(&mut conn).await;
         }
@@ -130,10 +131,9 @@ async fn commits_ring_only_while_a_relay_sleeps() {
     .await;
 }
 
-/// A session that listens in a transaction would fill the server's queue of notifications, and then no
-/// producer could commit.
+/// A listener inside a transaction would let the notification queue fill up, after which producers could not commit.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_session_that_listens_is_never_in_a_transaction() {
+async fn listener_never_holds_a_long_transaction() {
     const LISTENERS: &str =
         "SELECT pid FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
                               AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
@@ -165,15 +165,15 @@ async fn the_session_that_listens_is_never_in_a_transaction() {
         }
         assert_eq!(number(&mut conn, "SELECT (pg_notification_queue_usage() * 1000)::bigint").await, 0);
         let alive = format!("SELECT count(*) FROM pg_stat_activity WHERE pid = {listener}");
-        assert_eq!(number(&mut conn, &alive).await, 1, "it was another session that slept");
+        assert_eq!(number(&mut conn, &alive).await, 1, "the listener session was replaced");
         relay.stop().await;
     })
     .await;
 }
 
-/// A large transaction and long names: the ring itself never fails a producer.
+/// Uses a large transaction, long aggregate IDs and a schema name of maximum length.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_ring_never_fails_the_producer() {
+async fn doorbell_does_not_fail_large_producer_transaction() {
     let Some(db) = Database::shared("doorbell_limits").await else { return };
     let schema: SchemaName = "s".repeat(63).parse().unwrap();
     let mut conn = db.connect().await;
@@ -196,9 +196,9 @@ async fn a_ring_never_fails_the_producer() {
     .await;
 }
 
-/// The session that listens is ended by the server, again and again, while commits come.
+/// The server repeatedly terminates the listener session while producers commit.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_session_is_made_again_and_nothing_waits_for_it() {
+async fn terminated_listener_reconnects_without_stalling_delivery() {
     let Some(db) = Database::shared("doorbell_lost").await else { return };
     let recorder = Recorder::new();
     let mut conn = db.connect().await;
@@ -220,14 +220,14 @@ async fn a_lost_session_is_made_again_and_nothing_waits_for_it() {
     .await;
 }
 
-/// Where notifications don't come through nothing is held, and the relay polls.
+/// If notifications cannot reach the relay, it polls and does not take the doorbell lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_an_echo_or_a_trigger_the_relay_polls() {
+async fn relay_polls_without_notifications_or_trigger() {
     let Some(db) = Database::shared("doorbell_none").await else { return };
     let Some(other) = Database::shared("doorbell_elsewhere").await else { return };
     let mut conn = db.connect().await;
     within(seconds(120), async {
-        // It listens to a database in which nobody notifies.
+        // Listen on a different database, which receives no notifications.
         let elsewhere = PgConfig::new(db.url()).with_listen_url(other.url());
         let why = Doorbell::new(&elsewhere, FALLBACK).unwrap().check().await.unwrap_err();
         assert!(why.lacks_notifications() && !why.lacks_trigger(), "{why}");
@@ -249,7 +249,7 @@ async fn without_an_echo_or_a_trigger_the_relay_polls() {
             recorder.wait_for(id, SOON).await;
         }
         assert_eq!(db.number(KEYS).await, 0);
-        // Back again, it is found without a restart.
+        // The relay detects the restored trigger without a restart.
         assert!(migrate::add_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
         sleeps(&db).await;
         relay.stop().await;
@@ -257,10 +257,10 @@ async fn without_an_echo_or_a_trigger_the_relay_polls() {
     .await;
 }
 
-/// A sleeping relay looks now and then whether anybody would ring.
+/// A sleeping relay periodically checks that the doorbell trigger still exists on the same table.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_trigger_that_is_gone_or_anothers_is_found_out_while_the_relay_sleeps() {
+async fn sleeping_relay_detects_dropped_or_recreated_trigger() {
     let Some(db) = Database::shared("doorbell_gone").await else { return };
     let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
     within(seconds(150), async {
@@ -270,11 +270,12 @@ async fn a_trigger_that_is_gone_or_anothers_is_found_out_while_the_relay_sleeps(
         until(seconds(30), "the relay polls", || async { db.number(KEYS).await == 0 }).await;
         assert!(migrate::add_doorbell(&mut conn, &schema).await.unwrap());
         sleeps(&db).await;
-        // As when a dump is restored over it.
+        // Recreate the table with a new OID, as restoring a dump would.
         migrate::down(&mut conn, &schema, 0).await.unwrap();
         migrate::up(&mut conn, &schema).await.unwrap();
         let ours = format!("{KEYS} AND objid = 'outbox.events'::regclass");
-        until(seconds(40), "it sleeps under the new table's key", || async { db.number(&ours).await == 1 }).await;
+        until(seconds(40), "the relay holds the new table's doorbell lock", || async { db.number(&ours).await == 1 })
+            .await;
         let id = enqueue(&mut conn).await;
         recorder.wait_for(id, SOON).await;
         relay.stop().await;
@@ -282,16 +283,16 @@ async fn a_trigger_that_is_gone_or_anothers_is_found_out_while_the_relay_sleeps(
     .await;
 }
 
-/// The trigger of the first migrations rings with another key: a relay must not sleep beside it.
+/// The trigger from the first migrations uses a different lock key, so a relay must not sleep while it is installed.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_earlier_trigger_is_replaced_by_the_migration_and_one_that_is_off_stays_off() {
+async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
     const BEFORE: i64 = 20_261_218_000_001;
     let Some(db) = Database::shared("doorbell_earlier").await else { return };
     let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
     within(seconds(100), async {
         migrate::down(&mut conn, &schema, BEFORE).await.unwrap();
         let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
-        // The relay needs the current schema, and starts delivering once it is there.
+        // The relay requires the current schema, and starts delivering after the migration.
         let early = enqueue(&mut conn).await;
         migrate::up(&mut conn, &schema).await.unwrap();
         recorder.wait_for(early, SOON).await;
@@ -310,9 +311,9 @@ async fn an_earlier_trigger_is_replaced_by_the_migration_and_one_that_is_off_sta
     .await;
 }
 
-/// The binary: the doorbell is the default, and `check` tells when trigger and configuration disagree.
+/// The binary uses the doorbell by default, and `check` reports a mismatch between the trigger and the configuration.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_binary_sleeps_by_default_and_check_compares_trigger_and_configuration() {
+async fn binary_uses_doorbell_by_default_and_check_reports_mismatches() {
     let Some(db) = Database::shared("doorbell_binary").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     let Some(other) = Database::shared("doorbell_deaf").await else { return };
@@ -322,15 +323,15 @@ async fn the_binary_sleeps_by_default_and_check_compares_trigger_and_configurati
         let relay = config.start().await;
         sleeps(&db).await;
         let id = enqueue(&mut db.connect().await).await;
-        until(SOON, "it is printed", || async { relay.output().contains(&id.to_string()) }).await;
+        until(SOON, "the event is printed", || async { relay.output().contains(&id.to_string()) }).await;
         assert!(!check(&config).contains("rings"), "{}", check(&config));
         assert!(check(&config.clone().with("relay.wakeup", "poll")).contains("migrate up --no-doorbell"));
-        // Nothing that is notified comes through there, as behind a pooler.
+        // Listening on another database simulates a pooler that does not forward notifications.
         let deaf = check(&config.clone().with("database.listen_url", &other.url()));
         assert!(deaf.contains("warning: database.listen_url: ") && deaf.contains("behind a pooler"), "{deaf}");
         let up = config.call(&["migrate", "up", "--no-doorbell"]);
         assert!(String::from_utf8_lossy(&up.stdout).contains("doorbell trigger removed"), "{up:?}");
-        // Whoever runs the migrations at each start does not bring it back.
+        // A plain `migrate up`, as run at every deployment, does not restore the trigger.
         for (args, is_away) in [(&["migrate", "up"][..], true), (&["migrate", "up", "--doorbell"], false)] {
             let up = config.call(args);
             assert!(up.status.success(), "{up:?}");

@@ -1,5 +1,4 @@
-//! What a relay that listens does to others: to commits that take long, to the server's queue of notifications, and to events
-//! when nothing comes any more.
+//! The doorbell must not serialize slow commits, fill the notification queue or delay events when its connection hangs.
 
 use outbox_pg::{Doorbell, PgConfig};
 use outbox_testkit::proxy::{FaultProxy, Mode};
@@ -11,10 +10,10 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::doorbell::{KEYS, Ringing, enqueue, sleeps};
 use crate::fixtures::recorder::Recorder;
 
-/// Commits that notify take effect one after another on the whole server. Where each takes 10 ms, a relay that went on
-/// sleeping would let through a hundred a second, and take them for all there are.
+/// Commits that call `NOTIFY` are serialized across the server. At 10 ms each, a relay that kept the doorbell lock
+/// would limit producers to 100 commits per second and mistake that rate for the full load.
 #[tokio::test(flavor = "multi_thread")]
-async fn commits_that_take_long_do_not_wait_for_each_other() {
+async fn doorbell_does_not_serialize_slow_commits() {
     const WRITERS: usize = 16;
     let slow = postgres::Options::default().durable().with_setting("commit_delay", "10000");
     let Some(db) = Database::own_with(slow.with_setting("commit_siblings", "0")).await else { return };
@@ -31,7 +30,7 @@ async fn commits_that_take_long_do_not_wait_for_each_other() {
                 }
             });
         }
-        until(seconds(20), "the key is given back", || async { db.number(KEYS).await == 0 }).await;
+        until(seconds(20), "the doorbell lock is released", || async { db.number(KEYS).await == 0 }).await;
         writers.shutdown().await;
         for relay in relays {
             relay.stop().await;
@@ -40,9 +39,9 @@ async fn commits_that_take_long_do_not_wait_for_each_other() {
     .await;
 }
 
-/// A relay that is awake for long, as one that owns nothing, is rung for others all the same.
+/// A relay that stays awake, such as one without buckets, still receives the notifications meant for other relays.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_rings_a_relay_that_is_awake_does_not_stay_in_the_servers_queue() {
+async fn awake_relay_drains_the_notification_queue() {
     const USED: &str = "SELECT (pg_notification_queue_usage() * 1e9)::bigint";
     let Some(db) = Database::own().await else { return };
     within(seconds(150), async {
@@ -51,9 +50,9 @@ async fn what_rings_a_relay_that_is_awake_does_not_stay_in_the_servers_queue() {
         bell.spawn(async move {
             doorbell.run().await;
         });
-        until(seconds(20), "it listens", || std::future::ready(health.is_listening())).await;
+        until(seconds(20), "the doorbell is listening", || std::future::ready(health.is_listening())).await;
         let listening = db.psql("SELECT clock_timestamp()");
-        // More than the buffers of a connection hold.
+        // Send more data than the socket buffers can hold.
         run(
             &mut db.connect().await,
             "SELECT pg_notify('outbox_' || 'outbox.events'::regclass::oid, n || repeat('x', 7900))
@@ -71,9 +70,9 @@ async fn what_rings_a_relay_that_is_awake_does_not_stay_in_the_servers_queue() {
     .await;
 }
 
-/// A session from which nothing has come for long is asked for a sign of life, and no event waits for the answer.
+/// A listener connection that has been idle for a while gets a keepalive check, which must not delay events.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_event_waits_for_the_answer_of_a_dead_session() {
+async fn hung_listener_keepalive_does_not_delay_events() {
     let Some(db) = Database::shared("doorbell_deaf").await else { return };
     within(seconds(100), async {
         let ear = FaultProxy::start(db.authority()).await.unwrap();

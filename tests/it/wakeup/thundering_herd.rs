@@ -1,4 +1,4 @@
-//! Many idle relays that something woke together do not go on in step.
+//! Jitter spreads out the polls and reconnects of idle relays that were woken at the same time.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -15,15 +15,16 @@ use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// So long the relays are watched.
+/// The observation period, in seconds.
 const WATCHED: u64 = 8;
 
-/// What stands in the statement that each read begins with, and nowhere else.
+/// A fragment that appears only in the first statement of each read.
 const READ: &str = "'{}'::int[] AS processes";
-/// What a session that listens says first, and once only: its own channel comes after the proof that it hears anything.
+/// The first statement of a listener session, which runs once per connection. The relay subscribes to the real channel
+/// only after this echo test succeeds.
 const LISTEN: &str = ": LISTEN \"outbox_echo_";
 
-/// The server's log, from where it stood. Each start of the server begins a new one.
+/// The server log from a given offset. Each server start creates a new log.
 struct Log {
     path: PathBuf,
     begun: usize,
@@ -36,12 +37,12 @@ impl Log {
         Self { path, begun }
     }
 
-    /// When this was logged, in milliseconds.
+    /// Returns the timestamps, in milliseconds, of the lines that contain `what`.
     fn times(&self, what: &str) -> Vec<u64> {
         let text = String::from_utf8_lossy(&fs::read(&self.path).unwrap()[self.begun..]).into_owned();
         let (mut now, mut times) = (0, Vec::new());
         for line in text.lines() {
-            // A statement goes on in lines without a time.
+            // Continuation lines of a multi-line statement have no timestamp.
             if let Some((time, _)) = line.split_once('|')
                 && let Ok(time) = time.replace('.', "").parse()
             {
@@ -55,7 +56,7 @@ impl Log {
     }
 }
 
-/// The most that fell together into one slot.
+/// Returns the size of the fullest time slot.
 fn together(slots: impl Iterator<Item = u64>) -> usize {
     let mut counts = BTreeMap::new();
     slots.for_each(|slot| *counts.entry(slot).or_insert(0) += 1);
@@ -64,7 +65,7 @@ fn together(slots: impl Iterator<Item = u64>) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn idle_relays_do_not_stay_in_step() {
+async fn idle_relays_spread_out_polls_and_reconnects() {
     let count = if is_full() { 50 } else { 16 };
     let options = postgres::Options::default().with_setting("max_connections", "600");
     let options = options.with_setting("log_line_prefix", "%n|").with_setting("log_connections", "on");
@@ -79,47 +80,49 @@ async fn idle_relays_do_not_stay_in_step() {
         }
         let owners =
             "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
-        until(seconds(100), "each has a share", || async { db.number(owners).await == i64::try_from(count).unwrap() })
-            .await;
+        until(seconds(100), "each relay owns buckets", || async {
+            db.number(owners).await == i64::try_from(count).unwrap()
+        })
+        .await;
         run(&mut db.connect().await, "ALTER SYSTEM SET log_statement = 'all'").await;
         run(&mut db.connect().await, "SELECT pg_reload_conf()").await;
 
         relays.iter().for_each(|relay| relay.signal("STOP"));
         pass(seconds(3)).await;
         relays.iter().for_each(|relay| relay.signal("CONT"));
-        // All read at once now, and each at its own time from then on.
+        // All relays read at once on resuming. Jitter must spread out their later polls.
         pass(seconds(2)).await;
         let (begun, log) = (Instant::now(), Log::from_now(&mut db));
         pass(seconds(WATCHED)).await;
         until(seconds(30), "reads are logged", || std::future::ready(log.times(READ).len() > count)).await;
         let (reads, watched) = (log.times(READ), begun.elapsed().as_secs());
-        // A twentieth of a second, of all seconds.
+        // Group the reads by their 50 ms slot within the one-second poll interval.
         let in_step = together(reads.iter().map(|time| time % 1_000 / 50));
-        println!("{count} idle relays: {} reads in {watched} s, {in_step} of them together", reads.len());
-        assert!(in_step < reads.len() / 2, "in step: {reads:?}");
+        println!("{count} idle relays: {} reads in {watched} s, {in_step} of them in the same slot", reads.len());
+        assert!(in_step < reads.len() / 2, "polls are synchronized: {reads:?}");
         let budget = count * usize::try_from(watched).unwrap() * 3 / 2;
         assert!(reads.len() < budget, "{} reads of {count} idle relays in {watched} s", reads.len());
 
         let (log, written) = (Log::from_now(&mut db), Instant::now());
         load::write(&mut db.connect().await, "one").await.unwrap();
-        until(seconds(30), "it is delivered", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the event is delivered", || async { db.count("events").await == 0 }).await;
         pass(Duration::from_millis(500)).await;
         let (rung, took) = (log.times(READ).len(), written.elapsed());
         println!("one event: {rung} reads in {took:?}");
-        // All are rung, and whoever is awake reads every 50 ms at least until it may sleep.
+        // The notification wakes every relay, and each reads at least every 50 ms until it sleeps again.
         let each = 20 + usize::try_from(took.as_millis() / 25).unwrap();
         assert!(rung < count * each, "{rung} reads for one event");
 
         block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
         let log = Log { path: db.server().log(), begun: 0 };
-        until(seconds(60), "all listen again", || std::future::ready(log.times(LISTEN).len() >= count)).await;
+        until(seconds(60), "all listeners reconnect", || std::future::ready(log.times(LISTEN).len() >= count)).await;
         let listened = log.times(LISTEN);
         let in_step = together(listened.iter().map(|time| time / 250));
         println!(
-            "after a restart: {in_step} of {count} listen again together, the last {} ms after the first",
+            "after a restart: {in_step} of {count} listeners reconnect together, the last {} ms after the first",
             listened[count - 1] - listened[0]
         );
-        assert!(in_step <= count / 2, "in step: {listened:?}");
+        assert!(in_step <= count / 2, "reconnects are synchronized: {listened:?}");
     })
     .await;
 }

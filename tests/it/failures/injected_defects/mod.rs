@@ -1,8 +1,8 @@
-//! Defects planted on purpose: in each scene the history checker must tell them, and find nothing wrong without them.
+//! Injects deliberate defects. The history checker must detect each one, and must pass the same scenario without it.
 //!
-//! Scenes run on silent servers, since others' work hides the worst holes. What can't be planted from outside is left
-//! out of the models instead: bounds from snapshots, forgetting at the settle (`outbox-pg/src/reader/cursor/tests.rs`), notifying
-//! before the unlock (`outbox-pg/src/doorbell/state/tests.rs`).
+//! The scenarios use dedicated servers, because unrelated activity can mask a missed event. Defects that cannot be
+//! injected from outside are covered by model tests: snapshot-based bounds and forgetting events on settle in
+//! `outbox-pg/src/reader/cursor/tests.rs`, and notifying before the unlock in `outbox-pg/src/doorbell/state/tests.rs`.
 
 mod store;
 
@@ -25,10 +25,10 @@ use crate::fixtures::embedded::config;
 use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
 
-/// A defect is seen by what does not come: so long it is waited for.
+/// How long to wait before concluding that an event will not arrive.
 const WATCHED: Duration = Duration::from_secs(2);
 
-/// A relay in this process that can be dropped as a crash drops it.
+/// An in-process relay. Dropping it aborts its task, which simulates a crash.
 struct Running {
     health: RouteHealth,
     task: JoinHandle<()>,
@@ -53,14 +53,14 @@ impl Drop for Running {
     }
 }
 
-/// A destination with a gate: nothing is answered while it is closed.
+/// A publisher that does not respond while its gate is closed.
 #[derive(Debug)]
 struct Gated {
     recorder: Arc<Recorder>,
     gate: Gate,
-    /// Answers as soon as it has taken the events, and sends them when the gate opens.
+    /// Whether to acknowledge events immediately, although they are sent only when the gate opens.
     hasty: bool,
-    /// The kind of failure of the first so many calls.
+    /// The error kind to inject, and the number of calls that still fail.
     fails: Option<(ErrorKind, AtomicUsize)>,
     capabilities: Capabilities,
 }
@@ -100,7 +100,7 @@ impl Publisher for Gated {
             .as_ref()
             .filter(|(_, left)| left.fetch_update(Relaxed, Relaxed, |left| left.checked_sub(1)).is_ok());
         let Some((kind, _)) = failing else { return self.recorder.publish(events).await };
-        // The first one fails, the others pass.
+        // Fail the first event of the batch and publish the rest.
         let passed = self.recorder.publish(&events[1..]).await;
         let mut report = PublishReport::unfilled(events.len());
         report.set(0, Err(PublishError::new(*kind, "planted")));
@@ -123,12 +123,12 @@ async fn scene() -> Option<(Database, Arc<Recorder>)> {
     Some((db, Recorder::new()))
 }
 
-/// Waits until one live relay owns every bucket, and this one is it.
+/// Waits until `relay` is the only live relay and owns every bucket.
 async fn owns_all(relay: &Running, db: &Database) {
     relay.owns().await;
     let all = "SELECT count(*) FROM (SELECT FROM outbox.buckets AS b JOIN outbox.relays AS r ON r.id = b.owner
                 GROUP BY b.owner HAVING count(*) = 64 AND (SELECT count(*) FROM outbox.relays) = 1) AS owners";
-    until(seconds(30), "one relay has all", || async { db.number(all).await == 1 }).await;
+    until(seconds(30), "one relay owns all buckets", || async { db.number(all).await == 1 }).await;
 }
 
 async fn commit(conn: &mut PgConnection, aggregate: &str) {
@@ -137,7 +137,7 @@ async fn commit(conn: &mut PgConnection, aggregate: &str) {
     tx.commit().await.unwrap();
 }
 
-/// What the checker says when so many events have arrived, and whatever comes after them.
+/// Waits for `arrivals` distinct events and any stragglers, then runs the history checker.
 async fn verdict(db: &Database, recorder: &Recorder, arrivals: usize) -> Verdict {
     recorder.wait_distinct(arrivals, seconds(20)).await;
     pass(WATCHED).await;
@@ -146,8 +146,8 @@ async fn verdict(db: &Database, recorder: &Recorder, arrivals: usize) -> Verdict
     verdict
 }
 
-/// An open transaction holds the first event of an aggregate; another aggregate's event passes it; then it commits, and
-/// with it the next event of its aggregate, both between two reads.
+/// An open transaction holds an aggregate's first event while another aggregate's event is delivered. That transaction
+/// and the aggregate's next event then both commit between two reads.
 async fn late_commit(bug: Bug) -> Option<Verdict> {
     let (db, recorder) = scene().await?;
     let store = Planted::new(&db.url(), bug);
@@ -167,7 +167,7 @@ async fn late_commit(bug: Bug) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn reads_that_leave_out_the_look_back_or_part_it() {
+async fn checker_detects_missing_or_delayed_look_back() {
     within(seconds(90), async {
         let Some(sound) = late_commit(Bug::None).await else { return };
         assert!(sound.holds() && sound.committed == 3, "{sound}");
@@ -178,7 +178,7 @@ async fn reads_that_leave_out_the_look_back_or_part_it() {
     .await;
 }
 
-/// The destination has taken events and not sent them when the relay dies.
+/// The relay crashes after the publisher has accepted events but before it has sent them.
 async fn death_before_the_answer(hasty: bool) -> Option<Verdict> {
     let (db, recorder) = scene().await?;
     let mut dying = Gated::new(&recorder);
@@ -190,9 +190,9 @@ async fn death_before_the_answer(hasty: bool) -> Option<Verdict> {
         commit(&mut db.connect().await, &format!("a{number}")).await;
     }
     if hasty {
-        until(seconds(30), "all is settled", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "all events are settled", || async { db.count("events").await == 0 }).await;
     } else {
-        until(seconds(30), "all is at the publisher", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 })
+        until(seconds(30), "all events are in flight", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 })
             .await;
     }
     drop(relay);
@@ -203,7 +203,7 @@ async fn death_before_the_answer(hasty: bool) -> Option<Verdict> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_publisher_that_answers_before_its_broker() {
+async fn checker_detects_premature_acknowledgement() {
     within(seconds(120), async {
         let Some(sound) = death_before_the_answer(false).await else { return };
         assert!(sound.holds() && sound.committed == 5, "{sound}");
@@ -212,7 +212,7 @@ async fn a_publisher_that_answers_before_its_broker() {
     .await;
 }
 
-/// Two relays share the route; one holds its events back until it dies, while the other passes them.
+/// Two relays share the route. One stalls its events until it crashes, while the other's cursor moves past them.
 async fn death_of_a_neighbour(bug: Bug) -> Option<Verdict> {
     let (db, recorder) = scene().await?;
     let mut config = config();
@@ -224,15 +224,15 @@ async fn death_of_a_neighbour(bug: Bug) -> Option<Verdict> {
     let dying = Running::start(config, Planted::new(&db.url(), Bug::None), Arc::new(silent));
     dying.owns().await;
     let halves = "SELECT count(*) FROM (SELECT FROM outbox.buckets GROUP BY owner HAVING count(*) = 32) AS owners";
-    until(seconds(30), "each has a half", || async { db.number(halves).await == 2 }).await;
-    // At once, so that the silent one has them in a call or two: it makes no more than sixteen.
+    until(seconds(30), "each relay owns half of the buckets", || async { db.number(halves).await == 2 }).await;
+    // Use one transaction so that the stalled relay needs only a call or two. It makes at most 16 concurrent calls.
     let mut conn = db.connect().await;
     let mut tx = conn.begin().await.unwrap();
     for number in 0..40 {
         load::write(&mut tx, &format!("a{number}")).await.unwrap();
     }
     tx.commit().await.unwrap();
-    until(seconds(20), "the survivor has delivered its own", || async {
+    until(seconds(20), "the survivor has delivered its own events", || async {
         let held = dying.health.gauges().in_flight.load(Relaxed);
         held > 0 && recorder.distinct() as u64 + held == 40
     })
@@ -245,7 +245,7 @@ async fn death_of_a_neighbour(bug: Bug) -> Option<Verdict> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_take_over_without_catching_up() {
+async fn checker_detects_takeover_without_rescan() {
     within(seconds(180), async {
         let Some(sound) = death_of_a_neighbour(Bug::None).await else { return };
         assert!(sound.holds() && sound.committed == 40, "{sound}");
@@ -254,7 +254,7 @@ async fn a_take_over_without_catching_up() {
     .await;
 }
 
-/// A relay gives an event up and freezes before it has written that; another one takes over and is about to send it.
+/// A relay freezes before writing back a dead letter. Another relay takes over and is about to publish the same event.
 async fn late_write_back(bug: Bug) -> Option<Verdict> {
     let (db, recorder) = scene().await?;
     let mut config = config();
@@ -268,13 +268,13 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
     frozen.write_backs.set_open(false);
     commit(&mut db.connect().await, "a").await;
     let left = || rejecting.fails.as_ref().map_or(0, |(_, left)| left.load(Relaxed));
-    until(seconds(30), "it was rejected", || async { left() == 0 }).await;
+    until(seconds(30), "the event is rejected", || async { left() == 0 }).await;
     frozen.renewals.set_open(false);
     let second = Gated::new(&recorder);
     second.gate.set_open(false);
     let gate = second.gate.clone();
     let second = Running::start(config, Planted::new(&db.url(), Bug::None), Arc::new(second));
-    until(seconds(30), "the second is about to send it", || async {
+    until(seconds(30), "the second relay has the event in flight", || async {
         second.health.gauges().in_flight.load(Relaxed) == 1
     })
     .await;
@@ -286,7 +286,7 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
         pass(WATCHED).await;
         1
     };
-    // Its own process dies before the broker has the event.
+    // The second relay crashes before the broker receives the event.
     drop(second);
     gate.set_open(false);
     drop(first);
@@ -301,7 +301,7 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
-async fn a_write_back_without_a_fence() {
+async fn checker_detects_unfenced_write_back() {
     within(seconds(180), async {
         let Some(sound) = late_write_back(Bug::None).await else { return };
         assert!(sound.holds() && sound.committed == 1, "{sound}");
@@ -310,7 +310,7 @@ async fn a_write_back_without_a_fence() {
     .await;
 }
 
-/// Ids begin anew while a confirmed event is about to be deleted.
+/// The ID sequence restarts while an acknowledged event is about to be deleted.
 async fn ids_that_return(bug: Bug) -> Option<Verdict> {
     let (db, recorder) = scene().await?;
     let store = Planted::new(&db.url(), bug);
@@ -336,7 +336,7 @@ async fn ids_that_return(bug: Bug) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_settle_by_id_alone() {
+async fn checker_detects_settle_by_row_id_only() {
     within(seconds(90), async {
         let Some(sound) = ids_that_return(Bug::None).await else { return };
         assert!(sound.holds() && sound.committed == 2, "{sound}");
@@ -345,7 +345,8 @@ async fn a_settle_by_id_alone() {
     .await;
 }
 
-/// The first of two events of an aggregate fails, and the second was sent with it.
+/// The first of an aggregate's two events fails. If the publisher falsely claims ordered batches, the second overtakes
+/// it.
 async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
     let (db, recorder) = scene().await?;
     let store = Planted::new(&db.url(), Bug::None);
@@ -362,7 +363,7 @@ async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_retry_that_is_overtaken() {
+async fn checker_detects_overtaken_retry() {
     within(seconds(90), async {
         let Some(sound) = failed_head(false).await else { return };
         assert!(sound.holds() && sound.committed == 2, "{sound}");

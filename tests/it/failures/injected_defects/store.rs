@@ -1,4 +1,4 @@
-//! The store with one part of the design left out.
+//! A wrapper around `PgStore` that disables one correctness mechanism.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,29 +12,29 @@ use outbox_pg::{PgConfig, PgStore};
 use sqlx::{Connection as _, PgConnection};
 use tokio::sync::{RwLock, watch};
 
-/// What is left out, or done in another way.
+/// The defect to inject.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bug {
-    /// Nothing is: the same scenes, in which everything must hold.
+    /// No defect. This is the control case, in which the checker must pass.
     None,
-    /// A cursor without a look-back.
+    /// Late commits found by the look-back are dropped.
     NoLookBack,
-    /// What the look-back finds is handed on by a timer, and not with the read that found it.
+    /// Late commits are returned after a delay instead of by the read that found them.
     LookBackByTimer,
-    /// What the look-back finds comes from the snapshot of another read.
+    /// Late commits are returned by the next read, as if the look-back used a different snapshot.
     OtherSnapshot,
-    /// A lane that gains buckets goes on from where it is.
+    /// A lane that gains buckets keeps its cursor instead of rescanning them.
     NoCatchUp,
-    /// A write-back carries whatever token is valid.
+    /// A write-back uses the current fencing token instead of the relay's own.
     NoFencing,
-    /// What is confirmed is deleted by its id alone.
+    /// Acknowledged events are deleted by row ID without checking the event ID.
     SettlesById,
 }
 
-/// How long a look-back by timer waits.
+/// The delay of [`Bug::LookBackByTimer`].
 const TIMER: Duration = Duration::from_millis(700);
 
-/// Lets calls through while it is open.
+/// Blocks callers while it is closed.
 #[derive(Debug, Clone)]
 pub(super) struct Gate(Arc<watch::Sender<bool>>);
 
@@ -48,7 +48,7 @@ impl Gate {
     }
 
     pub(super) async fn pass(&self) {
-        // The sender lives as long as the gate.
+        // The gate owns the sender, so this call cannot fail.
         let _ = self.0.subscribe().wait_for(|open| *open).await;
     }
 }
@@ -58,9 +58,9 @@ pub(super) struct Planted {
     inner: PgStore,
     url: String,
     bug: Bug,
-    /// Held during each read: who takes it alone waits for the one under way.
+    /// Each read holds a shared lock. Taking the exclusive lock waits for the current read and blocks further ones.
     pub(super) reads: Arc<RwLock<()>>,
-    /// Before each settle, each write-back and each renewal.
+    /// The gates that each settle, write-back and renewal must pass first.
     pub(super) settles: Gate,
     pub(super) write_backs: Gate,
     pub(super) renewals: Gate,
@@ -162,7 +162,7 @@ struct PlantedLane {
     inner: Box<dyn Lane>,
     bug: Bug,
     reads: Arc<RwLock<()>>,
-    /// What the look-back has found and what is handed on later.
+    /// Late commits that are withheld until a later read, with the time they were found.
     held: Vec<(Instant, Claimed)>,
 }
 
@@ -171,7 +171,7 @@ impl Lane for PlantedLane {
     async fn read(&mut self, request: ReadRequest) -> Result<ReadBatch, StoreError> {
         let _reads = self.reads.read().await;
         let mut batch = self.inner.read(request).await?;
-        // The look-back's events come first: they lie below the cursor.
+        // Events found by the look-back come first in a batch, because their IDs are below the cursor.
         let late: Vec<Claimed> = match self.bug {
             Bug::NoLookBack | Bug::LookBackByTimer | Bug::OtherSnapshot => batch.events.drain(..batch.late).collect(),
             _ => return Ok(batch),

@@ -1,7 +1,7 @@
-//! A relay composed by hand, for tests of death by payload: its publisher writes the ids of events to a file, one line
-//! each, and aborts the process over events of one aggregate, as a bug in a client library would.
+//! A relay for crash isolation tests. Its publisher appends each event ID to a file, and aborts the process on any
+//! event of one aggregate, as a bug in a client library might.
 //!
-//! Arguments: the database's URL, the file, the aggregate id that kills, and the window.
+//! Arguments: the database URL, the output file, the aggregate ID that causes the abort, and the window size.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -16,10 +16,10 @@ use outbox_pg::{PgConfig, PgStore};
 use outbox_relay::{Relay, RouteConfig};
 use tokio::task::block_in_place;
 
-/// Writes and syncs ids; dies over its killer.
+/// Appends event IDs to a file and syncs it, or aborts the process on an event of the poison aggregate.
 #[derive(Debug)]
 struct Deadly {
-    /// Opened to append: lines of calls side by side don't mix.
+    /// Opened in append mode, so that lines from concurrent calls do not interleave.
     file: File,
     killer: String,
 }
@@ -44,7 +44,7 @@ impl Publisher for Deadly {
             let failed = |error: std::io::Error| PublishError::new(ErrorKind::Failed, error.to_string());
             report.set(at, written.map(|()| Receipt::confirmed()).map_err(failed));
         }
-        // As long as a broker takes that keeps what it confirms, so that some events are always on their way.
+        // The sync takes about as long as a durable broker's acknowledgement, so some events are always in flight.
         if let Err(error) = block_in_place(|| self.file.sync_data()) {
             return PublishReport::all_failed(
                 events.len(),
@@ -65,7 +65,7 @@ impl Publisher for Deadly {
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [url, path, killer, window] = arguments.as_slice() else {
-        return Err("four arguments: database URL, file, killing aggregate id, window".into());
+        return Err("expected four arguments: database URL, output file, poison aggregate ID, window size".into());
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let file = OpenOptions::new().create(true).append(true).open(path)?;
