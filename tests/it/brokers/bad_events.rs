@@ -38,7 +38,7 @@ async fn rabbitmq_dead_letters_only_the_invalid_event() {
         (|event| set(event, PART.0, &"s".repeat(300)), &["the topic has", "255"]),
         (without_part, &["needs header `part`"]),
     ];
-    each_dies_alone(queue, &[("topic", "{header:part}")], &kinds).await;
+    assert_only_bad_events_are_dead_lettered(queue, &[("topic", "{header:part}")], &kinds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,7 +52,7 @@ async fn nats_dead_letters_only_the_invalid_event() {
         (without_part, &["needs header `part`"]),
     ];
     let topic = format!("{}.{{header:part}}", stream.name_when_missing());
-    each_dies_alone(stream, &[("topic", &topic)], &kinds).await;
+    assert_only_bad_events_are_dead_lettered(stream, &[("topic", &topic)], &kinds).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,7 +65,7 @@ async fn kafka_dead_letters_only_the_invalid_event() {
         (without_part, &["needs header `part`"]),
     ];
     let template = format!("{{header:part}}{}", topic.name_when_missing().strip_prefix(PART.1).unwrap());
-    each_dies_alone(topic, &[("topic", &template)], &kinds).await;
+    assert_only_bad_events_are_dead_lettered(topic, &[("topic", &template)], &kinds).await;
 }
 
 /// SQS has no topic template, and the publisher encodes unsupported group IDs and attributes, so only payloads can be
@@ -75,7 +75,7 @@ async fn sqs_dead_letters_only_the_invalid_event() {
     let kinds: [Bad; 2] = [(oversize, &["70000", "65536"]), (|event| event.payload = bytes(0), &["empty"])];
     for kind in [SqsKind::Fifo, SqsKind::Standard] {
         let Some(queue) = SqsQueue::shared(kind) else { return };
-        each_dies_alone(queue, &[], &kinds).await;
+        assert_only_bad_events_are_dead_lettered(queue, &[], &kinds).await;
     }
 }
 
@@ -90,7 +90,7 @@ async fn webhook_dead_letters_only_the_invalid_event() {
         (without_part, &["needs header `part`"]),
     ];
     let url = format!("{}/{{header:part}}", endpoint.url());
-    each_dies_alone(endpoint, &[("url", &url)], &kinds).await;
+    assert_only_bad_events_are_dead_lettered(endpoint, &[("url", &url)], &kinds).await;
 }
 
 fn oversize(event: &mut Draft) {
@@ -110,28 +110,32 @@ fn set(event: &mut Draft, name: &str, value: &str) {
 }
 
 /// Tests each of `kinds`, and then headers that are not a JSON object, which only raw SQL can insert.
-async fn each_dies_alone(mut destination: impl Destination, keys: &[(&str, &str)], kinds: &[Bad]) {
+async fn assert_only_bad_events_are_dead_lettered(
+    mut destination: impl Destination,
+    keys: &[(&str, &str)],
+    kinds: &[Bad],
+) {
     let Some(db) = Database::shared(&format!("bad_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
-        destination.make().await;
+        destination.provision().await;
         let config = config.with("relay.lease", "15s");
-        let mut config = destination.lead(config).with(&key(&destination, "max_message_bytes"), "64KiB");
+        let mut config = destination.configure(config).with(&key(&destination, "max_message_bytes"), "64KiB");
         for (name, value) in keys {
             config = config.with(&key(&destination, name), value);
         }
         let relay = config.start().await;
         let mut history = History::default();
         let nested: Bad = (|_| {}, &["headers must be a JSON object", "line 1"]);
-        for (round, (spoil, reasons)) in kinds.iter().chain([&nested]).enumerate() {
-            let spoilt_by_sql = round == kinds.len();
-            let bad = commit(&db, &mut history, round, *spoil, spoilt_by_sql).await;
+        for (round, (invalidate, reasons)) in kinds.iter().chain([&nested]).enumerate() {
+            let invalid_by_sql = round == kinds.len();
+            let bad = commit(&db, &mut history, round, *invalidate, invalid_by_sql).await;
             until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
             let sql = format!("SELECT reason_kind, attempts, reason FROM outbox.dead_letters WHERE event_id = '{bad}'");
             let dead = db.psql(&sql);
-            let kind = if spoilt_by_sql { "undecodable" } else { "rejected" };
+            let kind = if invalid_by_sql { "undecodable" } else { "rejected" };
             assert!(dead.starts_with(&format!("{kind}|0|")), "{reasons:?}: {dead}");
-            assert!(reasons.iter().all(|figure| dead.contains(figure)), "{reasons:?}: {dead}");
+            assert!(reasons.iter().all(|part| dead.contains(part)), "{reasons:?}: {dead}");
             assert_eq!(
                 db.count("dead_letters").await,
                 i64::try_from(round + 1).unwrap(),
@@ -145,7 +149,7 @@ async fn each_dies_alone(mut destination: impl Destination, keys: &[(&str, &str)
         let verdict = history.judge(destination.arrived().await);
         assert_eq!(verdict.committed, 99 * (kinds.len() + 1));
         assert_eq!((verdict.lost, verdict.invented, verdict.duplicates), (0, 0, 0), "{verdict}");
-        assert!(verdict.order_violations == 0 || !destination.promises_order(), "{verdict}");
+        assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
     })
     .await;
 }
@@ -155,8 +159,8 @@ async fn commit(
     db: &Database,
     history: &mut History,
     round: usize,
-    spoil: fn(&mut Draft),
-    spoilt_by_sql: bool,
+    invalidate: fn(&mut Draft),
+    invalid_by_sql: bool,
 ) -> EventId {
     let before = 100 * i64::try_from(round).unwrap();
     let mut bad = None;
@@ -167,7 +171,7 @@ async fn commit(
         let headers = Headers::from([(PART.0.to_owned(), PART.1.to_owned())]);
         let mut draft = Draft { payload: Payload::raw_json(number.to_string()), headers };
         if number == BAD {
-            spoil(&mut draft);
+            invalidate(&mut draft);
             bad = Some(id);
         } else {
             history.committed(id, &aggregate, before + number);
@@ -179,10 +183,10 @@ async fn commit(
     let mut conn = db.connect().await;
     let mut tx = conn.begin().await.unwrap();
     Outbox::default().enqueue_many(&mut tx, &events).await.unwrap();
-    if spoilt_by_sql {
+    if invalid_by_sql {
         let sql = "UPDATE outbox.events SET headers = '[\"part\"]' WHERE event_id = $1";
-        let spoilt = sqlx::query(sql).bind(bad.as_uuid()).execute(&mut *tx).await.unwrap();
-        assert_eq!(spoilt.rows_affected(), 1);
+        let updated = sqlx::query(sql).bind(bad.as_uuid()).execute(&mut *tx).await.unwrap();
+        assert_eq!(updated.rows_affected(), 1);
     }
     tx.commit().await.unwrap();
     bad

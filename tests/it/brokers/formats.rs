@@ -44,13 +44,14 @@ async fn cloudevents_over_http_and_amqp_are_read_by_their_sdk() {
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(120), async {
         let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.make().await;
+        endpoint.provision().await;
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         db.psql(EVENTS);
         let expected: BTreeMap<String, Value> = serde_json::from_str(&db.psql(EXPECTED)).unwrap();
 
-        let config = endpoint.lead(config).with("route.0.name", "http").with("route.0.match.aggregate_type", "http");
+        let config =
+            endpoint.configure(config).with("route.0.name", "http").with("route.0.match.aggregate_type", "http");
         let config = config.with("route.1.name", "amqp").with("route.1.rabbitmq.url", &url);
         let mut config = config.with("route.1.rabbitmq.exchange", &queue.name);
         for route in ["route.0", "route.1"] {
@@ -94,13 +95,13 @@ async fn debezium_format_matches_outbox_event_router() {
     let Some(db) = Database::shared("debezium").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
-        topic.make().await;
+        topic.provision().await;
         let id = db.psql(&format!(
             r#"INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
                VALUES ('{aggregate_type}', '42', 'order.placed', '{{"total": 1.10,  "note": "ü"}}',
                        '{{"traceparent": "{TRACE}"}}') RETURNING event_id"#
         ));
-        let config = topic.lead(config).with("route.0.kafka.topic", "outbox.event.{aggregate_type}");
+        let config = topic.configure(config).with("route.0.kafka.topic", "outbox.event.{aggregate_type}");
         let relay = config.with("route.0.format", "debezium").start().await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));

@@ -24,7 +24,7 @@ async fn consume(topic: &mut KafkaTopic, consumed: &mut Vec<EventId>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn partition_increase_quota_and_password_rotation_keep_order_without_duplicates() {
     let (Some(mut db), Some(mut topic)) = (Database::own().await, KafkaTopic::shared()) else { return };
-    topic.make().await;
+    topic.provision().await;
     db.psql("CREATE ROLE relay LOGIN SUPERUSER PASSWORD 'first'");
     let rules = "local all all trust\nhost all relay 127.0.0.1/32 password\nhost all all 127.0.0.1/32 trust\n";
     fs::write(db.psql("SHOW hba_file").trim(), rules).unwrap();
@@ -35,7 +35,7 @@ async fn partition_increase_quota_and_password_rotation_keep_order_without_dupli
     let Some(config) = RelayConfig::new(&format!("postgres://relay@{}/postgres", db.authority())) else { return };
     let client_id = topic.name_when_missing().to_owned();
     let config = topic
-        .lead(config)
+        .configure(config)
         .with("database.password_command", &serde_json::json!(["/bin/cat", password.path()]).to_string())
         .with("route.0.name", "orders")
         .with("route.0.kafka.client_id", &client_id);

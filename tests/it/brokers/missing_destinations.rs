@@ -16,28 +16,28 @@ const OBSERVED: Duration = Duration::from_secs(5);
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_rabbitmq_exchange_pauses_until_created() {
     if let Some(queue) = RabbitMqQueue::shared().await {
-        pauses_until_it_is_made(queue).await;
+        assert_pauses_until_created(queue).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_nats_stream_pauses_until_created() {
     if let Some(stream) = NatsStream::shared().await {
-        pauses_until_it_is_made(stream).await;
+        assert_pauses_until_created(stream).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_nats_stream_pauses_despite_plain_subscriber() {
     if let Some(stream) = NatsStream::shared().await {
-        pauses_until_it_is_made(stream.overheard().await).await;
+        assert_pauses_until_created(stream.with_plain_subscriber().await).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_kafka_topic_pauses_until_created() {
     if let Some(topic) = KafkaTopic::shared() {
-        pauses_until_it_is_made(topic).await;
+        assert_pauses_until_created(topic).await;
     }
 }
 
@@ -45,23 +45,23 @@ async fn missing_kafka_topic_pauses_until_created() {
 async fn missing_sqs_queue_pauses_until_created() {
     for kind in [SqsKind::Standard, SqsKind::Fifo] {
         if let Some(queue) = SqsQueue::shared(kind) {
-            pauses_until_it_is_made(queue.not_made_yet().await).await;
+            assert_pauses_until_created(queue.with_predicted_url().await).await;
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_webhook_path_pauses_until_created() {
-    pauses_until_it_is_made(WebhookEndpoint::own().await).await;
+    assert_pauses_until_created(WebhookEndpoint::own().await).await;
 }
 
-async fn pauses_until_it_is_made(mut destination: impl Destination) {
+async fn assert_pauses_until_created(mut destination: impl Destination) {
     let Some(db) = Database::shared(&format!("missing_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
         load::prepare(&db).await;
         load::fill(&db, 500, 20).await;
-        let relay = destination.lead(config).start().await;
+        let relay = destination.configure(config).start().await;
         until(seconds(30), "the relay reports the missing destination", || async {
             relay.reason().await.contains(destination.name_when_missing())
         })
@@ -73,14 +73,14 @@ async fn pauses_until_it_is_made(mut destination: impl Destination) {
         assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (500, 0, 0));
         assert!(relay.logged("") < 40, "{:?}", relay.log());
 
-        destination.make().await;
+        destination.provision().await;
         until(seconds(30), "the first event is delivered", || async { db.count("events").await < 500 }).await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert_eq!(relay.stop().await, Some(0));
         let verdict = load::history(&db).await.judge(destination.arrived().await);
         assert_eq!((verdict.lost, verdict.invented, verdict.duplicates), (0, 0, 0), "{verdict}");
-        assert!(verdict.order_violations == 0 || !destination.promises_order(), "{verdict}");
+        assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
     })
     .await;

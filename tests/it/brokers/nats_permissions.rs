@@ -31,13 +31,13 @@ async fn subjects_without_permission_wait_until_it_is_granted() {
     let Some(db) = Database::shared("permissions").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(length + 150), async {
-        stream.make().await;
+        stream.provision().await;
         load::prepare(&db).await;
         load::fill_types(&db, 600, &["orders", "billing"]).await;
         let left = async |kind: &str| {
             db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{kind}'")).await
         };
-        let config = stream.lead(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
+        let config = stream.configure(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
         let relay = config.start().await;
         until(seconds(30), "the orders are delivered", async || left("orders").await == 0).await;
         until(seconds(30), "the relay reports the denied subject", async || {
@@ -55,9 +55,9 @@ async fn subjects_without_permission_wait_until_it_is_granted() {
         assert!(relay.reason().await.to_lowercase().contains(REFUSED));
         assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (300, 0, 0));
         let log = relay.log();
-        let told = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
-        println!("denied for {length} s: {told} of {} log lines report it", log.len());
-        assert!((1..=3 + length / 20).contains(&(told as u64)), "{log:?}");
+        let reports = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
+        println!("denied for {length} s: {reports} of {} log lines report it", log.len());
+        assert!((1..=3 + length / 20).contains(&(reports as u64)), "{log:?}");
 
         stream.reload(&users("\"*.orders.>\", \"*.billing.>\""));
         until(seconds(20), "the outbox is empty", async || db.count("events").await == 0).await;

@@ -11,7 +11,7 @@ use outbox_testkit::services::require_or_skip;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::load;
-use crate::fixtures::relay::{PATIENCE, RelayConfig};
+use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
 
 /// SCRAM verifiers of `s3cret-pg-1` and `s3cret-pg-2` with one iteration. With the usual 4,096, the concurrent logins of an
 /// unoptimized relay can exceed its connect timeout on a busy machine.
@@ -72,13 +72,13 @@ async fn delivers_through_a_host_list_a_full_stream_and_rotated_secrets() {
     let config = config.with("relay.max_attempts", "1").with("relay.lease", "30s").with("log.level", "trace");
     let relay = config.start_with(&[]).await;
     load::fill_types(&db, 400, &["full", "ok"]).await;
-    until(PATIENCE, "the healthy stream has its events", async || stored(&healthy).await == 200).await;
+    until(WAIT_TIMEOUT, "the healthy stream has its events", async || stored(&healthy).await == 200).await;
 
     nats.reload(&nats_users(2)).unwrap();
     db.psql(&format!("ALTER ROLE relay PASSWORD '{}'", VERIFIERS[1]));
     load::fill_types(&db, 400, &["full", "ok"]).await;
     let mut output = String::new();
-    until(PATIENCE, "the old password is refused", async || {
+    until(WAIT_TIMEOUT, "the old password is refused", async || {
         db.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'");
         output += &relay.reason().await;
         output.contains("password authentication failed")
@@ -86,17 +86,18 @@ async fn delivers_through_a_host_list_a_full_stream_and_rotated_secrets() {
     .await;
     output += &format!("{:?}", config.call(&["check", "--connect", "--show"]));
     write_secrets(2);
-    until(PATIENCE, "delivery resumes", async || stored(&healthy).await == 400).await;
+    until(WAIT_TIMEOUT, "delivery resumes", async || stored(&healthy).await == 400).await;
     for (generation, status) in [(1, "HTTP/1.1 401"), (2, "HTTP/1.1 200")] {
-        let (head, body) =
-            relay.ask("/api/v1/status", &format!("Authorization: Bearer s3cret-admin-token-{generation}\r\n")).await;
+        let (head, body) = relay
+            .http_get("/api/v1/status", &format!("Authorization: Bearer s3cret-admin-token-{generation}\r\n"))
+            .await;
         assert!(head.starts_with(status), "{head}");
         output += &body;
     }
 
     assert_eq!(stored(&full).await, 1);
     admin.update_stream(stream("full", -1)).await.unwrap();
-    until(PATIENCE, "the outbox drains", async || db.count("events").await == 0).await;
+    until(WAIT_TIMEOUT, "the outbox drains", async || db.count("events").await == 0).await;
     assert_eq!(db.count("dead_letters").await, 0);
     let mut arrivals = Vec::<EventId>::new();
     for stream in [&full, &healthy] {
@@ -129,11 +130,11 @@ async fn full_replicated_stream_on_nats_2_11_uses_no_attempts() {
     load::prepare(&db).await;
     let relay = config.with("route.0.nats.url", &nodes[0].url()).with("relay.max_attempts", "1").start_with(&[]).await;
     load::fill(&db, 10, 10).await;
-    until(PATIENCE, "the stream is full", async || db.count("events").await == 0).await;
+    until(WAIT_TIMEOUT, "the stream is full", async || db.count("events").await == 0).await;
     load::fill(&db, 5, 5).await;
-    until(PATIENCE, "the topic pauses", async || relay.reason().await.contains("topics paused")).await;
+    until(WAIT_TIMEOUT, "the topic pauses", async || relay.reason().await.contains("topics paused")).await;
     admin.get_stream("order").await.unwrap().purge().await.unwrap();
-    until(PATIENCE, "the error code is logged", async || relay.logged("10158") > 0).await;
+    until(WAIT_TIMEOUT, "the error code is logged", async || relay.logged("10158") > 0).await;
     assert!(relay.reason().await.contains("topics paused"));
     assert_eq!((db.count("events").await, db.count("dead_letters").await), (5, 0));
 }
@@ -148,13 +149,13 @@ async fn oversized_row_is_dead_lettered_and_a_second_destination_is_reported() {
     db.psql("SELECT outbox.enqueue('order', '1', 'x', to_json(repeat('x', size))) FROM unnest('{20000000,1}'::int[]) AS size");
     let config = config.with("route.0.nats.url", &nats.url());
     let relay = config.start_with(&[]).await;
-    until(PATIENCE, "the next event is delivered", async || stored(&orders).await == 1).await;
+    until(WAIT_TIMEOUT, "the next event is delivered", async || stored(&orders).await == 1).await;
     let reason = db.psql("SELECT reason_kind, length(payload::text), reason FROM outbox.dead_letters");
     assert!(reason.starts_with("rejected|20000002|the event is too large: 20000002 bytes"), "{reason}");
 
     assert_eq!(relay.logged("not fanned out"), 0);
     let other = config.with("route.0.nats.topic", "audit").start_with(&[]).await;
-    until(PATIENCE, "both relays warn", async || {
+    until(WAIT_TIMEOUT, "both relays warn", async || {
         [&relay, &other].iter().all(|relay| relay.logged("not fanned out") > 0)
     })
     .await;

@@ -23,18 +23,18 @@ fn sent() -> [NewEvent; 2] {
 }
 
 /// Publishes the same events in each decodable format, using a new destination each time, and compares the results.
-async fn come_back<D: Destination>(name: &str, fresh: impl AsyncFn() -> Option<D>) {
+async fn assert_round_trip<D: Destination>(name: &str, fresh: impl AsyncFn() -> Option<D>) {
     let Some(db) = Database::shared(name).await else { return };
     for format in ["plain", "cloudevents", "cloudevents-structured"] {
         let Some(mut destination) = fresh().await else { return };
         let Some(config) = RelayConfig::new(&db.url()) else { return };
         within(seconds(90), async {
-            destination.make().await;
+            destination.provision().await;
             let (mut conn, events) = (db.connect().await, sent());
             let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
             let created = "SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM outbox.events LIMIT 1";
             let created = SystemTime::UNIX_EPOCH + Duration::from_micros(db.number(created).await.unsigned_abs());
-            let relay = destination.lead(config).with("route.0.format", format).start().await;
+            let relay = destination.configure(config).with("route.0.format", format).start().await;
             until(seconds(30), "the outbox is empty", async || db.count("events").await == 0).await;
             assert_eq!(relay.stop().await, Some(0));
 
@@ -57,25 +57,25 @@ async fn come_back<D: Destination>(name: &str, fresh: impl AsyncFn() -> Option<D
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_round_trip_through_rabbitmq() {
-    come_back("consuming_rabbitmq", RabbitMqQueue::shared).await;
+    assert_round_trip("consuming_rabbitmq", RabbitMqQueue::shared).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_round_trip_through_nats() {
-    come_back("consuming_nats", NatsStream::shared).await;
+    assert_round_trip("consuming_nats", NatsStream::shared).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_round_trip_through_kafka() {
-    come_back("consuming_kafka", async || KafkaTopic::shared()).await;
+    assert_round_trip("consuming_kafka", async || KafkaTopic::shared()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_round_trip_through_sqs() {
-    come_back("consuming_sqs", async || SqsQueue::shared(SqsKind::Standard)).await;
+    assert_round_trip("consuming_sqs", async || SqsQueue::shared(SqsKind::Standard)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_round_trip_through_webhook() {
-    come_back("consuming_webhook", async || Some(WebhookEndpoint::own().await)).await;
+    assert_round_trip("consuming_webhook", async || Some(WebhookEndpoint::own().await)).await;
 }

@@ -19,7 +19,7 @@ use uuid::Uuid;
 use self::schedule::{Fault, Schedule, Side};
 use crate::fixtures::database::{Database, authority, run as run_sql};
 use crate::fixtures::deadline::{pass, seconds, until, within};
-use crate::fixtures::destination::{ByUrl, Destination as _, KafkaTopic, NatsStream, RabbitMqQueue};
+use crate::fixtures::destination::{Destination as _, KafkaTopic, NatsStream, Proxyable, RabbitMqQueue};
 use crate::fixtures::load::{self, Background, Load};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
@@ -31,9 +31,9 @@ const RELAYS: usize = 3;
 /// The limit on a relay's events in flight, and therefore on its duplicates per fault.
 const WINDOW: usize = 300;
 /// The time allowed for recovery after the last fault.
-const HEALS_WITHIN: Duration = Duration::from_secs(60);
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delivery timeout when no fault is active. It allows for the two-second poll interval and a busy machine.
-const SOON: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a role for which `pg_lock_status()` is empty. A relay with this role mistakes uncommitted IDs for gaps.
 const BLIND: &str = "
@@ -44,13 +44,13 @@ const BLIND: &str = "
     ALTER ROLE blind SET search_path = blind, pg_catalog";
 
 /// The run's parameters, read from environment variables.
-struct Wanted {
+struct Params {
     seed: u64,
     length: Duration,
     broker: String,
 }
 
-impl Wanted {
+impl Params {
     fn from_env() -> Self {
         let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
         Self {
@@ -64,21 +64,21 @@ impl Wanted {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_guarantees_hold_under_random_faults() {
-    let wanted = Wanted::from_env();
-    match wanted.broker.as_str() {
+    let params = Params::from_env();
+    match params.broker.as_str() {
         "rabbitmq" => {
             if let Some(destination) = RabbitMqQueue::own().await {
-                run(wanted, destination).await;
+                run(params, destination).await;
             }
         }
         "nats" => {
             if let Some(destination) = NatsStream::own(Version::New).await {
-                run(wanted, destination.batching()).await;
+                run(params, destination.batching()).await;
             }
         }
         "kafka" => {
             if let Some(destination) = KafkaTopic::own() {
-                run(wanted, destination).await;
+                run(params, destination).await;
             }
         }
         other => panic!("OUTBOX_CHAOS_BROKER must be rabbitmq, nats or kafka, got `{other}`"),
@@ -96,10 +96,10 @@ struct Member {
 }
 
 impl Member {
-    async fn new(database: &str, destination: &impl ByUrl) -> Option<Self> {
+    async fn new(database: &str, destination: &impl Proxyable) -> Option<Self> {
         let to_database = FaultProxy::start(authority(database)).await.unwrap();
         let to_broker = FaultProxy::start(authority(&destination.url())).await.unwrap();
-        let config = destination.lead(RelayConfig::new(&to_database.url_for(database))?);
+        let config = destination.configure(RelayConfig::new(&to_database.url_for(database))?);
         let (config, gateway) = if destination.kind() == "kafka" {
             let proxy = to_broker.addr().to_string();
             let gateway = Gateway::start(authority(&destination.url()), &proxy).await.unwrap();
@@ -135,22 +135,22 @@ impl Member {
     }
 }
 
-struct Scene<D> {
+struct Scenario<D> {
     db: Database,
     destination: D,
     members: Vec<Member>,
 }
 
-async fn run<D: ByUrl>(wanted: Wanted, destination: D) {
-    let Wanted { seed, length, broker } = wanted;
+async fn run<D: Proxyable>(params: Params, destination: D) {
+    let Params { seed, length, broker } = params;
     let schedule = Schedule::new(seed, length, RELAYS);
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
     let Some(db) = Database::own_with(postgres::Options::default().durable()).await else { return };
     // Relay starts and server restarts take time in addition to the schedule.
     within(length * 4 + seconds(200), async {
-        let Some(mut scene) = Scene::new(db, destination, |url| url).await else { return };
-        scene.play(&schedule).await;
-        scene.judge(&schedule).await;
+        let Some(mut scenario) = Scenario::new(db, destination, |url| url).await else { return };
+        scenario.play(&schedule).await;
+        scenario.judge(&schedule).await;
     })
     .await;
 }
@@ -163,16 +163,16 @@ async fn checker_detects_relays_that_miss_late_commits() {
     let Some(db) = Database::own().await else { return };
     within(seconds(200), async {
         run_sql(&mut db.connect().await, BLIND).await;
-        let Some(mut scene) = Scene::new(db, destination, |url| url.replace("postgres@", "blind@")).await else {
+        let Some(mut scenario) = Scenario::new(db, destination, |url| url.replace("postgres@", "blind@")).await else {
             return;
         };
-        scene.shares_are_settled().await;
+        scenario.wait_balanced().await;
         let faults = [Fault::Cut(0, Side::Broker), Fault::LateCommit(seconds(1)), Fault::LateCommit(seconds(2))];
-        scene.play(&Schedule::of(&faults)).await;
+        scenario.play(&Schedule::of(&faults)).await;
         // Let in-flight events arrive. Skipped events stay in the outbox.
         pass(seconds(2)).await;
-        scene.members.clear();
-        let verdict = load::history(&scene.db).await.judge(scene.destination.arrived().await);
+        scenario.members.clear();
+        let verdict = load::history(&scenario.db).await.judge(scenario.destination.arrived().await);
         println!("{verdict}");
         assert!(verdict.lost + verdict.order_violations > 0, "{verdict}");
         assert_eq!(verdict.invented, 0, "{verdict}");
@@ -197,11 +197,11 @@ impl Loads {
     }
 }
 
-impl<D: ByUrl> Scene<D> {
+impl<D: Proxyable> Scenario<D> {
     /// Starts the relays. `as_role` rewrites the database URL that they use.
     async fn new(db: Database, mut destination: D, as_role: impl Fn(String) -> String) -> Option<Self> {
         load::prepare(&db).await;
-        destination.make().await;
+        destination.provision().await;
         let mut members = Vec::new();
         for _ in 0..RELAYS {
             members.push(Member::new(&as_role(db.url()), &destination).await?);
@@ -217,10 +217,10 @@ impl<D: ByUrl> Scene<D> {
             println!("{:>8.1?} {number}: {fault:?}, {waiting} events wait", begun.elapsed());
             if matches!(fault, Fault::Quiet(_)) {
                 loads.stop().await;
-                self.happens(*fault).await;
+                self.inject(*fault).await;
                 loads = Loads::start(&self.db);
             } else {
-                self.happens(*fault).await;
+                self.inject(*fault).await;
             }
         }
         loads.stop().await;
@@ -230,8 +230,8 @@ impl<D: ByUrl> Scene<D> {
         until(limit, what, || async { self.db.count("events").await == 0 }).await;
     }
 
-    async fn shares_are_settled(&self) {
-        until(HEALS_WITHIN, "the buckets are balanced", || async {
+    async fn wait_balanced(&self) {
+        until(RECOVERY_TIMEOUT, "the buckets are balanced", || async {
             let mut shares = Vec::new();
             for member in &self.members {
                 shares.push(member.relay().buckets().await);
@@ -244,10 +244,10 @@ impl<D: ByUrl> Scene<D> {
     /// Commits an event after a later one was delivered, with nothing that could reveal it by chance: no other writer,
     /// full sweep, relay start or rebalance.
     async fn quiet(&mut self, length: Duration) {
-        self.all_delivered(HEALS_WITHIN, "the outbox is empty before the quiet phase").await;
+        self.all_delivered(RECOVERY_TIMEOUT, "the outbox is empty before the quiet phase").await;
         // Drain the destination, because a broker that holds ten minutes of events restarts increasingly slowly.
         self.destination.arrived().await;
-        self.shares_are_settled().await;
+        self.wait_balanced().await;
         let name = |kind: &str| format!("{kind}-{}", Uuid::now_v7().simple());
         let (mut open, mut short) = (self.db.connect().await, self.db.connect().await);
         let mut late = open.begin().await.unwrap();
@@ -255,49 +255,49 @@ impl<D: ByUrl> Scene<D> {
         let mut tx = short.begin().await.unwrap();
         load::write(&mut tx, &name("short")).await.unwrap();
         tx.commit().await.unwrap();
-        self.all_delivered(SOON, "the short transaction's event is delivered").await;
+        self.all_delivered(DELIVERY_TIMEOUT, "the short transaction's event is delivered").await;
         pass(length).await;
         late.commit().await.unwrap();
-        self.all_delivered(SOON, "the late transaction's event is delivered").await;
+        self.all_delivered(DELIVERY_TIMEOUT, "the late transaction's event is delivered").await;
     }
 
-    async fn happens(&mut self, fault: Fault) {
+    async fn inject(&mut self, fault: Fault) {
         match fault {
-            Fault::Kill(place) => {
-                let member = &mut self.members[place];
+            Fault::Kill(index) => {
+                let member = &mut self.members[index];
                 member.relay.take().expect("a relay runs between faults").kill9().await;
                 member.relay = Some(member.config.start().await);
             }
-            Fault::Deploy(place) => {
-                let member = &mut self.members[place];
+            Fault::Deploy(index) => {
+                let member = &mut self.members[index];
                 let old = member.relay.take().expect("a relay runs between faults");
                 assert_eq!(old.stop().await, Some(0), "a deployment shuts down gracefully");
                 member.relay = Some(member.config.start().await);
             }
-            Fault::Freeze(place, length) => {
-                let relay = self.members[place].relay();
+            Fault::Freeze(index, length) => {
+                let relay = self.members[index].relay();
                 relay.signal("STOP");
                 pass(length).await;
                 relay.signal("CONT");
             }
             Fault::KillBroker(length) => {
-                self.destination.go_down().await;
+                self.destination.kill_server().await;
                 pass(length).await;
-                self.destination.come_back().await;
+                self.destination.restart_server().await;
             }
             Fault::CrashDatabase => {
                 block_in_place(|| self.db.server().restart(postgres::Mode::Immediate)).unwrap();
             }
-            Fault::Cut(place, side) => self.members[place].proxy(side).cut(),
-            Fault::Silence(place, side, length) => {
-                self.members[place].mode_for(side, Mode::Blackhole, length).await;
+            Fault::Cut(index, side) => self.members[index].proxy(side).cut(),
+            Fault::Silence(index, side, length) => {
+                self.members[index].mode_for(side, Mode::Blackhole, length).await;
             }
-            Fault::LoseReplies(place, side, length) => {
-                self.members[place].mode_for(side, Mode::CutReplies, length).await;
+            Fault::LoseReplies(index, side, length) => {
+                self.members[index].mode_for(side, Mode::CutReplies, length).await;
             }
-            Fault::Slow(place, side, length) => {
+            Fault::Slow(index, side, length) => {
                 let slow = Mode::Latency(Duration::from_millis(40));
-                self.members[place].mode_for(side, slow, length).await;
+                self.members[index].mode_for(side, slow, length).await;
             }
             Fault::LateCommit(length) => self.late(length, true).await,
             Fault::LateRollback(length) => self.late(length, false).await,
@@ -331,9 +331,9 @@ impl<D: ByUrl> Scene<D> {
 
     async fn judge(mut self, schedule: &Schedule) {
         let (db, healed) = (&self.db, Instant::now());
-        self.all_delivered(HEALS_WITHIN, "the outbox is empty").await;
+        self.all_delivered(RECOVERY_TIMEOUT, "the outbox is empty").await;
         println!("everything was delivered {:?} after the last fault", healed.elapsed());
-        let charged = (db.count("retries").await, db.count("dead_letters").await);
+        let failures = (db.count("retries").await, db.count("dead_letters").await);
         for member in &mut self.members {
             let relay = member.relay.take().expect("a relay runs between faults");
             assert!(relay.is_alive());
@@ -341,10 +341,10 @@ impl<D: ByUrl> Scene<D> {
             assert_eq!(relay.stop().await, Some(0));
         }
         let verdict = load::history(db).await.judge(self.destination.arrived().await);
-        let most = schedule.doubts(RELAYS) * WINDOW;
-        println!("{verdict} (at most {most} duplicates by {} faults)", schedule.steps().len());
+        let max_duplicates = schedule.duplicate_windows(RELAYS) * WINDOW;
+        println!("{verdict} (at most {max_duplicates} duplicates by {} faults)", schedule.steps().len());
         assert!(verdict.committed > 100, "{verdict}");
-        assert!(verdict.holds_with(most), "{verdict}");
-        assert_eq!(charged, (0, 0), "these faults must use no attempts");
+        assert!(verdict.holds_with(max_duplicates), "{verdict}");
+        assert_eq!(failures, (0, 0), "these faults must use no attempts");
     }
 }

@@ -74,7 +74,7 @@ impl Fault {
     }
 
     /// Returns the number of relays that this fault may leave with a window of unacknowledged events.
-    pub(crate) const fn doubts(self, relays: usize) -> usize {
+    pub(crate) const fn duplicate_windows(self, relays: usize) -> usize {
         match self {
             Self::Kill(_) | Self::Freeze(..) | Self::Cut(..) | Self::Silence(..) | Self::LoseReplies(..) => 1,
             // A shutdown that exceeds its grace period leaves events unacknowledged.
@@ -128,8 +128,8 @@ impl Schedule {
     }
 
     /// Returns the maximum number of windows that the schedule can duplicate.
-    pub(crate) fn doubts(&self, relays: usize) -> usize {
-        self.0.iter().map(|(_, fault)| fault.doubts(relays)).sum()
+    pub(crate) fn duplicate_windows(&self, relays: usize) -> usize {
+        self.0.iter().map(|(_, fault)| fault.duplicate_windows(relays)).sum()
     }
 }
 

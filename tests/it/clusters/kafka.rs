@@ -21,12 +21,12 @@ impl Cluster for KafkaCluster {
         let nodes = block_in_place(|| require_or_skip("kafka", Kafka::start_cluster()))?;
         let brokers: Vec<String> = nodes.iter().map(Kafka::address).collect();
         let mut topic = KafkaTopic::on_cluster(brokers.join(","), TOPIC);
-        topic.make().await;
+        topic.provision().await;
         Some(Self { nodes, topic })
     }
 
     fn configure(&self, config: RelayConfig) -> RelayConfig {
-        self.topic.lead(config).with("route.0.kafka.confirm_timeout", CONFIRM_TIMEOUT)
+        self.topic.configure(config).with("route.0.kafka.confirm_timeout", CONFIRM_TIMEOUT)
     }
 
     fn apply(&mut self, action: Action, node: usize) {

@@ -54,7 +54,7 @@ impl Cluster for RabbitMqCluster {
     }
 
     async fn stored(&mut self) -> Vec<EventId> {
-        self.queue.connect_again().await;
+        self.queue.reconnect().await;
         self.queue.take_all().await.into_iter().map(|message| message.event).collect()
     }
 }

@@ -32,13 +32,13 @@ const RELAYS: usize = 8;
 
 /// Fails or rejects a random 25% of events until failures are switched off.
 #[derive(Debug)]
-struct Moody {
+struct Flaky {
     recorder: Arc<Recorder>,
-    calm: AtomicBool,
+    is_healthy: AtomicBool,
 }
 
 #[async_trait]
-impl Publisher for Moody {
+impl Publisher for Flaky {
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }
@@ -51,7 +51,7 @@ impl Publisher for Moody {
         let mut report = PublishReport::unfilled(events.len());
         for (index, event) in events.iter().enumerate() {
             let refused = match fastrand::u8(0..20) {
-                _ if self.calm.load(Relaxed) => None,
+                _ if self.is_healthy.load(Relaxed) => None,
                 0..4 => Some(ErrorKind::Failed),
                 4 => Some(ErrorKind::Rejected),
                 _ => None,
@@ -73,10 +73,10 @@ impl Publisher for Moody {
 }
 
 /// Runs relays one after another for a few seconds each. Every second relay is aborted instead of shut down.
-async fn relays(url: String, number: usize, publisher: Arc<Moody>, end: Instant) {
-    let mut life = 0_usize;
+async fn relays(url: String, number: usize, publisher: Arc<Flaky>, end: Instant) {
+    let mut generation = 0_usize;
     while Instant::now() < end {
-        life += 1;
+        generation += 1;
         let mut config = config();
         (config.lease, config.poll_interval, config.max_attempts) = (seconds(3), Duration::from_millis(50), 2);
         (config.retry_initial, config.retry_max) = (Duration::from_millis(5), Duration::from_millis(20));
@@ -86,9 +86,9 @@ async fn relays(url: String, number: usize, publisher: Arc<Moody>, end: Instant)
         let shutdown = CancellationToken::new();
         let mut running = JoinSet::new();
         running.spawn(route.run(shutdown.clone().cancelled_owned()));
-        let death = end.min(Instant::now() + Duration::from_millis(fastrand::u64(2_000..8_000)));
-        assert!(timeout_at(death, running.join_next()).await.is_err(), "a relay exited unexpectedly");
-        if (life + number).is_multiple_of(2) {
+        let stop_at = end.min(Instant::now() + Duration::from_millis(fastrand::u64(2_000..8_000)));
+        assert!(timeout_at(stop_at, running.join_next()).await.is_err(), "a relay exited unexpectedly");
+        if (generation + number).is_multiple_of(2) {
             running.abort_all();
         } else {
             shutdown.cancel();
@@ -187,7 +187,7 @@ async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
     within(length + seconds(120), async {
         load::prepare(&db).await;
         let (recorder, end) = (Recorder::new(), Instant::now() + length);
-        let publisher = Arc::new(Moody { recorder: Arc::clone(&recorder), calm: AtomicBool::new(false) });
+        let publisher = Arc::new(Flaky { recorder: Arc::clone(&recorder), is_healthy: AtomicBool::new(false) });
         let mut working = JoinSet::new();
         for number in 0..RELAYS {
             working.spawn(relays(db.url(), number, Arc::clone(&publisher), end));
@@ -213,7 +213,7 @@ async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
         retaining.shutdown().await;
 
         // Drain the outbox with failures switched off, redriving dead letters and retrying blocked events.
-        publisher.calm.store(true, Relaxed);
+        publisher.is_healthy.store(true, Relaxed);
         let last = tokio::spawn(relays(db.url(), 1, Arc::clone(&publisher), Instant::now() + seconds(60)));
         let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
         until(seconds(60), "all events are delivered", || async {

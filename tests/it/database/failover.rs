@@ -17,7 +17,7 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 const WINDOW: usize = 300;
 
 /// A relay that reaches the database through a redirectable proxy, which simulates a virtual IP or DNS name.
-struct Scene {
+struct Scenario {
     db: Database,
     address: FaultProxy,
     config: RelayConfig,
@@ -25,8 +25,8 @@ struct Scene {
     _queue: Queue,
 }
 
-impl Scene {
-    async fn set() -> Option<Self> {
+impl Scenario {
+    async fn start() -> Option<Self> {
         let url = broker()?;
         let db = Database::own().await?;
         let address = FaultProxy::start(db.authority()).await.unwrap();
@@ -50,12 +50,12 @@ impl Scene {
     }
 
     /// Redirects the proxy to another server and closes the existing connections.
-    fn lead_to(&self, port: u16) {
+    fn redirect_to(&self, port: u16) {
         self.address.set_upstream(format!("127.0.0.1:{port}"));
         self.address.cut();
     }
 
-    async fn more_arrive(&self, messages: usize) {
+    async fn wait_for_more(&self, messages: usize) {
         self.consumer.wait_for(self.consumer.count() + messages, seconds(40)).await;
     }
 
@@ -67,10 +67,10 @@ impl Scene {
     }
 }
 
-async fn waits_because(relay: &Relay, reason: &str) {
+async fn wait_for_reason(relay: &Relay, reason: &str) {
     until(seconds(30), reason, || async {
-        let told = relay.reason().await;
-        told.starts_with("database: ") && told.contains(reason)
+        let text = relay.reason().await;
+        text.starts_with("database: ") && text.contains(reason)
     })
     .await;
 }
@@ -80,31 +80,31 @@ async fn waits_because(relay: &Relay, reason: &str) {
 #[tokio::test(flavor = "multi_thread")]
 async fn switchover_to_up_to_date_replica_loses_no_events() {
     within(seconds(200), async {
-        let Some(mut scene) = Scene::set().await else { return };
-        let upstream = scene.db.authority();
-        let standby = scene.standby(&upstream);
-        let relay = scene.relay().await;
-        let url = scene.address.url_for(&scene.db.url());
+        let Some(mut scenario) = Scenario::start().await else { return };
+        let upstream = scenario.db.authority();
+        let standby = scenario.standby(&upstream);
+        let relay = scenario.relay().await;
+        let url = scenario.address.url_for(&scenario.db.url());
         let writers = Background::start(&url, 6);
-        scene.more_arrive(2 * WINDOW).await;
+        scenario.wait_for_more(2 * WINDOW).await;
 
-        block_in_place(|| scene.db.server().stop(postgres::Mode::Fast)).unwrap();
-        scene.lead_to(standby.port());
-        waits_because(&relay, "the server is a replica").await;
-        let checked = String::from_utf8(scene.config.call(&["check", "--connect"]).stdout).unwrap();
+        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+        scenario.redirect_to(standby.port());
+        wait_for_reason(&relay, "the server is a replica").await;
+        let checked = String::from_utf8(scenario.config.call(&["check", "--connect"]).stdout).unwrap();
         assert!(checked.contains("database: error: the server is a replica: connect to the primary"), "{checked}");
-        let _old = scene.db.moves_to(standby);
-        block_in_place(|| scene.db.server().promote()).unwrap();
+        let _old = scenario.db.replace_server(standby);
+        block_in_place(|| scenario.db.server().promote()).unwrap();
         let promoted = Instant::now();
-        scene.more_arrive(1).await;
+        scenario.wait_for_more(1).await;
         println!("delivery resumed {:?} after the promotion", promoted.elapsed());
 
-        scene.more_arrive(WINDOW).await;
+        scenario.wait_for_more(WINDOW).await;
         writers.stop().await;
-        let history = load::history(&scene.db).await;
-        scene.drained(&relay).await;
+        let history = load::history(&scenario.db).await;
+        scenario.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
-        let consumer = &scene.consumer;
+        let consumer = &scenario.consumer;
         until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
@@ -123,32 +123,32 @@ enum Owner {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn failover_to_lagging_replica_delivers_reused_ids() {
-    ids_come_again(Owner::Replicated).await;
+    fail_over_with_reused_ids(Owner::Replicated).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failover_to_replica_without_the_lease_delivers_reused_ids() {
-    ids_come_again(Owner::Unknown).await;
+    fail_over_with_reused_ids(Owner::Unknown).await;
 }
 
 /// Fails over to a lagging replica. Unreplicated events are lost with their business data, and their row IDs are
 /// reused. Every event on the new primary must be delivered, even if its row ID matches one that the relay has queued,
 /// has in flight or has delivered.
-async fn ids_come_again(owner: Owner) {
+async fn fail_over_with_reused_ids(owner: Owner) {
     within(seconds(200), async {
-        let Some(mut scene) = Scene::set().await else { return };
-        let link = FaultProxy::start(scene.db.authority()).await.unwrap();
-        let standby = scene.standby(&link.addr().to_string());
-        load::fill(&scene.db, 500, 50).await;
+        let Some(mut scenario) = Scenario::start().await else { return };
+        let link = FaultProxy::start(scenario.db.authority()).await.unwrap();
+        let standby = scenario.standby(&link.addr().to_string());
+        load::fill(&scenario.db, 500, 50).await;
         let early = match owner {
-            Owner::Replicated => Some(scene.relay().await),
+            Owner::Replicated => Some(scenario.relay().await),
             Owner::Unknown => None,
         };
         if owner == Owner::Replicated {
-            until(seconds(20), "the outbox is empty", || async { scene.db.count("events").await == 0 }).await;
+            until(seconds(20), "the outbox is empty", || async { scenario.db.count("events").await == 0 }).await;
         }
         // Wait until the standby has replayed all WAL written so far. Lease renewals keep adding more.
-        let end = scene.db.psql("SELECT pg_current_wal_lsn()");
+        let end = scenario.db.psql("SELECT pg_current_wal_lsn()");
         let caught_up = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
         until(seconds(20), "the standby has caught up", || async {
             block_in_place(|| standby.psql(&caught_up)).unwrap() == "t"
@@ -157,55 +157,55 @@ async fn ids_come_again(owner: Owner) {
         link.apply(Mode::Closed).await;
         let relay = match early {
             Some(relay) => relay,
-            None => scene.relay().await,
+            None => scenario.relay().await,
         };
 
         // These writes reach only the old primary. The writers on the new primary use the same aggregates.
         let load = Load { writers: 8, pause_ms: 0..4, ..Load::ordinary(1_000_000) };
-        let writers = load::spawn(&scene.db.url(), &load);
-        scene.more_arrive(1_500).await;
-        block_in_place(|| scene.db.server().kill9()).unwrap();
-        scene.address.apply(Mode::Closed).await;
+        let writers = load::spawn(&scenario.db.url(), &load);
+        scenario.wait_for_more(1_500).await;
+        block_in_place(|| scenario.db.server().kill9()).unwrap();
+        scenario.address.apply(Mode::Closed).await;
         drop(writers);
-        let mut old = scene.db.moves_to(standby);
-        block_in_place(|| scene.db.server().promote()).unwrap();
+        let mut old = scenario.db.replace_server(standby);
+        block_in_place(|| scenario.db.server().promote()).unwrap();
         // These events were delivered, but their deletion was not replicated.
-        let back = usize::try_from(scene.db.count("events").await).unwrap();
+        let back = usize::try_from(scenario.db.count("events").await).unwrap();
         assert_eq!(back, if owner == Owner::Replicated { 0 } else { 500 });
-        let first = scene.db.number("SELECT nextval('outbox.events_id_seq')").await;
+        let first = scenario.db.number("SELECT nextval('outbox.events_id_seq')").await;
 
         // Advance the new primary's sequence past the old one before the relay connects, so that only the server's
         // identity reveals the failover.
-        load::finish(load::spawn(&scene.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
-        let port = scene.db.server().port();
-        scene.lead_to(port);
-        scene.address.apply(Mode::Pass).await;
-        let led = Instant::now();
-        scene.more_arrive(1).await;
-        println!("delivery resumed {:?} after the address moved to the new primary", led.elapsed());
-        load::finish(load::spawn(&scene.db.url(), &Load { events: 500, ..load })).await;
-        scene.drained(&relay).await;
+        load::finish(load::spawn(&scenario.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
+        let port = scenario.db.server().port();
+        scenario.redirect_to(port);
+        scenario.address.apply(Mode::Pass).await;
+        let redirected = Instant::now();
+        scenario.wait_for_more(1).await;
+        println!("delivery resumed {:?} after the address moved to the new primary", redirected.elapsed());
+        load::finish(load::spawn(&scenario.db.url(), &Load { events: 500, ..load })).await;
+        scenario.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
 
         block_in_place(|| old.start_again()).unwrap();
         let last = block_in_place(|| old.psql("SELECT last_value FROM outbox.events_id_seq")).unwrap();
-        let again = last.parse::<i64>().unwrap() - first;
-        assert!(again > 500, "only {again} IDs were reused");
-        assert!(scene.db.number("SELECT last_value FROM outbox.events_id_seq").await > first + again);
-        let history = load::history(&scene.db).await;
-        let consumer = &scene.consumer;
+        let reused = last.parse::<i64>().unwrap() - first;
+        assert!(reused > 500, "only {reused} IDs were reused");
+        assert!(scenario.db.number("SELECT last_value FROM outbox.events_id_seq").await > first + reused);
+        let history = load::history(&scenario.db).await;
+        let consumer = &scenario.consumer;
         until(seconds(20), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
-        println!("{again} IDs were reused, {back} events reappeared: {verdict}");
+        println!("{reused} IDs were reused, {back} events reappeared: {verdict}");
         assert_eq!((verdict.lost, verdict.order_violations, verdict.contradictory), (0, 0, 0), "{verdict}");
         assert!(verdict.duplicates <= back + WINDOW, "{verdict}");
         // Any delivered event that the new primary lacks must have been committed on the old one.
-        let told = block_in_place(|| old.psql("SELECT event_id FROM ledger")).unwrap();
-        let committed: HashSet<EventId> = told.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
-        let here = scene.db.psql("SELECT event_id FROM ledger");
+        let text = block_in_place(|| old.psql("SELECT event_id FROM ledger")).unwrap();
+        let committed: HashSet<EventId> = text.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
+        let here = scenario.db.psql("SELECT event_id FROM ledger");
         let here: HashSet<EventId> = here.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
-        let strange = consumer.events().into_iter().filter(|id| !here.contains(id) && !committed.contains(id));
-        assert_eq!(strange.count(), 0, "an uncommitted event was delivered");
+        let unknown = consumer.events().into_iter().filter(|id| !here.contains(id) && !committed.contains(id));
+        assert_eq!(unknown.count(), 0, "an uncommitted event was delivered");
         assert!(verdict.invented > 500, "{verdict}");
     })
     .await;
@@ -216,10 +216,10 @@ async fn ids_come_again(owner: Owner) {
 #[ignore = "slow; runs with --full"]
 async fn read_only_database_pauses_delivery_until_writable() {
     within(seconds(150), async {
-        let Some(scene) = Scene::set().await else { return };
-        let relay = scene.relay().await;
-        let mut conn = scene.db.connect().await;
-        let url = scene.address.url_for(&scene.db.url());
+        let Some(scenario) = Scenario::start().await else { return };
+        let relay = scenario.relay().await;
+        let mut conn = scenario.db.connect().await;
+        let url = scenario.address.url_for(&scenario.db.url());
         let writers = Background::start(&url, 6);
         for (set, reset) in [
             // `ALTER SYSTEM` affects existing sessions, whereas `ALTER DATABASE` affects only new ones.
@@ -229,30 +229,30 @@ async fn read_only_database_pauses_delivery_until_writable() {
                 "ALTER DATABASE postgres RESET default_transaction_read_only",
             ),
         ] {
-            scene.more_arrive(800).await;
+            scenario.wait_for_more(800).await;
             run(&mut conn, set).await;
             run(&mut conn, "SELECT pg_reload_conf()").await;
-            scene.address.cut();
-            waits_because(&relay, "the database is read-only").await;
-            let before = scene.consumer.count();
+            scenario.address.cut();
+            wait_for_reason(&relay, "the database is read-only").await;
+            let before = scenario.consumer.count();
             assert_eq!(relay.probe("/livez").await.0, 200);
             until(seconds(20), "no lease is left", || async {
-                scene.db.number("SELECT count(*) FROM outbox.relays WHERE lease_end > now()").await == 0
+                scenario.db.number("SELECT count(*) FROM outbox.relays WHERE lease_end > now()").await == 0
             })
             .await;
-            assert!(scene.consumer.count() <= before + 2 * WINDOW, "the relay kept publishing without a lease");
+            assert!(scenario.consumer.count() <= before + 2 * WINDOW, "the relay kept publishing without a lease");
             run(&mut conn, "SET default_transaction_read_only = off").await;
             run(&mut conn, reset).await;
             run(&mut conn, "SELECT pg_reload_conf()").await;
             let writable = Instant::now();
-            scene.more_arrive(1).await;
+            scenario.wait_for_more(1).await;
             println!("delivery resumed {:?} after writes were allowed again", writable.elapsed());
         }
         writers.stop().await;
-        let history = load::history(&scene.db).await;
-        scene.drained(&relay).await;
+        let history = load::history(&scenario.db).await;
+        scenario.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
-        let consumer = &scene.consumer;
+        let consumer = &scenario.consumer;
         until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{verdict}");
@@ -264,20 +264,20 @@ async fn read_only_database_pauses_delivery_until_writable() {
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_started_on_replica_delivers_after_promotion() {
     within(seconds(100), async {
-        let Some(mut scene) = Scene::set().await else { return };
-        load::fill(&scene.db, 100, 10).await;
-        let upstream = scene.db.authority();
-        let standby = scene.standby(&upstream);
-        scene.lead_to(standby.port());
-        let relay = scene.config.start().await;
-        waits_because(&relay, "the server is a replica").await;
-        block_in_place(|| scene.db.server().stop(postgres::Mode::Fast)).unwrap();
-        let _old = scene.db.moves_to(standby);
-        block_in_place(|| scene.db.server().promote()).unwrap();
-        scene.consumer.wait_for(100, seconds(20)).await;
-        scene.drained(&relay).await;
+        let Some(mut scenario) = Scenario::start().await else { return };
+        load::fill(&scenario.db, 100, 10).await;
+        let upstream = scenario.db.authority();
+        let standby = scenario.standby(&upstream);
+        scenario.redirect_to(standby.port());
+        let relay = scenario.config.start().await;
+        wait_for_reason(&relay, "the server is a replica").await;
+        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+        let _old = scenario.db.replace_server(standby);
+        block_in_place(|| scenario.db.server().promote()).unwrap();
+        scenario.consumer.wait_for(100, seconds(20)).await;
+        scenario.drained(&relay).await;
         assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&scene.db).await.judge(scene.consumer.events());
+        let verdict = load::history(&scenario.db).await.judge(scenario.consumer.events());
         assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
     })
     .await;

@@ -15,7 +15,7 @@ use crate::fixtures::embedded::config;
 use crate::fixtures::recorder::Recorder;
 
 /// Writes 10,000 events while two rows are locked. Only the locked rows stay in the table.
-async fn events_go_past_locked_ones(name: &str, keeps: bool) {
+async fn deliver_past_locked_rows(name: &str, keeps_history: bool) {
     const ROUNDS: usize = 5;
     let Some(db) = Database::shared(name).await else { return };
     within(seconds(60), async {
@@ -32,7 +32,7 @@ async fn events_go_past_locked_ones(name: &str, keeps: bool) {
 
         let (recorder, shutdown) = (Recorder::new(), CancellationToken::new());
         let store = PgStore::new(&PgConfig::new(db.url()), "locked").unwrap();
-        let store = if keeps { store.with_history() } else { store };
+        let store = if keeps_history { store.with_history() } else { store };
         let mut config = config();
         config.window = 500;
         let route = Route::new(config, Arc::new(store), Arc::clone(&recorder) as Arc<dyn Publisher>).unwrap();
@@ -53,7 +53,7 @@ async fn events_go_past_locked_ones(name: &str, keeps: bool) {
         let all = 10 + ROUNDS * 2_000;
         assert_eq!((recorder.distinct(), recorder.arrivals().len()), (all, all), "no event is duplicated");
         let copies = "SELECT count(DISTINCT event_id) FROM outbox.history";
-        let kept = if keeps { i64::try_from(all).unwrap() } else { 0 };
+        let kept = if keeps_history { i64::try_from(all).unwrap() } else { 0 };
         assert_eq!((db.number(copies).await, db.count("history").await), (kept, kept));
     })
     .await;
@@ -61,12 +61,12 @@ async fn events_go_past_locked_ones(name: &str, keeps: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_events_do_not_block_other_events() {
-    events_go_past_locked_ones("locked", false).await;
+    deliver_past_locked_rows("locked", false).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_events_are_copied_to_history_once() {
-    events_go_past_locked_ones("locked_history", true).await;
+    deliver_past_locked_rows("locked_history", true).await;
 }
 
 /// An operator's uncommitted `UPDATE` locks all retry rows. The relay can still record the failures of other events.

@@ -11,13 +11,13 @@ use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
 
 /// Runs a relay as the existing `role` and executes `take`. `/readyz` must then report `reason` and the log must
-/// contain `line`. Delivery must resume after `back`.
-async fn goes_on_when_it_is_back(
+/// contain `line`. Delivery must resume after `restore`.
+async fn assert_recovers(
     db: &Database,
     role: &str,
     take: &[&str],
     (reason, line): (&str, &str),
-    back: impl AsyncFnOnce(),
+    restore: impl AsyncFnOnce(),
 ) {
     let length = seconds(if is_full() { 60 } else { 8 });
     load::prepare(db).await;
@@ -36,28 +36,28 @@ async fn goes_on_when_it_is_back(
         run(&mut db.connect().await, sql).await;
     }
     until(seconds(20), "the relay reports the cause", || async {
-        let told = relay.reason().await;
-        told.starts_with("database: ") && told.contains(reason)
+        let reported = relay.reason().await;
+        reported.starts_with("database: ") && reported.contains(reason)
     })
     .await;
-    let (tried, worked, begun) = (proxy.accepted(), relay.processor_time(), Instant::now());
+    let (attempts, cpu_used, begun) = (proxy.accepted(), relay.cpu_time(), Instant::now());
     pass(length).await;
-    let (tried, worked, took) = (proxy.accepted() - tried, relay.processor_time() - worked, begun.elapsed());
+    let (attempts, cpu_used, took) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used, begun.elapsed());
     relay.wait_idle().await;
     // If the outage began with a different error, the new cause is logged only after 20 s.
     until(seconds(40), "the log reports the cause", || std::future::ready(relay.logged(line) > 0)).await;
-    back().await;
-    let given = Instant::now();
+    restore().await;
+    let restored = Instant::now();
     until(seconds(40), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
     println!(
-        "{reason}: {tried} connections in {took:?}, {worked:?} of CPU time, {} lines; ready after {:?}",
+        "{reason}: {attempts} connections in {took:?}, {cpu_used:?} of CPU time, {} lines; ready after {:?}",
         relay.logged(""),
-        given.elapsed()
+        restored.elapsed()
     );
     delivers().await;
     // After a few fast retries, reads and settles reconnect at most once per second, as does the lease. The doorbell
     // reconnects less often.
-    assert!(tried < 10 + 3 * took.as_secs(), "{tried} connections tried in {took:?}");
+    assert!(attempts < 10 + 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
     assert!(relay.logged("") < if is_full() { 60 } else { 30 }, "{:?}", relay.log());
     assert_eq!(relay.stop().await, Some(0));
 }
@@ -66,9 +66,8 @@ async fn goes_on_when_it_is_back(
 async fn relay_recovers_after_dropped_schema_is_recreated() {
     let Some(db) = Database::shared("no_tables").await else { return };
     within(seconds(250), async {
-        let back = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
-        goes_on_when_it_is_back(&db, "postgres", &["DROP SCHEMA outbox CASCADE"], ("migrate up", "migrate up"), back)
-            .await;
+        let restore = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
+        assert_recovers(&db, "postgres", &["DROP SCHEMA outbox CASCADE"], ("migrate up", "migrate up"), restore).await;
     })
     .await;
 }
@@ -84,13 +83,14 @@ async fn relay_recovers_after_connect_privilege_is_restored() {
         let name: String = sqlx::query_scalar("SELECT current_database()::text").fetch_one(&mut conn).await.unwrap();
         let revoke = format!("REVOKE CONNECT ON DATABASE {name} FROM PUBLIC");
         let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'humble'";
-        let back = async || run(&mut db.connect().await, &format!("GRANT CONNECT ON DATABASE {name} TO PUBLIC")).await;
-        goes_on_when_it_is_back(
+        let restore =
+            async || run(&mut db.connect().await, &format!("GRANT CONNECT ON DATABASE {name} TO PUBLIC")).await;
+        assert_recovers(
             &db,
             "humble",
             &[&revoke, end],
             ("lacks a privilege", "permission denied for database"),
-            back,
+            restore,
         )
         .await;
     })

@@ -17,7 +17,8 @@ use crate::fixtures::load::event;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 /// Counts the exclusive advisory locks, such as a sleeping relay's doorbell lock.
-const KEYS: &str = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
+const ADVISORY_LOCKS: &str =
+    "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
 
 struct Pooled {
@@ -90,8 +91,8 @@ async fn relay_and_commands_work_through_transaction_pooler() {
         migrate::down(&mut pooled.connect().await, &SchemaName::default(), 0).await.unwrap();
         text(&config.call(&["migrate", "up"]));
         assert!(migrate::status(&mut pooled.connect().await, &SchemaName::default()).await.unwrap().is_current());
-        let said = text(&config.call(&["check", "--connect"]));
-        assert!(said.contains("warning: database.url: ") && said.contains("set database.listen_url"), "{said}");
+        let report = text(&config.call(&["check", "--connect"]));
+        assert!(report.contains("warning: database.url: ") && report.contains("set database.listen_url"), "{report}");
 
         // Without `listen_url` the relays poll. One of them is killed during delivery.
         let (first, second) = (config.start().await, config.start().await);
@@ -141,7 +142,7 @@ async fn relay_and_commands_work_through_transaction_pooler() {
         }
 
         // No locks or `LISTEN` subscriptions remain in the pooled sessions.
-        assert_eq!(pooled.db.number(KEYS).await, 0);
+        assert_eq!(pooled.db.number(ADVISORY_LOCKS).await, 0);
         let mut conn = pooled.connect().await;
         for _ in 0..8 {
             let channels = "SELECT count(*) FROM pg_listening_channels()";
@@ -150,11 +151,11 @@ async fn relay_and_commands_work_through_transaction_pooler() {
 
         // With a direct `listen_url`, an idle relay sleeps until a commit notifies it.
         let config = config.with("database.listen_url", &pooled.db.url()).with("relay.poll_interval", "60s");
-        let said = text(&config.call(&["check", "--connect"]));
-        assert!(!said.contains("polls"), "{said}");
+        let report = text(&config.call(&["check", "--connect"]));
+        assert!(!report.contains("polls"), "{report}");
         let relay = config.start().await;
         for _ in 0..3 {
-            until(seconds(20), "the relay sleeps", || async { pooled.db.number(KEYS).await == 1 }).await;
+            until(seconds(20), "the relay sleeps", || async { pooled.db.number(ADVISORY_LOCKS).await == 1 }).await;
             let events = pooled.produce(8).await;
             delivered(&[], &relay, &events).await;
         }

@@ -45,9 +45,9 @@ async fn work(url: String, end: Arc<AtomicBool>) -> Vec<String> {
     written
 }
 
-fn is_calm(relay: &Relay) {
-    let troubles = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
-    assert_eq!(troubles.collect::<Vec<_>>(), [Value::Null; 0]);
+fn assert_no_warnings(relay: &Relay) {
+    let warnings = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
+    assert_eq!(warnings.collect::<Vec<_>>(), [Value::Null; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -74,7 +74,7 @@ async fn online_schema_changes_do_not_disrupt_delivery() {
             std::future::ready(after.output().lines().count() > 20)
         })
         .await;
-        is_calm(&before);
+        assert_no_warnings(&before);
         before.signal("TERM");
         assert_eq!(before.exit_code().await, Some(0));
         end.store(true, Relaxed);
@@ -85,7 +85,7 @@ async fn online_schema_changes_do_not_disrupt_delivery() {
         let arrived: Vec<String> = arrived.map(|id| id.as_str().unwrap().to_owned()).collect();
         assert_eq!((arrived.len(), arrived.into_iter().collect::<BTreeSet<_>>()), (written.len(), written));
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        is_calm(&after);
+        assert_no_warnings(&after);
         assert_eq!(after.stop().await, Some(0));
     })
     .await;

@@ -45,7 +45,7 @@ const SHORT_TIMEOUTS: [&str; 4] = [
 ];
 
 /// Exercises migrations, producers, two relays on one route, and operator commands.
-async fn all_works(db: Database, name: &str) {
+async fn exercise(db: Database, name: &str) {
     let schema = SchemaName::default();
     // An empty `search_path` must not affect the outbox.
     let url = format!("{}?options[search_path]=", db.url());
@@ -81,8 +81,8 @@ async fn all_works(db: Database, name: &str) {
     let redriven = dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 100).await.unwrap();
     assert_eq!(redriven.affected, 20, "{name}");
     recorder.wait_distinct(before + 20, seconds(20)).await;
-    let told = status::status(&mut conn, &schema).await.unwrap();
-    assert_eq!((told.retries.rows, told.dead_letters.rows), (0, 0), "{name}: no attempts are used");
+    let report = status::status(&mut conn, &schema).await.unwrap();
+    assert_eq!((report.retries.rows, report.dead_letters.rows), (0, 0), "{name}: no attempts are used");
     let findings = check::facts(&mut conn, &schema).await.unwrap().findings();
     assert!(findings.iter().all(|finding| finding.severity != Severity::Error), "{name}: {findings:?}");
     first.stop().await;
@@ -104,7 +104,7 @@ async fn non_default_server_settings_do_not_affect_delivery() {
     let mut working = Vec::new();
     for (name, settings) in SETTINGS {
         let Some(db) = database_with(name, settings).await else { return };
-        working.push(all_works(db, name));
+        working.push(exercise(db, name));
     }
     within(seconds(120), join_all(working)).await;
 }
@@ -113,25 +113,25 @@ async fn non_default_server_settings_do_not_affect_delivery() {
 #[tokio::test(flavor = "multi_thread")]
 async fn short_server_timeouts_do_not_affect_delivery() {
     let Some(db) = database_with("timeouts", &SHORT_TIMEOUTS).await else { return };
-    within(seconds(120), all_works(db, "timeouts")).await;
+    within(seconds(120), exercise(db, "timeouts")).await;
 }
 
 /// Runs the scenario in a database with the given collation, such as byte order or a language's rules for case and
 /// numbers. `probe` verifies that the collation is in effect.
-async fn all_works_with(collation: &str, name: &str, probe: &str) {
+async fn exercise_with_collation(collation: &str, name: &str, probe: &str) {
     let Some(db) = Database::shared(&format!("collation_{name}")).await else { return };
-    let Some(beside) = Database::shared(&format!("collation_{name}_beside")).await else { return };
+    let Some(other) = Database::shared(&format!("collation_{name}_beside")).await else { return };
     let own = db.url().rsplit('/').next().unwrap().to_owned();
-    beside.psql(&format!("DROP DATABASE \"{own}\" WITH (FORCE)"));
-    beside.psql(&format!("CREATE DATABASE \"{own}\" TEMPLATE template0 {collation}"));
+    other.psql(&format!("DROP DATABASE \"{own}\" WITH (FORCE)"));
+    other.psql(&format!("CREATE DATABASE \"{own}\" TEMPLATE template0 {collation}"));
     assert_eq!(db.number(&format!("SELECT ({probe})::int::bigint")).await, 1, "{name}");
     migrate::up(&mut db.connect().await, &SchemaName::default()).await.unwrap();
-    within(seconds(120), all_works(db, name)).await;
+    within(seconds(120), exercise(db, name)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn c_collation_does_not_affect_delivery() {
-    all_works_with("LOCALE 'C'", "c", "'a10' < 'a9' AND 'B' < 'a'").await;
+    exercise_with_collation("LOCALE 'C'", "c", "'a10' < 'a9' AND 'B' < 'a'").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -144,7 +144,7 @@ async fn icu_collation_does_not_affect_delivery() {
         return;
     }
     let german = "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'de-u-kn-true-kf-lower'";
-    all_works_with(german, "icu", "'a10' > 'a9' AND 'a' < 'B' AND 'a' < 'A'").await;
+    exercise_with_collation(german, "icu", "'a10' > 'a9' AND 'a' < 'B' AND 'a' < 'A'").await;
 }
 
 /// When `idle_session_timeout` closes its sessions, the relay reconnects without reporting an outage.
@@ -169,8 +169,8 @@ async fn idle_session_timeout_is_not_reported_as_outage() {
         // The gauges refresh every 15 s, so their second query has run after this wait.
         pass(seconds(2)).await;
         assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
-        let troubles = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
-        assert_eq!(troubles.collect::<Vec<_>>(), [serde_json::Value::Null; 0]);
+        let warnings = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
+        assert_eq!(warnings.collect::<Vec<_>>(), [serde_json::Value::Null; 0]);
         assert_eq!(relay.stop().await, Some(0));
     })
     .await;

@@ -40,7 +40,7 @@ impl Fixture {
         let brokers = block_in_place(kafka::shared_or_skip)?.replace("kafka://", "");
         let aggregate_type = format!("Shop.order_{}", Uuid::now_v7());
         let mut topic = KafkaTopic::on_cluster(brokers.clone(), &format!("outbox.event.{aggregate_type}"));
-        topic.make().await;
+        topic.provision().await;
         let db = Database::own_with(Options::default().with_setting("wal_level", "logical")).await?;
         let config = NamedTempFile::new().unwrap();
         std::fs::write(&config, format!("[capture]\nslot = 'relay'\nidle_checkpoint = '1s'\n{tables}")).unwrap();

@@ -29,12 +29,12 @@ impl Producer {
         Self { child, input, output }
     }
 
-    fn say(&mut self, sql: &str) {
+    fn send(&mut self, sql: &str) {
         writeln!(self.input, "{sql}").unwrap();
     }
 
-    fn writes(&mut self, version: i64) {
-        self.say(&format!(
+    fn begin_and_write(&mut self, version: i64) {
+        self.send(&format!(
             "BEGIN; WITH made AS (INSERT INTO ledger VALUES (gen_random_uuid(), 'a', {version}) RETURNING event_id)
              INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload)
              SELECT event_id, 'order', 'a', 'order.changed', '1' FROM made;"
@@ -43,7 +43,7 @@ impl Producer {
 
     /// Waits until `psql` has executed all statements sent so far.
     fn done(&mut self) {
-        self.say("SELECT 'done';");
+        self.send("SELECT 'done';");
         let mut line = String::new();
         block_in_place(|| self.output.read_line(&mut line)).unwrap();
         assert_eq!(line, "done\n");
@@ -63,20 +63,20 @@ async fn event_matches_business_row_when_producer_is_killed_around_commit() {
         let recorder = Recorder::new();
         let relay = Embedded::start(&db.url(), config(), &recorder).await;
         let mut before = Producer::start(&db.url());
-        before.writes(1);
+        before.begin_and_write(1);
         before.done();
         before.kill9();
         let mut after = Producer::start(&db.url());
-        after.writes(2);
-        after.say("COMMIT;");
+        after.begin_and_write(2);
+        after.send("COMMIT;");
         after.done();
         after.kill9();
         // Kill the producer while `COMMIT` is in flight. Either outcome is valid if the row and the event agree.
         for version in 3..13 {
             let mut during = Producer::start(&db.url());
-            during.writes(version);
+            during.begin_and_write(version);
             during.done();
-            during.say("COMMIT;");
+            during.send("COMMIT;");
             during.kill9();
         }
         let gone =

@@ -134,13 +134,13 @@ async fn dead_letters_are_deleted_after_retention_period() {
         let keeps = config.start().await;
         let config = config.with("dead_letters.keep", "1h");
         // The documented role cannot delete dead letters, so `check` prints the required `GRANT`.
-        let said = || String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
-        let told = said();
-        let (_, grant) = told.split_once("cannot delete expired dead letters: ").expect(&told);
+        let run_check = || String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
+        let report = run_check();
+        let (_, grant) = report.split_once("cannot delete expired dead letters: ").expect(&report);
         run(&mut conn, grant.lines().next().unwrap()).await;
-        assert!(!said().contains("dead letters"), "{}", said());
+        assert!(!run_check().contains("dead letters"), "{}", run_check());
         let relays = [config.start().await, config.start().await];
-        until(seconds(20), "expired dead letters are removed", || async { db.count("dead_letters").await == 1_000 }).await;
+        until(seconds(20), "expired rows are removed", || async { db.count("dead_letters").await == 1_000 }).await;
         let audit = "SELECT sum(affected)::bigint FROM outbox.audit WHERE reason = 'older than dead_letters.keep'";
         assert_eq!(db.number(audit).await, 2_001);
         until(seconds(10), "the metrics count the removed dead letters", || async {
@@ -155,7 +155,7 @@ async fn dead_letters_are_deleted_after_retention_period() {
             removed == 2_001
         })
         .await;
-        assert!(!keeps.scrape().await.contains("outbox_retention_age_seconds{"), "a relay without retention has no retention gauge");
+        assert!(!keeps.scrape().await.contains("outbox_retention_age_seconds{"), "retention is disabled");
         for relay in relays.into_iter().chain([keeps]) {
             assert_eq!(relay.stop().await, Some(0));
         }

@@ -39,13 +39,13 @@ async fn large_events_arrive_intact_with_bounded_memory() {
             }
         }
         let relay = config.with_rabbitmq(&url, &queue.name).start().await;
-        let mut most = 0;
+        let mut peak = 0;
         until(seconds(200), "all events are delivered", async || {
-            most = most.max(relay.resident_bytes());
+            peak = peak.max(relay.resident_bytes());
             db.count("events").await == 0
         })
         .await;
-        println!("{count} events of {SIZE} bytes: the relay's peak memory was {} MiB", most / 1024 / 1024);
+        println!("{count} events of {SIZE} bytes: the relay's peak memory was {} MiB", peak / 1024 / 1024);
         let messages = queue.take_all().await;
         assert_eq!(messages.len(), usize::try_from(count).unwrap() * 21);
         for message in messages {
@@ -54,7 +54,7 @@ async fn large_events_arrive_intact_with_bounded_memory() {
             }
         }
         assert!(large.is_empty());
-        assert!(most < MAX_RESIDENT, "{most} bytes");
+        assert!(peak < MAX_RESIDENT, "{peak} bytes");
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
         assert_eq!(relay.stop().await, Some(0));
     })

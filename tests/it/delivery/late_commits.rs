@@ -15,17 +15,17 @@ use crate::fixtures::load::event;
 use crate::fixtures::recorder::Recorder;
 
 /// The maximum number of reads after a late commit that may miss its event.
-const FEW_READS: u64 = 5;
+const MAX_MISSED_READS: u64 = 5;
 
-struct Scene {
+struct Scenario {
     db: Database,
     recorder: std::sync::Arc<Recorder>,
     relay: Embedded,
     outbox: Outbox,
 }
 
-impl Scene {
-    async fn set() -> Option<Self> {
+impl Scenario {
+    async fn start() -> Option<Self> {
         let db = Database::own().await?;
         let recorder = Recorder::new();
         let relay = Embedded::start(&db.url(), config(), &recorder).await;
@@ -44,13 +44,13 @@ impl Scene {
     }
 
     /// Asserts that the look-back finds the event within a few reads. Call it immediately after the commit.
-    async fn arrives_soon(&self, event: EventId) {
+    async fn assert_found_by_look_back(&self, event: EventId) {
         let before = self.relay.reads_by_relay();
         until(seconds(30), "the late event is read", async || {
             let now = self.relay.reads_by_relay();
             let reads = now.iter().zip(&before).map(|(now, before)| now - before).min().unwrap();
             let found = self.relay.late_by_look_back() > 0;
-            assert!(found || reads <= FEW_READS, "{reads} reads missed the event");
+            assert!(found || reads <= MAX_MISSED_READS, "{reads} reads missed the event");
             found
         })
         .await;
@@ -70,15 +70,15 @@ impl Scene {
 
 /// Delivers ID n + 1, then commits ID n after a further delay of `open`.
 async fn committed_late(open: Duration) {
-    let Some(scene) = Scene::set().await else { return };
-    let mut conn = scene.db.connect().await;
+    let Some(scenario) = Scenario::start().await else { return };
+    let mut conn = scenario.db.connect().await;
     let mut tx = conn.begin().await.unwrap();
-    let late = scene.enqueue(&mut tx, "late").await;
-    scene.successor().await;
-    scene.recorder.stays_away(late, open).await;
+    let late = scenario.enqueue(&mut tx, "late").await;
+    scenario.successor().await;
+    scenario.recorder.assert_absent_for(late, open).await;
     tx.commit().await.unwrap();
-    scene.arrives_soon(late).await;
-    scene.end(2, 1).await;
+    scenario.assert_found_by_look_back(late).await;
+    scenario.end(2, 1).await;
 }
 
 /// Three seconds is long enough for the reader to track the transaction as a long-running writer.
@@ -91,20 +91,20 @@ async fn late_commit_is_delivered_after_three_seconds() {
 #[tokio::test(flavor = "multi_thread")]
 async fn late_commit_is_delivered_after_thousands_of_later_events() {
     within(seconds(60), async {
-        let Some(scene) = Scene::set().await else { return };
-        let mut conn = scene.db.connect().await;
+        let Some(scenario) = Scenario::start().await else { return };
+        let mut conn = scenario.db.connect().await;
         let mut tx = conn.begin().await.unwrap();
-        let late = scene.enqueue(&mut tx, "late").await;
-        scene.recorder.stays_away(late, seconds(3)).await;
-        let mut other = scene.db.connect().await;
+        let late = scenario.enqueue(&mut tx, "late").await;
+        scenario.recorder.assert_absent_for(late, seconds(3)).await;
+        let mut other = scenario.db.connect().await;
         for _ in 0..30 {
             let events: Vec<_> = (0..100).map(|number| event(Uuid::now_v7(), &format!("a{number}"), 1)).collect();
-            let ids = scene.outbox.enqueue_many(&mut other, &events).await.unwrap();
-            scene.recorder.wait_for(ids[99], seconds(30)).await;
+            let ids = scenario.outbox.enqueue_many(&mut other, &events).await.unwrap();
+            scenario.recorder.wait_for(ids[99], seconds(30)).await;
         }
         tx.commit().await.unwrap();
-        scene.arrives_soon(late).await;
-        scene.end(3001, 1).await;
+        scenario.assert_found_by_look_back(late).await;
+        scenario.end(3001, 1).await;
     })
     .await;
 }
@@ -120,21 +120,21 @@ async fn insert_paused_in_before_trigger_is_delivered() {
         END $$;
         CREATE TRIGGER pause BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION pause();";
     within(seconds(60), async {
-        let Some(scene) = Scene::set().await else { return };
-        run(&mut scene.db.connect().await, TRIGGER).await;
-        let mut gate = scene.db.connect().await;
+        let Some(scenario) = Scenario::start().await else { return };
+        run(&mut scenario.db.connect().await, TRIGGER).await;
+        let mut gate = scenario.db.connect().await;
         run(&mut gate, "SELECT pg_advisory_lock(1)").await;
-        let (mut conn, outbox, id) = (scene.db.connect().await, Outbox::default(), Uuid::now_v7());
+        let (mut conn, outbox, id) = (scenario.db.connect().await, Outbox::default(), Uuid::now_v7());
         let inserting = tokio::spawn(async move { outbox.enqueue(&mut conn, &event(id, "late", 1)).await.unwrap() });
         let waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-        until(seconds(30), "the producer pauses", || async { scene.db.number(waiting).await == 1 }).await;
-        scene.successor().await;
-        scene.recorder.stays_away(EventId::from_uuid(id), seconds(5)).await;
+        until(seconds(30), "the producer pauses", || async { scenario.db.number(waiting).await == 1 }).await;
+        scenario.successor().await;
+        scenario.recorder.assert_absent_for(EventId::from_uuid(id), seconds(5)).await;
         assert!(!inserting.is_finished());
         run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
         let late = inserting.await.unwrap();
-        scene.arrives_soon(late).await;
-        scene.end(2, 1).await;
+        scenario.assert_found_by_look_back(late).await;
+        scenario.end(2, 1).await;
     })
     .await;
 }
@@ -142,20 +142,20 @@ async fn insert_paused_in_before_trigger_is_delivered() {
 /// T2 writes its business row, T1 writes its row and event, and T2 writes its event and commits. T1 commits `open`
 /// later, so it has the higher transaction ID but the lower row ID.
 async fn overtaken_by_an_older_transaction(open: Duration) {
-    let Some(scene) = Scene::set().await else { return };
-    run(&mut scene.db.connect().await, "CREATE TABLE business (row integer)").await;
-    let (mut one, mut two) = (scene.db.connect().await, scene.db.connect().await);
+    let Some(scenario) = Scenario::start().await else { return };
+    run(&mut scenario.db.connect().await, "CREATE TABLE business (row integer)").await;
+    let (mut one, mut two) = (scenario.db.connect().await, scenario.db.connect().await);
     let (mut t1, mut t2) = (one.begin().await.unwrap(), two.begin().await.unwrap());
     run(&mut t2, "INSERT INTO business VALUES (2)").await;
     run(&mut t1, "INSERT INTO business VALUES (1)").await;
-    let late = scene.enqueue(&mut t1, "late").await;
-    let early = scene.enqueue(&mut t2, "early").await;
+    let late = scenario.enqueue(&mut t1, "late").await;
+    let early = scenario.enqueue(&mut t2, "early").await;
     t2.commit().await.unwrap();
-    scene.recorder.wait_for(early, seconds(30)).await;
-    scene.recorder.stays_away(late, open).await;
+    scenario.recorder.wait_for(early, seconds(30)).await;
+    scenario.recorder.assert_absent_for(late, open).await;
     t1.commit().await.unwrap();
-    scene.arrives_soon(late).await;
-    scene.end(2, 1).await;
+    scenario.assert_found_by_look_back(late).await;
+    scenario.end(2, 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

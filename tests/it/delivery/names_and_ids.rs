@@ -64,10 +64,10 @@ async fn schema_names_with_special_characters_work() {
             let config = config.clone().with("database.schema", schema).with("route.0.stdout", "{}");
             let call = |arguments: &[&str]| {
                 let done = config.call(arguments);
-                let said =
+                let printed =
                     format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-                assert!(done.status.success(), "{schema}: {arguments:?}: {said}");
-                said
+                assert!(done.status.success(), "{schema}: {arguments:?}: {printed}");
+                printed
             };
             call(&["migrate", "up"]);
             call(&["migrate", "status"]);
@@ -110,9 +110,9 @@ async fn invalid_config_is_rejected_with_closest_key_before_connecting() {
     let check = |key: &str, value: &str, parts: &[&str]| {
         let bad = config.clone().with("route.0.stdout", "{}").with(key, value);
         let done = bad.call(&["run"]);
-        let said = String::from_utf8_lossy(&done.stderr).into_owned();
-        assert_eq!(done.status.code(), Some(2), "{key}: {said}");
-        assert!(parts.iter().all(|part| said.contains(part)), "{key}: {said}");
+        let printed = String::from_utf8_lossy(&done.stderr).into_owned();
+        assert_eq!(done.status.code(), Some(2), "{key}: {printed}");
+        assert!(parts.iter().all(|part| printed.contains(part)), "{key}: {printed}");
         assert!(database.accept().is_err(), "{key}: the relay connected before validating");
     };
     check("relay.max_atempts", "3", &["OUTBOX__RELAY__MAX_ATEMPTS", "unknown", "OUTBOX__RELAY__MAX_ATTEMPTS"]);

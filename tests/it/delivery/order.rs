@@ -48,7 +48,7 @@ async fn concurrent_and_long_running_writers_keep_order() {
         let sql = "INSERT INTO ledger VALUES ($1, 'long', 1)";
         sqlx::query(sql).bind(early).execute(&mut *tx).await.unwrap();
         let writers = load::spawn(&db.url(), &Load::ordinary(events));
-        recorder.stays_away(EventId::from_uuid(early), open).await;
+        recorder.assert_absent_for(EventId::from_uuid(early), open).await;
         tx.commit().await.unwrap();
         recorder.wait_for(EventId::from_uuid(early), seconds(30)).await;
         load::finish(writers).await;

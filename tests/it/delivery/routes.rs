@@ -7,7 +7,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
-use crate::fixtures::destination::{ByUrl as _, Destination as _, NatsStream};
+use crate::fixtures::destination::{Destination as _, NatsStream, Proxyable as _};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -23,7 +23,7 @@ async fn left(db: &Database, aggregate_type: &str) -> i64 {
 
 /// Routes the aggregate type `takes` to NATS and all others to RabbitMQ. The queue is too small for a whole round.
 fn two_brokers(config: RelayConfig, stream: &NatsStream, takes: &str, url: &str, exchange: &str) -> RelayConfig {
-    let config = stream.lead(config).with("route.0.name", takes).with("route.0.match.aggregate_type", takes);
+    let config = stream.configure(config).with("route.0.name", takes).with("route.0.match.aggregate_type", takes);
     let config = config.with("route.1.name", "rest");
     let config = config.with("route.1.rabbitmq.url", url).with("route.1.rabbitmq.exchange", exchange);
     config.with("relay.window", "500").with("relay.queue_events", "1000")
@@ -38,7 +38,7 @@ async fn round(db: &Database, types: &[&str]) {
 }
 
 /// Orders are delivered while carts are undeliverable, and the relay's memory stays bounded.
-async fn orders_go_on(db: &Database, relay: &Relay) {
+async fn assert_orders_are_delivered(db: &Database, relay: &Relay) {
     let (rounds, pause) = if is_full() { (10, seconds(60)) } else { (2, Duration::ZERO) };
     let _more = is_full().then(|| load::trickle(&db.url(), Duration::from_millis(10), 100));
     let mut first = None;
@@ -64,16 +64,16 @@ fn two_routes(config: RelayConfig, carts: (&str, &str), rest: (&str, &str)) -> R
 }
 
 /// Returns a route's readiness, ownership and reason from `/readyz`.
-async fn route(relay: &Relay, place: usize) -> (bool, bool, String) {
+async fn route(relay: &Relay, index: usize) -> (bool, bool, String) {
     let (_, body) = relay.probe("/readyz").await;
-    let route = &body["routes"][place];
+    let route = &body["routes"][index];
     let text = |name: &str| route[name].as_str().unwrap_or_default().to_owned();
-    let why = format!("{}{}", text("reason"), text("standby"));
-    (route["ready"] == true, route["owner"] == true, why)
+    let detail = format!("{}{}", text("reason"), text("standby"));
+    (route["ready"] == true, route["owner"] == true, detail)
 }
 
-async fn wait_owner(relay: &Relay, place: usize) {
-    until(seconds(20), "the relay owns the route", || async { route(relay, place).await.1 }).await;
+async fn wait_owner(relay: &Relay, index: usize) {
+    until(seconds(20), "the relay owns the route", || async { route(relay, index).await.1 }).await;
 }
 
 fn both(consumers: [&Consumer; 2]) -> Vec<outbox_core::EventId> {
@@ -88,9 +88,9 @@ async fn missing_exchange_on_one_route_does_not_block_another() {
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(if is_full() { 900 } else { 200 }), async {
         let missing = Queue::bare(&url).await;
-        stream.make().await;
+        stream.provision().await;
         load::prepare(&db).await;
-        let relay = stream.lead(config.clone()).start().await;
+        let relay = stream.configure(config.clone()).start().await;
         relay.wait_owner(seconds(20)).await;
         round(&db, &["order"]).await;
         assert_eq!(relay.stop().await, Some(0));
@@ -98,7 +98,7 @@ async fn missing_exchange_on_one_route_does_not_block_another() {
         let relay = two_brokers(config, &stream, "order", &url, &missing.name).start().await;
         wait_owner(&relay, 0).await;
         wait_owner(&relay, 1).await;
-        orders_go_on(&db, &relay).await;
+        assert_orders_are_delivered(&db, &relay).await;
         until(seconds(30), "the relay reports the missing destination", || async {
             let (ready, owner, reason) = route(&relay, 1).await;
             !ready && owner && reason.contains(&missing.name)
@@ -133,7 +133,7 @@ async fn unresponsive_broker_on_one_route_does_not_block_another() {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         let proxy = FaultProxy::start(authority(&stream.url())).await.unwrap();
-        stream.make().await;
+        stream.provision().await;
         load::prepare(&db).await;
         let relay = config.clone().with_rabbitmq(&url, &queue.name).start().await;
         relay.wait_owner(seconds(20)).await;
@@ -146,7 +146,7 @@ async fn unresponsive_broker_on_one_route_does_not_block_another() {
         wait_owner(&relay, 0).await;
         wait_owner(&relay, 1).await;
         proxy.set_mode(Mode::Blackhole);
-        orders_go_on(&db, &relay).await;
+        assert_orders_are_delivered(&db, &relay).await;
         until(seconds(60), "the route with the unresponsive broker is not ready", || async {
             !route(&relay, 0).await.0
         })
@@ -163,7 +163,7 @@ async fn unresponsive_broker_on_one_route_does_not_block_another() {
         until(seconds(30), "all events are consumed", || async { history.judge(all()).lost == 0 }).await;
         let verdict = history.judge(all());
         assert!(verdict.holds() && verdict.duplicates <= 500, "{verdict}");
-        assert_eq!(consumer.copies(), 0, "the healthy route must have no duplicates");
+        assert_eq!(consumer.duplicates(), 0, "the healthy route must have no duplicates");
     })
     .await;
 }
@@ -189,15 +189,15 @@ async fn rolling_route_change_causes_no_loss_or_duplicates() {
         second_consumer.wait_for(100, seconds(30)).await;
         let after = new.start().await;
         until(seconds(30), "the new relay stands by", || async {
-            let (ready, owner, why) = route(&after, 0).await;
-            ready && !owner && why.contains(r#"`carts` matches aggregate_type = ["cart", "order"] instead of"#)
+            let (ready, owner, detail) = route(&after, 0).await;
+            ready && !owner && detail.contains(r#"`carts` matches aggregate_type = ["cart", "order"] instead of"#)
         })
         .await;
-        let told = || after.logged("active relays have a different route configuration");
-        until(seconds(30), "each route logs the mismatch", || async { told() >= 2 }).await;
+        let mismatches = || after.logged("active relays have a different route configuration");
+        until(seconds(30), "each route logs the mismatch", || async { mismatches() >= 2 }).await;
         second_consumer.wait_for(second_consumer.count() + 500, seconds(30)).await;
         assert_eq!(first_consumer.count(), 0, "the old routes are still active");
-        assert_eq!(told(), 2, "each route logs the mismatch once per minute");
+        assert_eq!(mismatches(), 2, "each route logs the mismatch once per minute");
         assert_eq!(before.stop().await, Some(0));
         wait_owner(&after, 0).await;
         wait_owner(&after, 1).await;

@@ -85,16 +85,16 @@ async fn events_are_promoted_once_in_order_despite_freeze_and_kill() {
     let config = config.with_short_lease().with("relay.poll_interval", "20ms");
     within(seconds(100), async {
         let mut conn = db.connect().await;
-        let (dies, stands) = (config.start().await, config.start().await);
+        let (killed, frozen) = (config.start().await, config.start().await);
         backlog(&mut conn, "order", EVENTS).await;
         until(seconds(20), "some events are promoted", async || db.count("events").await > 0).await;
-        dies.kill9().await;
-        stands.signal("STOP");
+        killed.kill9().await;
+        frozen.signal("STOP");
         println!("{} of {EVENTS} were promoted when one was killed and the other stopped", db.count("events").await);
         let third = config.start().await;
         until(seconds(30), "the third relay promotes the remaining events", async || db.count("scheduled").await == 0)
             .await;
-        stands.signal("CONT");
+        frozen.signal("CONT");
         backlog(&mut conn, "cart", EVENTS / 10).await;
         until(seconds(30), "all events are promoted", async || db.count("scheduled").await == 0).await;
         assert_eq!(db.count("events").await, EVENTS + EVENTS / 10);
@@ -103,7 +103,7 @@ async fn events_are_promoted_once_in_order_despite_freeze_and_kill() {
                             (PARTITION BY aggregate_type, aggregate_id ORDER BY id) AS before FROM outbox.events) AS e
                            WHERE created_at < before";
         assert_eq!(db.number(disordered).await, 0);
-        assert_eq!((stands.stop().await, third.stop().await), (Some(0), Some(0)));
+        assert_eq!((frozen.stop().await, third.stop().await), (Some(0), Some(0)));
     })
     .await;
 }

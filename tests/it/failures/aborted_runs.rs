@@ -68,7 +68,7 @@ async fn aborted_embedded_relay_restarts_without_losing_events() {
         load::prepare(&db).await;
         let recorder = Recorder::new();
         let writers = Background::start(&db.url(), 4);
-        let (mut stores, mut most, mut working) = (Vec::new(), 0, 0);
+        let (mut stores, mut max_sessions, mut working) = (Vec::new(), 0, 0);
         for round in 0..rounds() {
             // Reuse each store for five runs.
             if round % 5 == 0 {
@@ -94,7 +94,7 @@ async fn aborted_embedded_relay_restarts_without_losing_events() {
                 working += 1;
             }
             pass(Duration::from_millis(fastrand::u64(0..300))).await;
-            most = most.max(db.number(SESSIONS).await);
+            max_sessions = max_sessions.max(db.number(SESSIONS).await);
             match round % 4 {
                 1 => {
                     drops.cancel();
@@ -111,7 +111,7 @@ async fn aborted_embedded_relay_restarts_without_losing_events() {
             }
             println!("round {round}: {} arrived", recorder.arrivals().len() - before);
         }
-        println!("{working} runs ended while publishing; at most {most} sessions");
+        println!("{working} runs ended while publishing; at most {max_sessions} sessions");
         writers.stop().await;
         let last = Embedded::start(&db.url(), short(), &recorder).await;
         until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;

@@ -21,12 +21,12 @@ struct Killable {
 }
 
 impl Killable {
-    fn new(db: &Database, killer: &str, window: usize) -> Self {
+    fn new(db: &Database, poison: &str, window: usize) -> Self {
         let dir = private_dir("outbox-killable").unwrap();
         let guard = Guard::new(&dir).unwrap();
         let file = dir.join("arrived").to_str().unwrap().to_owned();
         fs::write(&file, "").unwrap();
-        Self { dir, guard, arguments: [db.url(), file, killer.to_owned(), window.to_string()] }
+        Self { dir, guard, arguments: [db.url(), file, poison.to_owned(), window.to_string()] }
     }
 
     fn start(&mut self) -> (Child, Identity) {
@@ -47,7 +47,7 @@ impl Killable {
 }
 
 /// Returns zero once no retry rows remain and all buckets' crash counters are reset.
-const LEFT: &str = "SELECT (SELECT count(*) FROM outbox.retries) + (SELECT max(deaths) FROM outbox.buckets)";
+const CRASH_STATE: &str = "SELECT (SELECT count(*) FROM outbox.retries) + (SELECT max(deaths) FROM outbox.buckets)";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
@@ -59,7 +59,7 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
         let events: Vec<NewEvent> =
             names.map(|name| NewEvent::new("order", name, "e", Payload::raw_json("1"))).collect();
         let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
-        let mut deaths = 0;
+        let mut crashes = 0;
         let (mut child, process) = loop {
             let (mut child, process) = killable.start();
             let mut dead = None;
@@ -73,11 +73,11 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
             if dead.is_none() && child.try_wait().unwrap().is_none() {
                 break (child, process);
             }
-            deaths += 1;
-            assert!(deaths <= 5, "the poison event is not isolated after {deaths} crashes");
+            crashes += 1;
+            assert!(crashes <= 5, "the poison event is not isolated after {crashes} crashes");
         };
-        assert!((4..=5).contains(&deaths), "{deaths} crashes");
-        until(seconds(30), "the crash counters are reset", || async { db.number(LEFT).await == 0 }).await;
+        assert!((4..=5).contains(&crashes), "{crashes} crashes");
+        until(seconds(30), "the crash counters are reset", || async { db.number(CRASH_STATE).await == 0 }).await;
         process.signal("TERM").unwrap();
         until(seconds(20), "the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
         let dead = "SELECT count(*) FROM outbox.dead_letters WHERE aggregate_id = 'killer' AND reason_kind = 'crash' \
@@ -95,7 +95,7 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
                 |arrived: &EventId| ids.iter().position(|id| id == arrived).filter(|n| *n != 60 && n % 15 == aggregate);
             assert!(first.iter().filter_map(of).is_sorted(), "aggregate a{aggregate}");
         }
-        println!("{deaths} crashes, {} duplicates", killable.arrived().len() - first.len());
+        println!("{crashes} crashes, {} duplicates", killable.arrived().len() - first.len());
     })
     .await;
 }
@@ -113,7 +113,7 @@ async fn repeated_external_kills_dead_letter_no_events() {
         for kill in 0..kills {
             let (mut child, process) = killable.start();
             let before = killable.arrived().len();
-            let more = some_up_to(150);
+            let more = random_below(150);
             until(seconds(60), "more events arrive", || std::future::ready(killable.arrived().len() > before + more))
                 .await;
             process.signal("KILL").unwrap();
@@ -125,7 +125,7 @@ async fn repeated_external_kills_dead_letter_no_events() {
         let (mut child, process) = killable.start();
         load::finish(writers).await;
         until(seconds(100), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(30), "the crash counters are reset", || async { db.number(LEFT).await == 0 }).await;
+        until(seconds(30), "the crash counters are reset", || async { db.number(CRASH_STATE).await == 0 }).await;
         process.signal("TERM").unwrap();
         until(seconds(20), "the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
@@ -137,6 +137,6 @@ async fn repeated_external_kills_dead_letter_no_events() {
 }
 
 /// Returns a random number below `most`, so that the timing of kills varies between runs.
-fn some_up_to(most: usize) -> usize {
+fn random_below(most: usize) -> usize {
     usize::try_from(Uuid::new_v4().as_u128() % (most as u128)).unwrap()
 }

@@ -16,7 +16,7 @@ const WINDOW: usize = 500;
 const MAX_LINES: usize = 40;
 
 /// A relay that connects to a dedicated database through a fault proxy, with writers running.
-struct Scene {
+struct Scenario {
     db: Database,
     proxy: FaultProxy,
     relay: Relay,
@@ -25,8 +25,8 @@ struct Scene {
     writers: Background,
 }
 
-impl Scene {
-    async fn set() -> Option<Self> {
+impl Scenario {
+    async fn start() -> Option<Self> {
         let url = broker()?;
         let db = Database::own().await?;
         let port = db.url().rsplit_once(':').map(|(_, rest)| rest.split('/').next().unwrap().to_owned()).unwrap();
@@ -47,7 +47,7 @@ impl Scene {
         Some(Self { db, proxy, relay, _queue: queue, consumer, writers })
     }
 
-    async fn more_arrive(&self, messages: usize) {
+    async fn wait_for_more(&self, messages: usize) {
         self.consumer.wait_for(self.consumer.count() + messages, seconds(40)).await;
     }
 
@@ -75,13 +75,13 @@ impl Scene {
 #[tokio::test(flavor = "multi_thread")]
 async fn database_restart_under_load_loses_no_events() {
     within(seconds(150), async {
-        let Some(mut scene) = Scene::set().await else { return };
+        let Some(mut scenario) = Scenario::start().await else { return };
         for _ in 0..2 {
-            scene.more_arrive(400).await;
-            block_in_place(|| scene.db.server().restart(postgres::Mode::Immediate)).unwrap();
+            scenario.wait_for_more(400).await;
+            block_in_place(|| scenario.db.server().restart(postgres::Mode::Immediate)).unwrap();
         }
-        scene.more_arrive(500).await;
-        scene.end(2).await;
+        scenario.wait_for_more(500).await;
+        scenario.end(2).await;
     })
     .await;
 }
@@ -90,14 +90,14 @@ async fn database_restart_under_load_loses_no_events() {
 async fn repeated_database_connection_resets_lose_no_events() {
     const CUTS: usize = 8;
     within(seconds(150), async {
-        let Some(scene) = Scene::set().await else { return };
+        let Some(scenario) = Scenario::start().await else { return };
         for _ in 0..CUTS {
-            scene.more_arrive(150).await;
-            let before = scene.proxy.accepted();
-            scene.proxy.cut();
-            scene.proxy.wait_accepted(before + 1).await;
+            scenario.wait_for_more(150).await;
+            let before = scenario.proxy.accepted();
+            scenario.proxy.cut();
+            scenario.proxy.wait_accepted(before + 1).await;
         }
-        scene.end(CUTS).await;
+        scenario.end(CUTS).await;
     })
     .await;
 }
@@ -107,19 +107,19 @@ async fn repeated_database_connection_resets_lose_no_events() {
 #[ignore = "slow; runs with --full"]
 async fn unresponsive_database_times_out_and_delivery_resumes() {
     within(seconds(200), async {
-        let Some(scene) = Scene::set().await else { return };
-        scene.more_arrive(500).await;
-        scene.proxy.set_mode(Mode::Blackhole);
+        let Some(scenario) = Scenario::start().await else { return };
+        scenario.wait_for_more(500).await;
+        scenario.proxy.set_mode(Mode::Blackhole);
         until(seconds(45), "the relay reports why it is not ready", || async {
-            scene.relay.reason().await.starts_with("database: ")
+            scenario.relay.reason().await.starts_with("database: ")
         })
         .await;
-        assert_eq!(scene.relay.probe("/livez").await.0, 200);
-        scene.proxy.set_mode(Mode::Pass);
+        assert_eq!(scenario.relay.probe("/livez").await.0, 200);
+        scenario.proxy.set_mode(Mode::Pass);
         let passes = tokio::time::Instant::now();
-        scene.more_arrive(1).await;
+        scenario.wait_for_more(1).await;
         println!("delivery resumed {:?} after the blackhole ended", passes.elapsed());
-        scene.end(1).await;
+        scenario.end(1).await;
     })
     .await;
 }

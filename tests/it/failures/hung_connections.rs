@@ -35,7 +35,7 @@ async fn hung_broker_and_database_calls_time_out() {
             ("the database", &[&to_database], &["database: "]),
             ("both", &[&to_broker, &to_database], &["destination: ", "database: "]),
         ];
-        for (who, silent, reasons) in silences {
+        for (target, silent, reasons) in silences {
             consumer.wait_for(consumer.count() + 300, seconds(30)).await;
             for proxy in silent {
                 proxy.set_mode(Mode::Blackhole);
@@ -46,7 +46,7 @@ async fn hung_broker_and_database_calls_time_out() {
                 reasons.iter().any(|start| reason.starts_with(start))
             })
             .await;
-            let told = begun.elapsed();
+            let reported = begun.elapsed();
             // The relay abandons the hung connections and opens new ones, which also hang. It does not contact the
             // broker while the database is unreachable, because it has no lease.
             let tried = silent.last().expect("at least one proxy is blackholed");
@@ -59,7 +59,7 @@ async fn hung_broker_and_database_calls_time_out() {
             let passes = Instant::now();
             consumer.wait_for(consumer.count() + 300, seconds(40)).await;
             println!(
-                "{who}: reported after {told:?}, delivery resumed {:?} after the blackhole ended",
+                "{target}: reported after {reported:?}, delivery resumed {:?} after the blackhole ended",
                 passes.elapsed()
             );
             until(seconds(20), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
@@ -87,33 +87,34 @@ async fn half_open_listener_connection_is_replaced() {
     let length = if is_full() { 600 } else { 0 };
     let Some(db) = Database::shared("half_dead").await else { return };
     within(seconds(length + 200), async {
-        let ear = FaultProxy::start(db.authority()).await.unwrap();
+        let listener_proxy = FaultProxy::start(db.authority()).await.unwrap();
         let Some(config) = RelayConfig::new(&db.url()) else { return };
         let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "2s");
-        let relay = config.with("database.listen_url", &ear.url_for(&db.url())).start().await;
-        let sleeps = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
+        let relay = config.with("database.listen_url", &listener_proxy.url_for(&db.url())).start().await;
+        let doorbell_locks =
+            "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock' AND granted
                        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
         load::prepare(&db).await;
-        until(seconds(20), "the relay sleeps", || async { db.number(sleeps).await == 1 }).await;
+        until(seconds(20), "the relay sleeps", || async { db.number(doorbell_locks).await == 1 }).await;
         let up = async |value: &str| {
             let metrics = relay.scrape().await;
             metrics.lines().any(|line| line.starts_with("outbox_listener_up{") && line.ends_with(value))
         };
         assert!(up(" 1").await);
-        let heard = ear.accepted();
-        ear.set_mode(Mode::Blackhole);
+        let connections = listener_proxy.accepted();
+        listener_proxy.set_mode(Mode::Blackhole);
         let (begun, mut by_fallback) = (Instant::now(), 0);
         let mut conn = db.connect().await;
-        while ear.accepted() == heard || begun.elapsed() < seconds(length) {
+        while listener_proxy.accepted() == connections || begun.elapsed() < seconds(length) {
             load::write(&mut conn, "one").await.unwrap();
             until(seconds(30), "the event is delivered", || async { db.count("events").await == 0 }).await;
-            by_fallback += usize::from(ear.accepted() == heard);
+            by_fallback += usize::from(listener_proxy.accepted() == connections);
             pass(Duration::from_millis(fastrand::u64(0..1_000))).await;
         }
         assert!(by_fallback > 0, "no event was delivered before the session was replaced");
         until(seconds(30), "the metrics report the listener as down", async || up(" 0").await).await;
-        ear.set_mode(Mode::Pass);
-        until(seconds(60), "the listener reconnects", || async { db.number(sleeps).await == 1 }).await;
+        listener_proxy.set_mode(Mode::Pass);
+        until(seconds(60), "the listener reconnects", || async { db.number(doorbell_locks).await == 1 }).await;
         until(seconds(30), "the metrics report the listener as up", async || up(" 1").await).await;
         assert!(relay.logged("") < 30, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));

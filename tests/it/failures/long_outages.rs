@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
-use crate::fixtures::destination::{Mortal, NatsStream, RabbitMqQueue};
+use crate::fixtures::destination::{NatsStream, RabbitMqQueue, Restartable};
 use crate::fixtures::load;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
@@ -18,13 +18,13 @@ use crate::fixtures::relay::RelayConfig;
 /// The interval for 100 events per second.
 const GAP: Duration = Duration::from_millis(10);
 const WINDOW: usize = 500;
-const LINES_A_MINUTE: u64 = 20;
+const MAX_LINES_PER_MINUTE: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn own_broker_long_rabbitmq_outage_uses_no_attempts() {
     if let Some(queue) = RabbitMqQueue::own().await {
-        stays_away(queue).await;
+        survives_long_outage(queue).await;
     }
 }
 
@@ -32,18 +32,18 @@ async fn own_broker_long_rabbitmq_outage_uses_no_attempts() {
 #[ignore = "slow; runs with --full"]
 async fn long_nats_outage_uses_no_attempts() {
     if let Some(stream) = NatsStream::own(Version::New).await {
-        stays_away(stream).await;
+        survives_long_outage(stream).await;
     }
 }
 
-async fn stays_away(mut destination: impl Mortal) {
+async fn survives_long_outage(mut destination: impl Restartable) {
     let minutes = if is_full() { 10 } else { 1 };
     let Some(db) = Database::shared(&format!("long_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(minutes * 60 + 200), async {
         load::prepare(&db).await;
-        destination.make().await;
-        let relay = destination.lead(config).with("relay.window", &WINDOW.to_string()).start().await;
+        destination.provision().await;
+        let relay = destination.configure(config).with("relay.window", &WINDOW.to_string()).start().await;
         relay.wait_owner(seconds(20)).await;
         let writer = load::trickle(&db.url(), GAP, 100);
         until(seconds(30), "events are delivered", || async {
@@ -52,29 +52,29 @@ async fn stays_away(mut destination: impl Mortal) {
         .await;
 
         let lines = relay.logged("");
-        destination.go_down().await;
+        destination.kill_server().await;
         for minute in 1..=minutes {
             pass(seconds(60)).await;
             let reason = relay.reason().await;
             assert!(reason.starts_with("destination: "), "minute {minute}: {reason}");
-            let told = (relay.logged("") - lines) as u64;
-            assert!(told <= minute * LINES_A_MINUTE, "{told} lines in {minute} minutes: {:?}", relay.log());
+            let logged = (relay.logged("") - lines) as u64;
+            assert!(logged <= minute * MAX_LINES_PER_MINUTE, "{logged} lines in {minute} minutes: {:?}", relay.log());
             assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "minute {minute}");
         }
-        let told = relay.logged("") - lines;
+        let logged = relay.logged("") - lines;
         let backlog = i64::try_from(minutes * 60 * 20).unwrap();
         until(seconds(60), "a backlog builds up", || async { db.count("events").await > backlog }).await;
         let waited = db.count("events").await;
         let newest = db.number("SELECT max(id) FROM outbox.events").await;
-        destination.come_back().await;
+        destination.restart_server().await;
         // The restart returns only once the broker accepts clients.
         let back = Instant::now();
         let waiting = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest}");
         until(seconds(60), "delivery resumes", || async { db.number(&waiting).await < waited }).await;
-        let went_on = back.elapsed();
+        let resumed = back.elapsed();
         until(seconds(60), "the backlog is delivered", || async { db.number(&waiting).await == 0 }).await;
         println!(
-            "{}: {waited} events waited {minutes} min, {told} log lines; delivery resumed {went_on:?} after the broker \
+            "{}: {waited} events waited {minutes} min, {logged} log lines; resumed {resumed:?} after the broker \
              restarted, and the backlog was delivered after {:?}",
             destination.kind(),
             back.elapsed()
@@ -113,22 +113,21 @@ async fn long_database_outage_limits_reconnects_and_logging() {
         block_in_place(|| db.server().stop(postgres::Mode::Immediate)).unwrap();
         until(seconds(30), "the relay reports the outage", || async { relay.reason().await.starts_with("database: ") })
             .await;
-        let (lines, tried, worked, begun) =
-            (relay.logged(""), proxy.accepted(), relay.processor_time(), Instant::now());
+        let (lines, attempts, cpu_used, begun) = (relay.logged(""), proxy.accepted(), relay.cpu_time(), Instant::now());
         pass(length).await;
-        let (tried, worked) = (proxy.accepted() - tried, relay.processor_time() - worked);
-        let (told, took) = (relay.logged("") - lines, begun.elapsed());
+        let (attempts, cpu_used) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used);
+        let (logged, took) = (relay.logged("") - lines, begun.elapsed());
         relay.wait_idle().await;
         block_in_place(|| db.server().start_again()).unwrap();
         let back = Instant::now();
         consumer.wait_for(consumer.count() + 1, seconds(60)).await;
         println!(
-            "{tried} connection attempts in {took:?}, {worked:?} of CPU time, {told} log lines; resumed after {:?}",
+            "{attempts} connections in {took:?}, {cpu_used:?} of CPU time, {logged} lines; resumed after {:?}",
             back.elapsed()
         );
         // Reads and settles reconnect at most once per second, as does the lease. The doorbell reconnects less often.
-        assert!(tried < 3 * took.as_secs(), "{tried} connections tried in {took:?}");
-        assert!(told <= 20, "{told} lines");
+        assert!(attempts < 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
+        assert!(logged <= 20, "{logged} lines");
 
         writer.stop().await;
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;

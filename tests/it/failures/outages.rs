@@ -4,7 +4,9 @@ use outbox_testkit::services::nats::Version;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, seconds, until, within};
-use crate::fixtures::destination::{KafkaTopic, Mortal, NatsStream, RabbitMqQueue, SqsKind, SqsQueue, WebhookEndpoint};
+use crate::fixtures::destination::{
+    KafkaTopic, NatsStream, RabbitMqQueue, Restartable, SqsKind, SqsQueue, WebhookEndpoint,
+};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::relay::{RelayConfig, relays};
 
@@ -17,14 +19,14 @@ const WINDOW: usize = 500;
 #[ignore = "slow; runs with --full"]
 async fn own_broker_rabbitmq_kills_lose_no_events() {
     if let Some(queue) = RabbitMqQueue::own().await {
-        is_killed_again_and_again(queue).await;
+        survives_repeated_kills(queue).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn current_nats_server_kills_lose_no_events() {
     if let Some(stream) = NatsStream::own(Version::New).await {
-        is_killed_again_and_again(stream).await;
+        survives_repeated_kills(stream).await;
     }
 }
 
@@ -32,7 +34,7 @@ async fn current_nats_server_kills_lose_no_events() {
 #[ignore = "slow; runs with --full"]
 async fn old_nats_server_kills_lose_no_events() {
     if let Some(stream) = NatsStream::own(Version::Old).await {
-        is_killed_again_and_again(stream).await;
+        survives_repeated_kills(stream).await;
     }
 }
 
@@ -40,7 +42,7 @@ async fn old_nats_server_kills_lose_no_events() {
 #[ignore = "slow; runs with --full"]
 async fn kafka_broker_kills_lose_no_events() {
     if let Some(topic) = KafkaTopic::own() {
-        is_killed_again_and_again(topic).await;
+        survives_repeated_kills(topic).await;
     }
 }
 
@@ -49,7 +51,7 @@ async fn kafka_broker_kills_lose_no_events() {
 #[ignore = "slow; runs with --full"]
 async fn sqs_fifo_restarts_lose_no_events() {
     if let Some(queue) = SqsQueue::own(SqsKind::Fifo) {
-        is_killed_again_and_again(queue).await;
+        survives_repeated_kills(queue).await;
     }
 }
 
@@ -58,34 +60,34 @@ async fn sqs_fifo_restarts_lose_no_events() {
 #[ignore = "slow; runs with --full"]
 async fn sqs_standard_restarts_lose_no_events() {
     if let Some(queue) = SqsQueue::own(SqsKind::Standard) {
-        is_killed_again_and_again(queue).await;
+        survives_repeated_kills(queue).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn webhook_endpoint_kills_lose_no_events() {
-    is_killed_again_and_again(WebhookEndpoint::own().await).await;
+    survives_repeated_kills(WebhookEndpoint::own().await).await;
 }
 
-async fn is_killed_again_and_again(mut destination: impl Mortal) {
+async fn survives_repeated_kills(mut destination: impl Restartable) {
     // With `--full`, the four rounds add up to 20,000 events.
     let part = if is_full() { 5_000 } else { 1_250 };
     let Some(db) = Database::shared(&format!("outage_{}", destination.kind())).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     // On a busy machine, an SQS emulator accepts only tens of events per second.
-    let patience = seconds(if is_full() { 240 } else { 60 });
-    within(patience * 4 + seconds(40), async {
+    let limit = seconds(if is_full() { 240 } else { 60 });
+    within(limit * 4 + seconds(40), async {
         load::prepare(&db).await;
-        destination.make().await;
-        let relay = destination.lead(config).with("relay.window", &WINDOW.to_string()).start().await;
+        destination.provision().await;
+        let relay = destination.configure(config).with("relay.window", &WINDOW.to_string()).start().await;
         let load = Load { writers: 8, aggregates: AGGREGATES, pause_ms: 0..4, ..Load::ordinary(part) };
         for kill in 1..=KILLS {
             let before = delivered(&db).await;
             let writers = load::spawn(&db.url(), &load);
             let third = before + i64::try_from(part / 3).unwrap();
-            until(patience, "a third of the events is delivered", || async { delivered(&db).await > third }).await;
-            destination.go_down().await;
+            until(limit, "a third of the events is delivered", || async { delivered(&db).await > third }).await;
+            destination.kill_server().await;
             until(seconds(30), "the relay reports why it is not ready", || async {
                 relay.reason().await.starts_with("destination: ")
             })
@@ -93,8 +95,8 @@ async fn is_killed_again_and_again(mut destination: impl Mortal) {
             load::finish(writers).await;
             let left = db.count("events").await;
             assert!(left > 0, "kill {kill} came too late");
-            assert_nothing_is_charged(&db).await;
-            destination.come_back().await;
+            assert_no_attempts_used(&db).await;
+            destination.restart_server().await;
             let back = tokio::time::Instant::now();
             until(seconds(30), "delivery resumes", || async { db.count("events").await < left }).await;
             println!(
@@ -104,10 +106,10 @@ async fn is_killed_again_and_again(mut destination: impl Mortal) {
         }
         load::finish(load::spawn(&db.url(), &load)).await;
         // The long form needs extra time to drain its backlog through an emulator.
-        let drains = if is_full() { patience * 2 } else { patience };
+        let drains = if is_full() { limit * 2 } else { limit };
         until(drains, "the outbox is empty", || async { db.count("events").await == 0 }).await;
         until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
-        assert_nothing_is_charged(&db).await;
+        assert_no_attempts_used(&db).await;
         assert!(relay.is_alive());
         assert!(relay.logged("") < 40 * KILLS, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
@@ -115,7 +117,7 @@ async fn is_killed_again_and_again(mut destination: impl Mortal) {
         println!("{}: {verdict}", destination.kind());
         assert!(verdict.committed >= part * (KILLS + 1), "{verdict}");
         assert_eq!((verdict.lost, verdict.invented, verdict.contradictory), (0, 0, 0), "{verdict}");
-        assert!(verdict.order_violations == 0 || !destination.promises_order(), "{verdict}");
+        assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
         assert!(verdict.duplicates <= KILLS * WINDOW * relays(), "{verdict}");
     })
     .await;
@@ -126,6 +128,6 @@ async fn delivered(db: &Database) -> i64 {
     db.number("SELECT (SELECT count(*) FROM ledger) - (SELECT count(*) FROM outbox.events)").await
 }
 
-async fn assert_nothing_is_charged(db: &Database) {
+async fn assert_no_attempts_used(db: &Database) {
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "an outage must use no attempts");
 }

@@ -28,7 +28,7 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
         load::prepare(&db).await;
         load::fill(&db, i64::try_from(events - written).unwrap(), 300).await;
         let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(written) });
-        let mut copies = 0;
+        let mut duplicates = 0;
         for kill in 1..=kills {
             let relay = config.start().await;
             let before = consumer.count();
@@ -37,9 +37,9 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
             assert!(db.count("events").await > 0, "kill {kill} came too late");
             // These duplicates stem from the previous kill, because a relay first resends its predecessor's unsettled
             // events.
-            let so_far = consumer.copies();
-            assert!(so_far - copies <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - copies);
-            copies = so_far;
+            let so_far = consumer.duplicates();
+            assert!(so_far - duplicates <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - duplicates);
+            duplicates = so_far;
             relay.kill9().await;
         }
         let relay = config.start().await;
@@ -55,7 +55,7 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
         let verdict = history.judge(consumer.events());
         assert!(verdict.holds(), "{verdict}");
         assert!(verdict.committed >= events, "{verdict}");
-        assert!(verdict.duplicates - copies <= WINDOW * relays(), "{copies} before the last kill; {verdict}");
+        assert!(verdict.duplicates - duplicates <= WINDOW * relays(), "{duplicates} before the last kill; {verdict}");
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "a kill must use no attempts");
         println!("{kills} kills: {verdict}");
     })
@@ -83,7 +83,7 @@ async fn relay_waits_for_own_broker_at_startup() {
         until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
         until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        queue.connect_again().await;
+        queue.reconnect().await;
         let consumer = queue.consume().await;
         consumer.wait_for(100, Duration::from_secs(10)).await;
         assert_eq!(relay.stop().await, Some(0));

@@ -15,7 +15,7 @@ use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
 /// Adds ten events with three failed attempts each, one dead letter and one scheduled event that is not due yet.
-const BESIDE: &str = "
+const OTHER_STATES: &str = "
     INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts)
     SELECT id, event_id, bucket, aggregate_type, aggregate_id, 3 FROM outbox.events ORDER BY id LIMIT 10;
     WITH made AS (INSERT INTO ledger VALUES (gen_random_uuid(), 'given up', 1) RETURNING event_id)
@@ -27,7 +27,8 @@ const BESIDE: &str = "
     SELECT event_id, 'order', 'scheduled', 'order.changed', '1', now() + interval '2 seconds' FROM made";
 
 /// Advances the transaction ID far beyond that of a new cluster, which would break a cursor based on transaction IDs.
-const OLD: &str = "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
+const ADVANCE_TRANSACTION_ID: &str =
+    "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
 
 /// Runs shell commands from the manual with the server's client programs on `PATH`.
 fn shell(commands: &str, server: &Postgres, directory: &Path, variables: &[(&str, &str)]) {
@@ -62,7 +63,7 @@ async fn restored_dump_delivers_without_loss_or_duplicates() {
         let consumer = queue.consume().await;
         db.psql(&migrate::roles_sql(&SchemaName::default()));
         db.psql("CREATE ROLE relay LOGIN IN ROLE outbox_relay");
-        db.psql(OLD);
+        db.psql(ADVANCE_TRANSACTION_ID);
         load::prepare(&db).await;
         load::fill(&db, 1_000, 50).await;
         let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("history.keep", "7d");
@@ -71,7 +72,7 @@ async fn restored_dump_delivers_without_loss_or_duplicates() {
         assert_eq!(relay.stop().await, Some(0));
 
         load::fill(&db, 1_000, 50).await;
-        run(&mut db.connect().await, BESIDE).await;
+        run(&mut db.connect().await, OTHER_STATES).await;
         let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_000_000) });
         until(seconds(20), "producers write", || async { db.count("events").await > 1_050 }).await;
         let options = Options::default().with_own_identity();
@@ -81,7 +82,7 @@ async fn restored_dump_delivers_without_loss_or_duplicates() {
         drop(writers);
         let (transaction, written) = ("SELECT pg_current_xact_id()::text::bigint", "SELECT count(*) FROM ledger");
         let before = (db.number(transaction).await, db.number(written).await);
-        drop(db.moves_to(new));
+        drop(db.replace_server(new));
         assert!(db.number(transaction).await < before.0, "the new cluster must have lower transaction IDs");
         assert!(db.number(written).await < before.1, "producers must write during the dump");
 

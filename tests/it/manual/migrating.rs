@@ -23,7 +23,7 @@ use crate::fixtures::relay::RelayConfig;
 const WRITERS: usize = 8;
 
 /// The SQL of a legacy outbox and its relay. `$1` is the event ID and `$2` the aggregate ID.
-struct Other {
+struct Legacy {
     /// The heading of the section that contains the migration scripts.
     heading: &'static str,
     table: &'static str,
@@ -37,7 +37,7 @@ struct Other {
     sorts_by_time: bool,
 }
 
-const DEBEZIUM: Other = Other {
+const DEBEZIUM: Legacy = Legacy {
     heading: "## From Debezium",
     // A replication slot must be created in a transaction that has not written anything.
     table: "BEGIN;
@@ -53,7 +53,7 @@ const DEBEZIUM: Other = Other {
     sorts_by_time: false,
 };
 
-const PROCESSED_AT: Other = Other {
+const PROCESSED_AT: Legacy = Legacy {
     heading: "## From `outbox_events` with `processed_at`",
     table: "CREATE TABLE outbox_events (
               id UUID PRIMARY KEY DEFAULT gen_random_uuid(), aggregate_type VARCHAR(100) NOT NULL,
@@ -78,7 +78,7 @@ const PROCESSED_AT: Other = Other {
     sorts_by_time: true,
 };
 
-const STATUS: Other = Other {
+const STATUS: Legacy = Legacy {
     heading: "## From `outbox` with `status`",
     table: "CREATE TABLE outbox (
               id BIGSERIAL PRIMARY KEY, aggregate_type TEXT NOT NULL, aggregate_id TEXT NOT NULL, event_type TEXT NOT NULL,
@@ -129,13 +129,13 @@ fn inserted(messages: &[Vec<u8>], table: &str) -> Vec<Uuid> {
 }
 
 /// Publishes one batch as the legacy relay would, with its transaction open throughout.
-async fn publish(conn: &mut PgConnection, other: &Other, seen: &Mutex<Vec<EventId>>) -> sqlx::Result<()> {
+async fn publish(conn: &mut PgConnection, legacy: &Legacy, seen: &Mutex<Vec<EventId>>) -> sqlx::Result<()> {
     let mut seen = seen.lock().await;
     let mut tx = conn.begin().await?;
-    let events: Vec<Uuid> = if other.delete.is_some() {
-        inserted(&sqlx::query_scalar(other.publish).fetch_all(&mut *tx).await?, "outboxevent")
+    let events: Vec<Uuid> = if legacy.delete.is_some() {
+        inserted(&sqlx::query_scalar(legacy.publish).fetch_all(&mut *tx).await?, "outboxevent")
     } else {
-        let events: Vec<String> = sqlx::query_scalar(other.publish).fetch_all(&mut *tx).await?;
+        let events: Vec<String> = sqlx::query_scalar(legacy.publish).fetch_all(&mut *tx).await?;
         events.iter().map(|event| event.parse().unwrap()).collect()
     };
     pass(Duration::from_millis(10)).await;
@@ -146,7 +146,7 @@ async fn publish(conn: &mut PgConnection, other: &Other, seen: &Mutex<Vec<EventI
 
 /// Updates an aggregate and inserts its event in the caller's transaction. The one-second lock timeout applies only to
 /// the outbox table, not to contention on the aggregate.
-async fn write(tx: &mut PgConnection, other: &Other, aggregate: &str) -> sqlx::Result<()> {
+async fn write(tx: &mut PgConnection, legacy: &Legacy, aggregate: &str) -> sqlx::Result<()> {
     let event = Uuid::now_v7();
     let sql = "WITH changed AS (
                  INSERT INTO aggregates VALUES ($2, 1)
@@ -155,9 +155,9 @@ async fn write(tx: &mut PgConnection, other: &Other, aggregate: &str) -> sqlx::R
                INSERT INTO ledger SELECT $1, $2, version FROM changed";
     sqlx::query(sql).bind(event).bind(aggregate).execute(&mut *tx).await?;
     run(tx, "SET LOCAL lock_timeout = '1s'").await;
-    let written = sqlx::query(other.insert).bind(event).bind(aggregate).execute(&mut *tx).await?;
+    let written = sqlx::query(legacy.insert).bind(event).bind(aggregate).execute(&mut *tx).await?;
     assert_eq!(written.rows_affected(), 1, "ORMs require an affected row count of 1");
-    if let Some(sql) = other.delete {
+    if let Some(sql) = legacy.delete {
         let deleted = sqlx::query(sql).bind(event).execute(&mut *tx).await?;
         assert_eq!(deleted.rows_affected(), 1);
     }
@@ -167,21 +167,21 @@ async fn write(tx: &mut PgConnection, other: &Other, aggregate: &str) -> sqlx::R
 /// State shared between the test and the writers.
 #[derive(Debug, Default)]
 struct Service {
-    is_over: AtomicBool,
+    stop: AtomicBool,
     /// The number of lock timeouts. On a busy machine, even a normally short wait can exceed one second.
     late: AtomicU64,
 }
 
 /// Writes events as an application would. About 5% of transactions roll back.
-async fn serve(url: String, other: &'static Other, number: usize, service: Arc<Service>) {
+async fn serve(url: String, legacy: &'static Legacy, number: usize, service: Arc<Service>) {
     let mut conn = PgConnection::connect(&url).await.unwrap();
     let mut ticks = interval(Duration::from_millis(40));
-    let owner = if other.sorts_by_time { number } else { 0 };
-    while !service.is_over.load(Relaxed) {
+    let owner = if legacy.sorts_by_time { number } else { 0 };
+    while !service.stop.load(Relaxed) {
         ticks.tick().await;
         let mut tx = conn.begin().await.unwrap();
-        if let Err(error) = write(&mut tx, other, &format!("{owner}-{}", fastrand::u8(0..10))).await {
-            assert!(is_refused_lock(&error), "{error}");
+        if let Err(error) = write(&mut tx, legacy, &format!("{owner}-{}", fastrand::u8(0..10))).await {
+            assert!(is_lock_timeout(&error), "{error}");
             service.late.fetch_add(1, Relaxed);
             tx.rollback().await.unwrap();
             continue;
@@ -191,15 +191,15 @@ async fn serve(url: String, other: &'static Other, number: usize, service: Arc<S
 }
 
 /// Runs a script that has a lock timeout. Returns `false` if it timed out.
-async fn try_to(conn: &mut PgConnection, script: &str) -> bool {
+async fn try_script(conn: &mut PgConnection, script: &str) -> bool {
     let Err(error) = sqlx::raw_sql(AssertSqlSafe(script)).execute(&mut *conn).await else { return true };
-    assert!(is_refused_lock(&error), "{error}");
+    assert!(is_lock_timeout(&error), "{error}");
     run(conn, "ROLLBACK").await;
     false
 }
 
 /// Whether the error is a lock timeout (`lock_not_available`).
-fn is_refused_lock(error: &sqlx::Error) -> bool {
+fn is_lock_timeout(error: &sqlx::Error) -> bool {
     error.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
 }
 
@@ -210,14 +210,14 @@ fn written(output: &str) -> Vec<EventId> {
 }
 
 /// Cuts over to this outbox and rolls back under load, using the manual's scripts. Unused scripts are empty.
-async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&str; 5]) {
+async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, drained, requeue, back]: [&str; 5]) {
     let options = Options::default().with_setting("wal_level", "logical");
     let Some(db) = Database::own_with(options).await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(100), async {
         let mut conn = db.connect().await;
         load::prepare(&db).await;
-        run(&mut conn, other.table).await;
+        run(&mut conn, legacy.table).await;
         let guide = page("migrating.md");
         let [functions] = below(&guide, "## Cut-over functions", "sql");
         run(&mut conn, functions).await;
@@ -233,13 +233,13 @@ async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&s
         let (mut publisher, published) = (db.connect().await, Arc::clone(&seen));
         old_relay.spawn(async move {
             loop {
-                publish(&mut publisher, other, &published).await.unwrap();
+                publish(&mut publisher, legacy, &published).await.unwrap();
             }
         });
         let (service, mut services) = (Arc::new(Service::default()), JoinSet::new());
         let url = db.url().replacen("postgres://postgres@", "postgres://service@", 1);
         for number in 0..WRITERS {
-            services.spawn(serve(url.clone(), other, number, Arc::clone(&service)));
+            services.spawn(serve(url.clone(), legacy, number, Arc::clone(&service)));
         }
         until(seconds(20), "the old relay publishes", async || seen.lock().await.len() >= 200).await;
 
@@ -247,22 +247,23 @@ async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&s
         let behind = seen.lock().await;
         let mut slow = PgConnection::connect(&url).await.unwrap();
         let mut tx = slow.begin().await.unwrap();
-        write(&mut tx, other, "slow").await.unwrap();
+        write(&mut tx, legacy, "slow").await.unwrap();
         until(seconds(20), "a cut-over attempt blocks no service for a second", async || {
             let before = service.late.load(Relaxed);
-            assert!(!try_to(&mut conn, cut).await, "the cut-over did not wait for an open transaction");
+            assert!(!try_script(&mut conn, cut_over).await, "the cut-over did not wait for an open transaction");
             service.late.load(Relaxed) == before
         })
         .await;
         let late = service.late.load(Relaxed);
         tx.commit().await.unwrap();
-        until(seconds(20), "the cut-over succeeds", async || try_to(&mut conn, cut).await).await;
-        let drained = if place.is_empty() { drained.to_owned() } else { drained.replace("0/15B5898", &db.psql(place)) };
+        until(seconds(20), "the cut-over succeeds", async || try_script(&mut conn, cut_over).await).await;
+        let drained =
+            if lsn_query.is_empty() { drained.to_owned() } else { drained.replace("0/15B5898", &db.psql(lsn_query)) };
         assert_eq!(db.psql(&drained), "f", "the stalled old relay still has a backlog");
         drop(behind);
         until(seconds(20), "the old relay has drained its backlog", async || db.psql(&drained) == "t").await;
         let before = seen.lock().await.len();
-        run(&mut conn, given_up).await;
+        run(&mut conn, requeue).await;
         until(seconds(20), "events accumulate in the new outbox", async || db.count("events").await > 100).await;
 
         let relay = config.with("route.0.stdout", "{}").start_with(&[]).await;
@@ -273,10 +274,10 @@ async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&s
         assert_eq!(relay.exit_code().await, Some(0));
         let ours = written(&relay.output());
         until(seconds(20), "events accumulate again", async || db.count("events").await > 50).await;
-        until(seconds(20), "the rollback succeeds", async || try_to(&mut conn, back).await).await;
+        until(seconds(20), "the rollback succeeds", async || try_script(&mut conn, back).await).await;
         until(seconds(20), "the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
 
-        service.is_over.store(true, Relaxed);
+        service.stop.store(true, Relaxed);
         load::finish(services).await;
         assert_eq!(service.late.load(Relaxed), late, "a service was blocked for a second");
         let history = load::history(&db).await;
@@ -297,20 +298,20 @@ async fn moves(other: &'static Other, [cut, place, drained, given_up, back]: [&s
 #[tokio::test(flavor = "multi_thread")]
 async fn debezium_outbox_migrates_and_rolls_back_under_load() {
     let page = page("migrating.md");
-    let [cut, place, drained, back] = below(&page, DEBEZIUM.heading, "sql");
-    moves(&DEBEZIUM, [cut, place, drained, "", back]).await;
+    let [cut_over, lsn_query, drained, back] = below(&page, DEBEZIUM.heading, "sql");
+    cut_over_and_roll_back(&DEBEZIUM, [cut_over, lsn_query, drained, "", back]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn processed_at_outbox_migrates_and_rolls_back_under_load() {
     let page = page("migrating.md");
-    let [cut, drained, given_up, back] = below(&page, PROCESSED_AT.heading, "sql");
-    moves(&PROCESSED_AT, [cut, "", drained, given_up, back]).await;
+    let [cut_over, drained, requeue, back] = below(&page, PROCESSED_AT.heading, "sql");
+    cut_over_and_roll_back(&PROCESSED_AT, [cut_over, "", drained, requeue, back]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn status_column_outbox_migrates_and_rolls_back_under_load() {
     let page = page("migrating.md");
-    let [cut, drained, given_up, back] = below(&page, STATUS.heading, "sql");
-    moves(&STATUS, [cut, "", drained, given_up, back]).await;
+    let [cut_over, drained, requeue, back] = below(&page, STATUS.heading, "sql");
+    cut_over_and_roll_back(&STATUS, [cut_over, "", drained, requeue, back]).await;
 }

@@ -41,7 +41,7 @@ fn printed(command: &mut Command) -> String {
 
 /// Returns the event ID in a program's output, after checking that it named the constraint that its invalid event
 /// violated.
-fn told(output: &str) -> EventId {
+fn enqueued_id(output: &str) -> EventId {
     let refused =
         output.lines().find(|line| line.starts_with("refused: ")).expect("the program reports the invalid event");
     assert!(refused.contains("events_event_type"), "{refused}");
@@ -50,14 +50,14 @@ fn told(output: &str) -> EventId {
 }
 
 /// Asserts that the query returns two identical rows.
-async fn assert_twins(conn: &mut PgConnection, sql: &'static str) {
+async fn assert_identical_rows(conn: &mut PgConnection, sql: &'static str) {
     let rows: Vec<String> = sqlx::query_scalar(sql).fetch_all(conn).await.unwrap();
     assert_eq!(rows.len(), 2, "{rows:?}");
     assert_eq!(rows[0], rows[1]);
 }
 
 /// Runs a producer, then writes the same events with `Outbox`. The rows and the delivered messages must be equivalent.
-async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
+async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
     let Some(db) = Database::shared(name).await else { return };
     let Some(url) = broker() else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
@@ -65,7 +65,7 @@ async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId)
         let mut conn = db.connect().await;
         run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, state text NOT NULL)").await;
         let theirs = produce(&db.url()).await;
-        assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "the second order must be rolled back");
+        assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
         // The bulk insert keeps its order, with more events than one bind parameter per value would allow.
         let in_order = "SELECT count(*) FROM (SELECT aggregate_id::bigint - lag(aggregate_id::bigint, 1, -1::bigint)
                           OVER (ORDER BY id) AS step FROM outbox.events WHERE event_type = 'order.imported') AS e WHERE step = 1";
@@ -78,8 +78,8 @@ async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId)
         let ours = outbox.enqueue(&mut conn, &paid).await.unwrap();
         let review = NewEvent::new("order", "17", "order.review", Payload::raw_json(r#"{"order":17}"#));
         outbox.enqueue_in(&mut conn, seconds(7 * 86_400), &review).await.unwrap();
-        assert_twins(&mut conn, EVENTS).await;
-        assert_twins(&mut conn, SCHEDULED).await;
+        assert_identical_rows(&mut conn, EVENTS).await;
+        assert_identical_rows(&mut conn, SCHEDULED).await;
 
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
@@ -101,9 +101,9 @@ async fn writes_the_same(name: &str, produce: impl AsyncFnOnce(&str) -> EventId)
 async fn python_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::psycopg(&|line| println!("{line}")));
     let Some(driver) = require_or_skip("python", driver) else { return };
-    writes_the_same("producers_python", async |url| {
+    assert_matches_rust("producers_python", async |url| {
         let mut python = Command::new("python3");
-        told(&printed(python.arg(file("producer.py")).env("PYTHONPATH", driver).env("DATABASE_URL", url)))
+        enqueued_id(&printed(python.arg(file("producer.py")).env("PYTHONPATH", driver).env("DATABASE_URL", url)))
     })
     .await;
 }
@@ -112,9 +112,9 @@ async fn python_producer_matches_rust_enqueue() {
 async fn node_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::node_pg(&|line| println!("{line}")));
     let Some(driver) = require_or_skip("node", driver) else { return };
-    writes_the_same("producers_node", async |url| {
+    assert_matches_rust("producers_node", async |url| {
         let mut node = Command::new("node");
-        told(&printed(node.arg(file("producer.js")).env("NODE_PATH", driver).env("DATABASE_URL", url)))
+        enqueued_id(&printed(node.arg(file("producer.js")).env("NODE_PATH", driver).env("DATABASE_URL", url)))
     })
     .await;
 }
@@ -122,28 +122,28 @@ async fn node_producer_matches_rust_enqueue() {
 /// Converts a PostgreSQL URL to a JDBC URL.
 fn jdbc_url(url: &str) -> String {
     let (_, rest) = url.split_once("://").expect("a URL");
-    let (login, place) = rest.split_once('@').expect("the URL has a user");
+    let (login, address) = rest.split_once('@').expect("the URL has a user");
     let (user, password) = login.split_once(':').unwrap_or((login, ""));
-    let separator = if place.contains('?') { '&' } else { '?' };
-    format!("jdbc:postgresql://{place}{separator}user={user}&password={password}")
+    let separator = if address.contains('?') { '&' } else { '?' };
+    format!("jdbc:postgresql://{address}{separator}user={user}&password={password}")
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn java_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::jdbc(&|line| println!("{line}")));
     let Some(driver) = require_or_skip("java", driver) else { return };
-    writes_the_same("producers_java", async |url| {
+    assert_matches_rust("producers_java", async |url| {
         let mut java = Command::new("java");
-        told(&printed(java.arg("-cp").arg(driver).arg(file("Producer.java")).env("JDBC_URL", jdbc_url(url))))
+        enqueued_id(&printed(java.arg("-cp").arg(driver).arg(file("Producer.java")).env("JDBC_URL", jdbc_url(url))))
     })
     .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn psql_producer_matches_rust_enqueue() {
-    writes_the_same("producers_psql", async |url| {
+    assert_matches_rust("producers_psql", async |url| {
         let program = Binaries::find(None).map_or_else(|_| PathBuf::from("psql"), |found| found.path("psql"));
-        told(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))))
+        enqueued_id(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))))
     })
     .await;
 }

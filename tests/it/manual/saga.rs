@@ -23,7 +23,7 @@ use crate::fixtures::relay::binary;
 const ORDERS: i64 = 200;
 
 /// Republishes each message of the exchange once. The returned channel counts the confirmed duplicates.
-async fn copy_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
+async fn duplicate_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
     let durable = ExchangeDeclareOptions { durable: true, ..Default::default() };
     let (name, none) = (exchange.into(), FieldTable::default);
     channel.exchange_declare(name, ExchangeKind::Topic, durable, none()).await.unwrap();
@@ -34,7 +34,7 @@ async fn copy_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
     let consume = BasicConsumeOptions { no_ack: true, ..Default::default() };
     let mut messages = channel.basic_consume(queue, "".into(), consume, none()).await.unwrap();
     channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();
-    let (channel, exchange, (told, copies)) = (channel.clone(), exchange.to_owned(), watch::channel(0));
+    let (channel, exchange, (counter, duplicates)) = (channel.clone(), exchange.to_owned(), watch::channel(0));
     tokio::spawn(async move {
         let mut seen = HashSet::new();
         while let Some(Ok(message)) = messages.next().await {
@@ -43,15 +43,15 @@ async fn copy_all(channel: &Channel, exchange: &str) -> watch::Receiver<usize> {
                     (exchange.as_str().into(), message.routing_key, BasicPublishOptions::default());
                 let sent = channel.basic_publish(to, key, options, &message.data, message.properties).await.unwrap();
                 // Each confirm waits for a disk sync, so they are awaited concurrently.
-                let told = told.clone();
+                let counter = counter.clone();
                 tokio::spawn(async move {
                     sent.await.unwrap();
-                    told.send_modify(|count| *count += 1);
+                    counter.send_modify(|count| *count += 1);
                 });
             }
         }
     });
-    copies
+    duplicates
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -64,7 +64,7 @@ async fn saga_keeps_balance_and_stock_consistent() {
         let connection = Connection::connect(&url, ConnectionProperties::default()).await.unwrap();
         let (channel, exchange) =
             (connection.create_channel().await.unwrap(), format!("saga-{}", Uuid::now_v7().simple()));
-        let copies = copy_all(&channel, &exchange).await;
+        let duplicates = duplicate_all(&channel, &exchange).await;
         let start = |service: &str, db: &Database| -> Child {
             let mut command = Command::new(&program);
             command
@@ -94,7 +94,7 @@ async fn saga_keeps_balance_and_stock_consistent() {
         until(seconds(30), "all orders are concluded", async || orders.number(concluded).await == ORDERS).await;
         // Each order produces two events, and each event is duplicated once.
         let all = usize::try_from(2 * ORDERS).unwrap();
-        until(seconds(30), "all duplicates are sent", async || *copies.borrow() == all).await;
+        until(seconds(30), "all duplicates are sent", async || *duplicates.borrow() == all).await;
         // The queues are FIFO, so all duplicates have been processed by the time this final order completes.
         order(&mut taking, "0 1\n".to_owned()).await;
         until(seconds(30), "the last order is concluded", async || orders.number(concluded).await == ORDERS + 1).await;

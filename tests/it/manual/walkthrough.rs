@@ -48,7 +48,7 @@ fn steps(page: &str) -> Vec<Step<'_>> {
 }
 
 /// Whether `text` matches `expected`, in which `…` is a wildcard.
-fn is_as_told(text: &str, expected: &str) -> bool {
+fn matches_expected(text: &str, expected: &str) -> bool {
     let (text, expected) = (text.trim_end(), expected.trim_end());
     let Some((start, rest)) = expected.split_once('…') else { return text == expected };
     let (middle, end) = rest.rsplit_once('…').unwrap_or(("", rest));
@@ -67,14 +67,14 @@ fn script(steps: &[Step<'_>]) -> String {
 }
 
 /// The shell that runs a page's script. The shell and the relays it starts are killed on drop.
-struct Evening {
+struct Session {
     shell: Child,
     dir: PathBuf,
     guard: Guard,
     watched: BTreeSet<u32>,
 }
 
-impl Evening {
+impl Session {
     fn begin(steps: &[Step<'_>], server: &Postgres, variables: &[(&str, &str)]) -> Self {
         let dir = private_dir("outbox-walkthrough").unwrap();
         let mut guard = Guard::new(&dir).unwrap();
@@ -103,7 +103,7 @@ impl Evening {
     }
 
     /// Like [`Self::watch`], but first handles any pending `broker` command.
-    async fn attend(&mut self, proxy: &FaultProxy) -> bool {
+    async fn serve_broker_command(&mut self, proxy: &FaultProxy) -> bool {
         let asked = self.read("asked");
         if asked != self.read("done") {
             proxy.apply(if asked == "stop\n" { Mode::Closed } else { Mode::Pass }).await;
@@ -119,9 +119,9 @@ impl Evening {
 
     /// Asserts that every step printed its documented output and that the script succeeded.
     fn judge(&mut self, steps: &[Step<'_>]) {
-        let logs = |evening: &Self| {
+        let logs = |session: &Self| {
             ["shell.log", "relay.log", "first.log", "second.log"].map(|name| {
-                let text = evening.read(name);
+                let text = session.read(name);
                 let lines: Vec<&str> = text.lines().collect();
                 format!("{name}:\n{}", lines[lines.len().saturating_sub(15)..].join("\n"))
             })
@@ -132,7 +132,7 @@ impl Evening {
             // The page uses batches of 100 events, whereas the long form uses 1,000.
             let expected = if is_full() { expected.replace("100", "1000") } else { expected.to_owned() };
             assert!(
-                is_as_told(&printed, &expected),
+                matches_expected(&printed, &expected),
                 "{}\nprinted\n{printed}\nand not\n{expected}\n{}",
                 step.shell,
                 logs(self).join("\n")
@@ -180,7 +180,7 @@ async fn walkthrough_commands_print_documented_output() {
         let consumer = queue.consume().await;
         let proxy = FaultProxy::start(authority(&url)).await.unwrap();
         let probes = [(); 2].map(|()| format!("127.0.0.1:{}", free_port().unwrap()));
-        let mut evening = Evening::begin(
+        let mut session = Session::begin(
             &steps,
             &server,
             &[
@@ -195,9 +195,9 @@ async fn walkthrough_commands_print_documented_output() {
                 ("OUTBOX__RELAY__LEASE", "3s"),
             ],
         );
-        until(seconds(220), "the script exits", async || evening.attend(&proxy).await).await;
-        evening.judge(&steps);
-        let written = evening.read("written");
+        until(seconds(220), "the script exits", async || session.serve_broker_command(&proxy).await).await;
+        session.judge(&steps);
+        let written = session.read("written");
         consumer.wait_for(written.lines().count() - 1, seconds(20)).await;
         assert_arrived(&consumer, &written);
     })
@@ -215,7 +215,7 @@ async fn getting_started_commands_print_documented_output() {
         let database = url.strip_prefix("postgres://postgres@").unwrap();
         let variables =
             [("BUILT", relay.to_str().unwrap()), ("DATABASE", database), ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0")];
-        let mut shell = Evening::begin(&steps, &server, &variables);
+        let mut shell = Session::begin(&steps, &server, &variables);
         until(seconds(50), "the script exits", || std::future::ready(shell.watch())).await;
         shell.judge(&steps);
     })
@@ -235,6 +235,6 @@ fn page_is_split_into_steps_and_output_matches_wildcards() {
         ("a c d", "a … b …", false),
         ("a", "a…a", false),
     ] {
-        assert_eq!(is_as_told(text, expected), same, "{text}, {expected}");
+        assert_eq!(matches_expected(text, expected), same, "{text}, {expected}");
     }
 }

@@ -28,9 +28,9 @@ fn parse(text: &str) -> Samples {
             known.push(family);
             kind = "";
         } else if let Some(typed) = line.strip_prefix("# TYPE ") {
-            let (name, told) = typed.split_once(' ').expect("a type");
-            assert!(name == family && ["counter", "gauge", "histogram"].contains(&told), "{line}");
-            kind = told;
+            let (name, reported) = typed.split_once(' ').expect("a type");
+            assert!(name == family && ["counter", "gauge", "histogram"].contains(&reported), "{line}");
+            kind = reported;
         } else {
             let (name, labels, value) = sample(line);
             let end = name.strip_prefix(family).unwrap_or_else(|| panic!("{line} does not belong to {family}"));
@@ -79,7 +79,7 @@ fn value(samples: &Samples, name: &str, labels: &[(&str, &str)]) -> Option<f64> 
 }
 
 /// Returns the value of an outbox-wide metric, which has the label `route="*"`.
-fn of_all(samples: &Samples, name: &str) -> Option<f64> {
+fn global_value(samples: &Samples, name: &str) -> Option<f64> {
     value(samples, name, &[("route", "*")])
 }
 
@@ -87,7 +87,7 @@ fn of_all(samples: &Samples, name: &str) -> Option<f64> {
 async fn assert_scrape_is_cached(db: &Database, relay: &Relay) {
     let mut conn = db.connect().await;
     run(&mut conn, "BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await;
-    assert_eq!(of_all(&parse(&relay.scrape().await), "outbox_events_pending"), Some(0.0));
+    assert_eq!(global_value(&parse(&relay.scrape().await), "outbox_events_pending"), Some(0.0));
     run(&mut conn, "ROLLBACK").await;
 }
 
@@ -106,8 +106,8 @@ async fn scrape_reports_activity_and_works_without_database() {
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(150), async {
         let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.make().await;
-        let config = endpoint.lead(config).with("route.0.webhook.max_message_bytes", "64KiB");
+        endpoint.provision().await;
+        let config = endpoint.configure(config).with("route.0.webhook.max_message_bytes", "64KiB");
         let config = config.with("route.0.webhook.authorization", "config-planted").with("route.0.name", "to \"all\"");
         let relay = config.start().await;
         relay.wait_owner(seconds(20)).await;
@@ -120,9 +120,9 @@ async fn scrape_reports_activity_and_works_without_database() {
         until(seconds(40), "the gauges reflect the drained outbox", async || {
             last = relay.scrape().await;
             let samples = parse(&last);
-            of_all(&samples, "outbox_dead_letters") == Some(300.0)
-                && of_all(&samples, "outbox_events_pending") == Some(0.0)
-                && of_all(&samples, "outbox_oldest_writer_age_seconds").is_some_and(|age| age < 5.0)
+            global_value(&samples, "outbox_dead_letters") == Some(300.0)
+                && global_value(&samples, "outbox_events_pending") == Some(0.0)
+                && global_value(&samples, "outbox_oldest_writer_age_seconds").is_some_and(|age| age < 5.0)
         })
         .await;
         let samples = parse(&last);
@@ -141,10 +141,10 @@ async fn scrape_reports_activity_and_works_without_database() {
             ("outbox_unrouted_oldest_age_seconds", 0.0),
             ("outbox_listener_up", 1.0),
         ] {
-            assert_eq!(of_all(&samples, gauge), Some(expected), "{gauge}");
+            assert_eq!(global_value(&samples, gauge), Some(expected), "{gauge}");
         }
-        assert!(of_all(&samples, "outbox_oldest_xmin_age_transactions").is_some());
-        assert!(of_all(&samples, "outbox_events_dead_rows").is_some());
+        assert!(global_value(&samples, "outbox_oldest_xmin_age_transactions").is_some());
+        assert!(global_value(&samples, "outbox_events_dead_rows").is_some());
         assert_eq!(of_route(&samples, "outbox_buckets_owned"), Some(64.0));
         assert_eq!(of_route(&samples, "outbox_breaker_state"), Some(0.0));
         assert!(samples.len() < 300, "{}", samples.len());
@@ -159,8 +159,8 @@ async fn scrape_reports_activity_and_works_without_database() {
             last = relay.scrape().await;
             let samples = parse(&last);
             let left_out = ["outbox_events_pending", "outbox_dead_letters", "outbox_oldest_xmin_age_transactions"];
-            left_out.into_iter().all(|name| of_all(&samples, name).is_none())
-                && of_all(&samples, "outbox_listener_up") == Some(0.0)
+            left_out.into_iter().all(|name| global_value(&samples, name).is_none())
+                && global_value(&samples, "outbox_listener_up") == Some(0.0)
         })
         .await;
         assert_eq!(of_route(&parse(&last), "outbox_events_published_total"), Some(2700.0));
@@ -175,8 +175,8 @@ async fn gauges_report_unrouted_event_and_open_writer() {
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
         let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.make().await;
-        let config = endpoint.lead(config).with("route.0.match.aggregate_type", "cart");
+        endpoint.provision().await;
+        let config = endpoint.configure(config).with("route.0.match.aggregate_type", "cart");
         let insert = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, created_at)
                       VALUES ('order', '1', 'order.placed', '1', now() - interval '1 hour')";
         run(&mut db.connect().await, insert).await;
@@ -186,10 +186,10 @@ async fn gauges_report_unrouted_event_and_open_writer() {
         let relay = config.start().await;
         until(seconds(60), "the gauges report the unrouted event and the open writer", || async {
             let samples = parse(&relay.scrape().await);
-            of_all(&samples, "outbox_unrouted_oldest_age_seconds") >= Some(3600.0)
-                && of_all(&samples, "outbox_oldest_pending_age_seconds") >= Some(3600.0)
-                && of_all(&samples, "outbox_events_pending") == Some(1.0)
-                && of_all(&samples, "outbox_oldest_writer_age_seconds") > Some(0.0)
+            global_value(&samples, "outbox_unrouted_oldest_age_seconds") >= Some(3600.0)
+                && global_value(&samples, "outbox_oldest_pending_age_seconds") >= Some(3600.0)
+                && global_value(&samples, "outbox_events_pending") == Some(1.0)
+                && global_value(&samples, "outbox_oldest_writer_age_seconds") > Some(0.0)
         })
         .await;
         run(&mut writer, "COMMIT").await;
@@ -240,6 +240,6 @@ async fn dashboard_queries_are_valid_promql() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), json!({ "groups": [{ "name": "dashboard", "rules": rules }] }).to_string()).unwrap();
     let output = tool.args(["check", "rules"]).arg(file.path()).output().unwrap();
-    let told = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
-    assert!(output.status.success() && told.contains(&format!("{} rules found", rules.len())), "{told}");
+    let reported = format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success() && reported.contains(&format!("{} rules found", rules.len())), "{reported}");
 }

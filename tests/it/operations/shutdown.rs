@@ -17,7 +17,7 @@ const WINDOW: usize = 200;
 const EVENTS: i64 = 1_000;
 const GRACE: Duration = Duration::from_secs(3);
 
-struct Scene {
+struct Scenario {
     db: Database,
     to_database: FaultProxy,
     to_broker: FaultProxy,
@@ -26,8 +26,8 @@ struct Scene {
     _queue: Queue,
 }
 
-impl Scene {
-    async fn set(name: &str) -> Option<Self> {
+impl Scenario {
+    async fn start(name: &str) -> Option<Self> {
         let url = broker()?;
         let db = Database::shared(name).await?;
         let to_database = FaultProxy::start(db.authority()).await.unwrap();
@@ -75,7 +75,7 @@ impl Scene {
     }
 
     /// Clears the faults and lets a new relay drain the outbox. Returns the number of duplicates, at most one window.
-    async fn rest_is_delivered(&self) -> usize {
+    async fn drain_with_new_relay(&self) -> usize {
         for proxy in [&self.to_database, &self.to_broker] {
             proxy.cut();
             proxy.release_replies();
@@ -103,20 +103,20 @@ async fn begin_shutdown(relay: &Relay) {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_for_slow_acknowledgements() {
     within(seconds(120), async {
-        let Some(scene) = Scene::set("stop_slow").await else { return };
-        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
-        let mut relay = scene.relay_awaiting_confirms().await;
+        let Some(scenario) = Scenario::start("stop_slow").await else { return };
+        let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
+        let mut relay = scenario.relay_awaiting_confirms().await;
         begin_shutdown(&relay).await;
-        assert_eq!(scene.db.count("events").await, EVENTS);
-        scene.to_broker.release_replies();
+        assert_eq!(scenario.db.count("events").await, EVENTS);
+        scenario.to_broker.release_replies();
         assert_eq!(relay.exit_code().await, Some(0));
-        let left = usize::try_from(scene.db.count("events").await).unwrap();
+        let left = usize::try_from(scenario.db.count("events").await).unwrap();
         let events = usize::try_from(EVENTS).unwrap();
         // The consumer's count includes the event that opened the connections.
-        scene.consumer.wait_for(events + 1 - left, seconds(30)).await;
-        assert_eq!(scene.consumer.count() + left, events + 1, "exactly the published events are settled");
+        scenario.consumer.wait_for(events + 1 - left, seconds(30)).await;
+        assert_eq!(scenario.consumer.count() + left, events + 1, "exactly the published events are settled");
         assert!(left >= events - 2 * WINDOW, "the relay kept publishing: {left} left");
-        assert_eq!(scene.rest_is_delivered().await, 0, "a graceful shutdown must cause no duplicates");
+        assert_eq!(scenario.drain_with_new_relay().await, 0, "a graceful shutdown must cause no duplicates");
     })
     .await;
 }
@@ -124,18 +124,18 @@ async fn shutdown_waits_for_slow_acknowledgements() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_does_not_wait_for_unavailable_broker() {
     within(seconds(120), async {
-        let Some(scene) = Scene::set("stop_away").await else { return };
-        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
-        let relay = scene.relay(&scene.config).await;
-        scene.to_broker.apply(Mode::Closed).await;
-        load::fill(&scene.db, EVENTS, EVENTS).await;
+        let Some(scenario) = Scenario::start("stop_away").await else { return };
+        let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
+        let relay = scenario.relay(&scenario.config).await;
+        scenario.to_broker.apply(Mode::Closed).await;
+        load::fill(&scenario.db, EVENTS, EVENTS).await;
         until(seconds(30), "the relay reports the outage", || async {
             relay.reason().await.starts_with("destination: ")
         })
         .await;
-        let (code, _) = scene.stop(relay, "unavailable broker").await;
+        let (code, _) = scenario.stop(relay, "unavailable broker").await;
         assert_eq!(code, Some(0));
-        assert_eq!(scene.rest_is_delivered().await, 0);
+        assert_eq!(scenario.drain_with_new_relay().await, 0);
     })
     .await;
 }
@@ -144,13 +144,13 @@ async fn shutdown_does_not_wait_for_unavailable_broker() {
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_grace_period_for_unresponsive_broker() {
     within(seconds(120), async {
-        let Some(scene) = Scene::set("stop_silent").await else { return };
-        let relay = scene.relay_awaiting_confirms().await;
-        let (code, took) = scene.stop(relay, "unresponsive broker").await;
+        let Some(scenario) = Scenario::start("stop_silent").await else { return };
+        let relay = scenario.relay_awaiting_confirms().await;
+        let (code, took) = scenario.stop(relay, "unresponsive broker").await;
         assert_eq!(code, Some(0));
         assert!(took >= GRACE, "{took:?}");
-        assert_eq!(scene.db.count("events").await, EVENTS, "unacknowledged events must stay in the outbox");
-        assert_eq!(scene.rest_is_delivered().await, WINDOW, "unacknowledged events are published again");
+        assert_eq!(scenario.db.count("events").await, EVENTS, "unacknowledged events must stay in the outbox");
+        assert_eq!(scenario.drain_with_new_relay().await, WINDOW, "unacknowledged events are published again");
     })
     .await;
 }
@@ -160,14 +160,14 @@ async fn shutdown_waits_grace_period_for_unresponsive_broker() {
 async fn shutdown_waits_grace_period_for_unavailable_database() {
     within(seconds(150), async {
         for mode in [Mode::Closed, Mode::Blackhole] {
-            let Some(scene) = Scene::set("stop_database").await else { return };
-            let relay = scene.relay_awaiting_confirms().await;
-            scene.to_database.apply(mode).await;
-            scene.to_broker.release_replies();
-            let (code, took) = scene.stop(relay, &format!("a database in {mode:?}")).await;
+            let Some(scenario) = Scenario::start("stop_database").await else { return };
+            let relay = scenario.relay_awaiting_confirms().await;
+            scenario.to_database.apply(mode).await;
+            scenario.to_broker.release_replies();
+            let (code, took) = scenario.stop(relay, &format!("a database in {mode:?}")).await;
             assert_eq!(code, Some(0));
             assert!(took >= GRACE, "{took:?}");
-            scene.rest_is_delivered().await;
+            scenario.drain_with_new_relay().await;
         }
     })
     .await;
@@ -181,12 +181,12 @@ async fn shutdown_interrupts_hanging_connect() {
         for (database, to_broker) in
             [(Mode::Blackhole, Mode::Pass), (Mode::Pass, Mode::Blackhole), (Mode::Blackhole, Mode::Blackhole)]
         {
-            let Some(scene) = Scene::set("stop_connect").await else { return };
-            load::fill(&scene.db, EVENTS, EVENTS).await;
-            scene.to_database.set_mode(database);
-            scene.to_broker.set_mode(to_broker);
-            let hanging = if database == Mode::Blackhole { &scene.to_database } else { &scene.to_broker };
-            let relay = scene
+            let Some(scenario) = Scenario::start("stop_connect").await else { return };
+            load::fill(&scenario.db, EVENTS, EVENTS).await;
+            scenario.to_database.set_mode(database);
+            scenario.to_broker.set_mode(to_broker);
+            let hanging = if database == Mode::Blackhole { &scenario.to_database } else { &scenario.to_broker };
+            let relay = scenario
                 .config
                 .clone()
                 .with("route.0.rabbitmq.connect_timeout", "1h")
@@ -194,9 +194,9 @@ async fn shutdown_interrupts_hanging_connect() {
                 .start_with(&[])
                 .await;
             hanging.wait_accepted(1).await;
-            let (code, _) = scene.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
+            let (code, _) = scenario.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
             assert_eq!(code, Some(0));
-            assert_eq!(scene.rest_is_delivered().await, 0);
+            assert_eq!(scenario.drain_with_new_relay().await, 0);
         }
     })
     .await;
@@ -205,11 +205,11 @@ async fn shutdown_interrupts_hanging_connect() {
 #[tokio::test(flavor = "multi_thread")]
 async fn second_signal_exits_despite_unresponsive_database() {
     within(seconds(120), async {
-        let Some(scene) = Scene::set("stop_twice").await else { return };
-        let scene = Scene { config: scene.config.with("relay.shutdown_grace", "1h"), ..scene };
-        let mut relay = scene.relay_awaiting_confirms().await;
-        scene.to_database.set_mode(Mode::Blackhole);
-        scene.to_broker.release_replies();
+        let Some(scenario) = Scenario::start("stop_twice").await else { return };
+        let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
+        let mut relay = scenario.relay_awaiting_confirms().await;
+        scenario.to_database.set_mode(Mode::Blackhole);
+        scenario.to_broker.release_replies();
         begin_shutdown(&relay).await;
         assert!(relay.is_alive());
         until(seconds(20), "a second signal ends the process", async || {
@@ -218,7 +218,7 @@ async fn second_signal_exits_despite_unresponsive_database() {
         })
         .await;
         assert_eq!((relay.exit_code().await, relay.logged("exiting immediately")), (Some(1), 1));
-        scene.rest_is_delivered().await;
+        scenario.drain_with_new_relay().await;
     })
     .await;
 }

@@ -9,7 +9,7 @@ use crate::fixtures::queue::broker;
 use crate::fixtures::relay::RelayConfig;
 
 /// A URL at which no server listens.
-const AWAY: &str = "http://127.0.0.1:1/hook";
+const UNREACHABLE_URL: &str = "http://127.0.0.1:1/hook";
 const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
 
 fn status(config: &RelayConfig) -> Value {
@@ -19,7 +19,7 @@ fn status(config: &RelayConfig) -> Value {
 }
 
 /// Returns the status entry of the named relay for a route.
-fn told(status: &Value, route: &str, relay: &str) -> Value {
+fn entry(status: &Value, route: &str, relay: &str) -> Value {
     let owners = status["owners"].as_array().unwrap();
     owners.iter().find(|owner| owner["route"] == route && owner["relay"] == relay).cloned().unwrap_or_default()
 }
@@ -37,7 +37,7 @@ async fn status_explains_why_events_wait() {
         run(&mut db.connect().await, later).await;
         let orders =
             config.with_short_lease().with("route.0.name", "orders").with("route.0.match.aggregate_type", "order");
-        let orders = orders.with("route.0.webhook.url", AWAY).with("route.0.webhook.secret", SECRET);
+        let orders = orders.with("route.0.webhook.url", UNREACHABLE_URL).with("route.0.webhook.secret", SECRET);
         // No queue is bound to this routing key, so the topic pauses.
         let both = orders.clone().with("route.1.name", "carts").with("route.1.rabbitmq.url", &url);
         let both = both
@@ -48,7 +48,7 @@ async fn status_explains_why_events_wait() {
         // The first relay to start determines the active route configuration.
         until(seconds(30), "the first relay owns both routes", async || {
             let now = status(&second);
-            ["orders", "carts"].iter().all(|route| told(&now, route, "first")["buckets"] == 64)
+            ["orders", "carts"].iter().all(|route| entry(&now, route, "first")["buckets"] == 64)
         })
         .await;
         let waiting = second.start().await;
@@ -56,24 +56,24 @@ async fn status_explains_why_events_wait() {
         let mut last = Value::Null;
         until(seconds(30), "the status reports every problem", async || {
             last = status(&second);
-            let (orders, carts) = (told(&last, "orders", "first"), told(&last, "carts", "first"));
+            let (orders, carts) = (entry(&last, "orders", "first"), entry(&last, "carts", "first"));
             !orders["condition"]["destination_error"].is_null()
                 && orders["told_seconds"].as_f64().is_some_and(|age| age < 3.0)
                 && carts["condition"]["paused_topics"] == 1
                 && carts["condition"]["listener_up"] == true
-                && told(&last, "orders", "second")["standby"] == true
+                && entry(&last, "orders", "second")["standby"] == true
         })
         .await;
         assert_eq!(last["scheduled"], json!({ "rows": 3, "exact": true }));
-        let (orders, carts) = (told(&last, "orders", "first"), told(&last, "carts", "first"));
+        let (orders, carts) = (entry(&last, "orders", "first"), entry(&last, "carts", "first"));
         assert!(["open", "half-open"].iter().any(|state| orders["condition"]["breaker"] == *state), "{orders}");
         assert!(orders["condition"]["destination_error"].as_str().unwrap().contains("127.0.0.1:1"), "{orders}");
         assert_eq!(carts["condition"]["breaker"], "closed");
         assert!(carts["condition"]["paused_topic"].as_str().unwrap().contains("no-queue.cart"), "{carts}");
         assert_eq!((&orders["standby"], &orders["config"]), (&json!(false), &last["config_in_force"]));
-        let stands_by = told(&last, "orders", "second");
-        assert_ne!(stands_by["config"], last["config_in_force"]);
-        assert_eq!(stands_by["condition"]["difference"], "`carts` was removed (everything)");
+        let standby = entry(&last, "orders", "second");
+        assert_ne!(standby["config"], last["config_in_force"]);
+        assert_eq!(standby["condition"]["difference"], "`carts` was removed (everything)");
 
         let text = String::from_utf8(second.call(&["status"]).stdout).unwrap();
         for part in ["scheduled       3\n", "breaker ", "1 paused, including topic `no-queue.cart`", "standby"] {
@@ -83,10 +83,10 @@ async fn status_explains_why_events_wait() {
         assert_eq!(first.stop().await, Some(0));
         until(seconds(30), "the second relay has taken over", async || {
             last = status(&second);
-            told(&last, "orders", "second")["buckets"] == 64 && db.count("relays").await == 1
+            entry(&last, "orders", "second")["buckets"] == 64 && db.count("relays").await == 1
         })
         .await;
-        assert_eq!(told(&last, "orders", "second")["standby"], false, "{last}");
+        assert_eq!(entry(&last, "orders", "second")["standby"], false, "{last}");
         assert_eq!(waiting.stop().await, Some(0));
     })
     .await;
@@ -139,7 +139,7 @@ async fn status_estimates_large_backlog_with_bounded_reads() {
         run(&mut conn, "ANALYZE outbox.events").await;
         run(&mut conn, &fill(events)).await;
         run(&mut conn, "CREATE ROLE measured LOGIN SUPERUSER; ALTER ROLE measured SET statement_timeout = '2s'").await;
-        let config = config.with("route.0.webhook.url", AWAY).with("route.0.webhook.secret", SECRET);
+        let config = config.with("route.0.webhook.url", UNREACHABLE_URL).with("route.0.webhook.secret", SECRET);
         assert_backlog_is_estimated(&db, &config, "with old statistics").await;
         run(&mut conn, "ANALYZE outbox.events").await;
         assert_backlog_is_estimated(&db, &config, "with new statistics").await;

@@ -143,9 +143,9 @@ async fn each_publish_attempt_of_sampled_event_exports_a_span() {
     within(seconds(60), async {
         let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
         let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.make().await;
+        endpoint.provision().await;
         endpoint.refuse(1);
-        let config = with_collector(endpoint.lead(config), collector.address).with("relay.name", "shop");
+        let config = with_collector(endpoint.configure(config), collector.address).with("relay.name", "shop");
         let begun = nanoseconds_now();
         let relay = config.start().await;
         insert(&db, 0..1, &sampled());

@@ -18,7 +18,7 @@ async fn clock_skew_does_not_affect_leases_or_delivery() {
     let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
     let Some(library) = require_or_skip("faketime", library) else { return };
     let Some(url) = broker() else { return };
-    let with = |offset, later| a_clock_that_is_off(&library, &url, offset, later);
+    let with = |offset, later| run_with_skew(&library, &url, offset, later);
     with("+2h", "-2h").await;
     if is_full() {
         tokio::join!(with("+2h", "+2h"), with("-2h", "-2h"));
@@ -27,7 +27,7 @@ async fn clock_skew_does_not_affect_leases_or_delivery() {
 }
 
 /// Runs two relays. The clock of one is off by `offset` at startup, and jumps to `later` during delivery.
-async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &str) {
+async fn run_with_skew(library: &Path, url: &str, offset: &str, later: &str) {
     let Some(db) = Database::shared("clocks").await else { return };
     let Some(config) = RelayConfig::new(&db.url()) else { return };
     within(seconds(90), async {
@@ -39,16 +39,16 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("offset");
         fs::write(&file, offset).unwrap();
-        let mut wrong = config.start_with(&fake(library, &file)).await;
-        wrong.wait_owner(seconds(20)).await;
-        let started = wrong.log()[0]["timestamp"].as_str().unwrap().to_owned();
+        let mut skewed = config.start_with(&fake(library, &file)).await;
+        skewed.wait_owner(seconds(20)).await;
+        let started = skewed.log()[0]["timestamp"].as_str().unwrap().to_owned();
         let off = format!("SELECT round(extract(epoch FROM '{started}'::timestamptz - now()) / 3600)::bigint");
         assert_eq!(
             db.number(&off).await,
             offset.trim_end_matches('h').parse::<i64>().unwrap(),
             "libfaketime must skew the clock"
         );
-        let right = config.start().await;
+        let accurate = config.start().await;
         let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_500) });
         until(seconds(20), "half of the events are delivered", || std::future::ready(consumer.count() > 1_000)).await;
         fs::write(&file, later).unwrap();
@@ -62,20 +62,20 @@ async fn a_clock_that_is_off(library: &Path, url: &str, offset: &str, later: &st
             db.number(&early).await == 0
         })
         .await;
-        let (_, body) = wrong.probe("/readyz").await;
+        let (_, body) = skewed.probe("/readyz").await;
         assert_eq!(body["routes"][0]["owner"], true, "{offset} {later}: {body}");
-        assert_eq!(wrong.logged("lost the route lease"), 0);
-        assert_eq!(right.logged("this relay owns the route"), 0);
+        assert_eq!(skewed.logged("lost the route lease"), 0);
+        assert_eq!(accurate.logged("this relay owns the route"), 0);
         // Lease expiry is computed from the database clock.
         let far = "SELECT count(*) FROM outbox.relays WHERE abs(extract(epoch FROM lease_end - now())) > 60";
         assert_eq!(db.number(far).await, 0);
         let stopping = Instant::now();
-        wrong.signal("TERM");
-        assert_eq!(wrong.exit_code().await, Some(0));
+        skewed.signal("TERM");
+        assert_eq!(skewed.exit_code().await, Some(0));
         println!("{offset} {later}: stopped in {:?}", stopping.elapsed());
-        assert_eq!(wrong.logged("failed to release the route lease"), 0);
-        right.wait_owner(seconds(20)).await;
-        assert_eq!(right.stop().await, Some(0));
+        assert_eq!(skewed.logged("failed to release the route lease"), 0);
+        accurate.wait_owner(seconds(20)).await;
+        assert_eq!(accurate.stop().await, Some(0));
         let history = load::history(&db).await;
         until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
@@ -105,14 +105,14 @@ async fn clock_skew_does_not_affect_retry_delay() {
         let Some(config) = RelayConfig::new(&db.url()) else { return };
         within(seconds(90), async {
             let mut endpoint = WebhookEndpoint::own().await;
-            endpoint.make().await;
+            endpoint.provision().await;
             endpoint.refuse(1);
             load::prepare(&db).await;
             run(&mut db.connect().await, RECORD_RETRIES).await;
             let directory = tempfile::tempdir().unwrap();
             let file = directory.path().join("offset");
             fs::write(&file, offset).unwrap();
-            let config = endpoint.lead(config).with("relay.retry_initial", "3s").with("relay.retry_max", "3s");
+            let config = endpoint.configure(config).with("relay.retry_initial", "3s").with("relay.retry_max", "3s");
             let config = config.with("relay.blame_after", "0s");
             let relay = config.start_with(&fake(&library, &file)).await;
             relay.wait_owner(seconds(20)).await;

@@ -13,7 +13,7 @@ use crate::fixtures::relay::{Relay, RelayConfig};
 const WINDOW: usize = 200;
 
 /// Waits until all 64 buckets are divided evenly among `relays`, and returns the time that took.
-async fn shared(relays: &[&Relay], limit: Duration) -> Duration {
+async fn wait_balanced(relays: &[&Relay], limit: Duration) -> Duration {
     let (began, count) = (Instant::now(), relays.len() as u64);
     until(limit, "each relay has its share", || async {
         let mut all = 0;
@@ -30,14 +30,14 @@ async fn shared(relays: &[&Relay], limit: Duration) -> Duration {
     began.elapsed()
 }
 
-/// Waits for the outbox to drain, then asserts that all events arrived in order with at most `copies` duplicates.
-async fn finished(db: &Database, consumer: &Consumer, copies: usize) {
+/// Waits for the outbox to drain, then asserts that all events arrived in order with at most `duplicates` duplicates.
+async fn assert_drained(db: &Database, consumer: &Consumer, duplicates: usize) {
     until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
     let history = load::history(db).await;
     until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
     let verdict = history.judge(consumer.events());
     println!("{verdict}");
-    assert!(verdict.holds() && verdict.duplicates <= copies, "{verdict}");
+    assert!(verdict.holds() && verdict.duplicates <= duplicates, "{verdict}");
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "no attempts are used");
 }
 
@@ -56,21 +56,24 @@ async fn buckets_rebalance_when_relays_join_leave_and_crash() {
         let first = config.start().await;
         first.wait_owner(seconds(20)).await;
         let (second, third) = (config.start().await, config.start().await);
-        println!("three relays: {:?}", shared(&[&first, &second, &third], seconds(30)).await);
+        println!("three relays: {:?}", wait_balanced(&[&first, &second, &third], seconds(30)).await);
         let report = config.call(&["status"]);
         let report = String::from_utf8(report.stdout).unwrap();
         assert_eq!(report.lines().filter(|line| line.contains("buckets owned by")).count(), 3, "{report}");
         let fourth = config.start().await;
-        println!("rebalanced after a join: {:?}", shared(&[&first, &second, &third, &fourth], seconds(30)).await);
+        println!(
+            "rebalanced after a join: {:?}",
+            wait_balanced(&[&first, &second, &third, &fourth], seconds(30)).await
+        );
         assert_eq!(second.stop().await, Some(0));
-        println!("rebalanced after a shutdown: {:?}", shared(&[&first, &third, &fourth], seconds(30)).await);
+        println!("rebalanced after a shutdown: {:?}", wait_balanced(&[&first, &third, &fourth], seconds(30)).await);
         let history = load::history(&db).await;
         assert_eq!(history.judge(consumer.events()).duplicates, 0, "joining and leaving must cause no duplicates");
         consumer.wait_for(consumer.count() + 100, seconds(20)).await;
         first.kill9().await;
-        println!("rebalanced after a kill: {:?}", shared(&[&third, &fourth], seconds(60)).await);
+        println!("rebalanced after a kill: {:?}", wait_balanced(&[&third, &fourth], seconds(60)).await);
         writers.stop().await;
-        finished(&db, &consumer, WINDOW).await;
+        assert_drained(&db, &consumer, WINDOW).await;
         assert_eq!((third.stop().await, fourth.stop().await), (Some(0), Some(0)));
         assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
         assert_eq!(db.count("relays").await, 0);
@@ -96,15 +99,15 @@ async fn crash_looping_relay_receives_no_buckets() {
         let newest = "SELECT coalesce((extract(epoch FROM max(started_at)) * 1000000)::bigint, 0) FROM outbox.relays";
         for dead in 1..=12 {
             let before = db.number(newest).await;
-            let dies = config.start().await;
+            let crashing = config.start().await;
             until(seconds(30), "the new relay has joined", || async { db.number(newest).await > before }).await;
             assert_eq!(healthy.buckets().await, 64, "after {dead}");
-            dies.kill9().await;
+            crashing.kill9().await;
         }
-        let lives = config.start().await;
-        println!("rebalanced with a stable relay: {:?}", shared(&[&healthy, &lives], seconds(20)).await);
+        let stable = config.start().await;
+        println!("rebalanced with a stable relay: {:?}", wait_balanced(&[&healthy, &stable], seconds(20)).await);
         assert_eq!(healthy.logged("this relay owns a share of the route"), 1);
-        assert_eq!((healthy.stop().await, lives.stop().await), (Some(0), Some(0)));
+        assert_eq!((healthy.stop().await, stable.stop().await), (Some(0), Some(0)));
     })
     .await;
 }
@@ -122,9 +125,9 @@ async fn frozen_relay_resumes_without_losing_or_reordering_events() {
         let config = config.with("relay.lease", "5s");
         load::prepare(&db).await;
         let (frozen, other) = (config.start().await, config.start().await);
-        shared(&[&frozen, &other], seconds(20)).await;
+        wait_balanced(&[&frozen, &other], seconds(20)).await;
         let writers = Background::start(&db.url(), 4);
-        let mut copies = 0;
+        let mut duplicates = 0;
         for round in 1..=rounds {
             consumer.wait_for(consumer.count() + 200, seconds(20)).await;
             frozen.signal("STOP");
@@ -136,13 +139,13 @@ async fn frozen_relay_resumes_without_losing_or_reordering_events() {
             })
             .await;
             frozen.signal("CONT");
-            shared(&[&frozen, &other], seconds(20)).await;
-            let so_far = consumer.copies();
-            assert!(so_far - copies <= WINDOW, "round {round}: {} duplicates", so_far - copies);
-            copies = so_far;
+            wait_balanced(&[&frozen, &other], seconds(20)).await;
+            let so_far = consumer.duplicates();
+            assert!(so_far - duplicates <= WINDOW, "round {round}: {} duplicates", so_far - duplicates);
+            duplicates = so_far;
         }
         writers.stop().await;
-        finished(&db, &consumer, copies).await;
+        assert_drained(&db, &consumer, duplicates).await;
         assert!(frozen.logged("lost the route lease") >= usize::try_from(rounds).unwrap());
         assert_eq!((frozen.stop().await, other.stop().await), (Some(0), Some(0)));
     })
@@ -167,32 +170,32 @@ async fn takeover_publishes_before_reading_whole_backlog() {
         // The backlog keeps the database busy, and neither relay may lose its lease before the kill.
         let config = config.with("relay.lease", "10s");
         // The first relay cannot reach the broker, so its buckets accumulate a backlog.
-        let lame = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
-        until(seconds(20), "the first relay owns all buckets", || async { lame.buckets().await == 64 }).await;
-        let well = config.with_rabbitmq(&url, &queue.name).with("log.level", "debug").start().await;
-        shared(&[&lame, &well], seconds(20)).await;
+        let stalled = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
+        until(seconds(20), "the first relay owns all buckets", || async { stalled.buckets().await == 64 }).await;
+        let healthy = config.with_rabbitmq(&url, &queue.name).with("log.level", "debug").start().await;
+        wait_balanced(&[&stalled, &healthy], seconds(20)).await;
         let events = if is_full() { 200_000 } else { 40_000 };
         load::fill(&db, events, 5_000).await;
-        let lame_owner = "SELECT count(*) FROM outbox.events e JOIN outbox.buckets b USING (bucket)
+        let stalled_backlog = "SELECT count(*) FROM outbox.events e JOIN outbox.buckets b USING (bucket)
                           JOIN outbox.relays r ON r.id = b.owner WHERE r.started_at = (SELECT min(started_at) FROM outbox.relays)";
         until(seconds(60), "the other half is delivered", || async {
-            db.count("events").await == db.number(lame_owner).await
+            db.count("events").await == db.number(stalled_backlog).await
         })
         .await;
         let waiting = db.count("events").await;
         assert!(waiting > events / 5 * 2, "{waiting}");
-        let before = well.log().len();
-        lame.kill9().await;
+        let before = healthy.log().len();
+        stalled.kill9().await;
         until(seconds(60), "the backlog is taken over", async || db.count("events").await < waiting).await;
-        let lines = well.log();
+        let lines = healthy.log();
         let since = lines[before..].iter().skip_while(|line| line["message"] != "this relay owns the route");
         let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
         let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
         println!("{waiting} events taken over, {read} of them read before the first was confirmed");
         // The default of `queue_events` is 10,000.
         assert!((1..=10_000).contains(&read), "{read}");
-        finished(&db, &consumer, 0).await;
-        assert_eq!(well.stop().await, Some(0));
+        assert_drained(&db, &consumer, 0).await;
+        assert_eq!(healthy.stop().await, Some(0));
     })
     .await;
 }

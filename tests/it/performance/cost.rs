@@ -19,11 +19,11 @@ const EVENTS: usize = 50_000;
 
 /// The limit on round trips per 1,000 events, excluding watermark queries. A read takes three and returns up to 5,000
 /// events, a settle takes one, and startup and shutdown add a few.
-const MOST_ROUND_TRIPS: f64 = 3.0;
+const MAX_ROUND_TRIPS: f64 = 3.0;
 
 /// The limit on WAL bytes per event. A `DELETE` record has 54 bytes and is aligned to 8 bytes. The remainder covers WAL
 /// page headers, commit records and relay startup.
-const MOST_WAL_BYTES: f64 = 60.0;
+const MAX_WAL_BYTES: f64 = 60.0;
 
 const WAL: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::bigint";
 
@@ -44,16 +44,16 @@ async fn database() -> Option<Database> {
 /// Returns the round trips per 1,000 events, starting at the first read and excluding watermark queries.
 #[allow(clippy::cast_precision_loss, reason = "small numbers")]
 fn per_thousand(trips: &[String]) -> f64 {
-    let makes_note = |trip: &String| trip.contains("pg_lock_status");
-    let trips = &trips[trips.iter().position(makes_note).unwrap()..];
+    let is_watermark_query = |trip: &String| trip.contains("pg_lock_status");
+    let trips = &trips[trips.iter().position(is_watermark_query).unwrap()..];
     let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
     for trip in trips {
         let caller = trip.split_once("Called by: ").and_then(|(_, rest)| rest.lines().next());
         *kinds.entry(caller.or_else(|| trip.lines().next()).unwrap_or_default()).or_default() += 1;
     }
-    let notes = trips.iter().filter(|trip| makes_note(trip)).count();
-    let counted = (trips.len() - notes) as f64 * 1000.0 / EVENTS as f64;
-    println!("{counted:.2} round trips per 1000 events, and {notes} watermark queries in total: {kinds:#?}");
+    let watermarks = trips.iter().filter(|trip| is_watermark_query(trip)).count();
+    let counted = (trips.len() - watermarks) as f64 * 1000.0 / EVENTS as f64;
+    println!("{counted:.2} round trips per 1000 events, and {watermarks} watermark queries in total: {kinds:#?}");
     counted
 }
 
@@ -74,7 +74,7 @@ async fn drains_a_backlog(ordering: Ordering) {
     within(seconds(60), async {
         let mut conn = db.connect().await;
         write(&mut conn, EVENTS).await;
-        let (tap, recorder, written) = (Tap::before(&db.url()).await, Recorder::new(), number(&mut conn, WAL).await);
+        let (tap, recorder, written) = (Tap::start(&db.url()).await, Recorder::new(), number(&mut conn, WAL).await);
         let mut config = config();
         config.ordering = ordering;
         let relay = Embedded::alone(&tap.url(&db.url()), config, &recorder).await;
@@ -85,8 +85,8 @@ async fn drains_a_backlog(ordering: Ordering) {
         let wal = wal as f64 / EVENTS as f64;
         println!("{wal:.1} bytes of WAL for each event");
         assert_nothing_was_updated(&mut conn).await;
-        assert!(trips <= MOST_ROUND_TRIPS, "{trips} round trips for 1000 events");
-        assert!(wal <= MOST_WAL_BYTES, "{wal} bytes of WAL for each event");
+        assert!(trips <= MAX_ROUND_TRIPS, "{trips} round trips for 1000 events");
+        assert!(wal <= MAX_WAL_BYTES, "{wal} bytes of WAL for each event");
     })
     .await;
 }

@@ -53,13 +53,13 @@ async fn idle_relays_keep_transaction_rate_low() {
         pass(seconds(11)).await;
         let idle = rate(&db, watched).await;
         let trickle = load::trickle(&db.url(), seconds(1), 1_000);
-        let rung = rate(&db, watched).await;
+        let active = rate(&db, watched).await;
         drop(trickle);
-        println!("{count} relays: {idle:.1} transactions a second, {rung:.1} with one event a second");
+        println!("{count} relays: {idle:.1} transactions a second, {active:.1} with one event a second");
         // Each relay renews its lease more often when there are fewer relays.
-        let (most_idle, most_rung) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
-        assert!(idle < most_idle, "{idle} a second");
-        assert!(rung < most_rung, "{rung} a second with one event a second");
+        let (max_idle, max_active) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
+        assert!(idle < max_idle, "{idle} a second");
+        assert!(active < max_active, "{active} a second with one event a second");
     })
     .await;
 }

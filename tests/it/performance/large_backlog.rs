@@ -35,13 +35,13 @@ async fn startup_on_large_backlog_delivers_promptly_with_bounded_memory() {
         let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
         until(seconds(30), "the first event is delivered", || async { db.number(LOWEST).await != 1 }).await;
 
-        let (mut most, mut before) = (0, 0);
+        let (mut peak, mut before) = (0, 0);
         for _ in 0..10 {
             pass(Duration::from_millis(500)).await;
             let (status, body) = relay.probe("/readyz").await;
             assert_eq!(status, 200, "{body}");
             relay.scrape().await;
-            most = most.max(relay.resident_bytes());
+            peak = peak.max(relay.resident_bytes());
             let mut now = 0;
             until(seconds(30), "delivery progresses", async || {
                 now = db.number(LOWEST).await;
@@ -50,7 +50,7 @@ async fn startup_on_large_backlog_delivers_promptly_with_bounded_memory() {
             .await;
             before = now;
         }
-        assert!(most < MAX_RESIDENT, "{most} bytes");
+        assert!(peak < MAX_RESIDENT, "{peak} bytes");
         assert_eq!(relay.logged("57014"), 0, "{:?}", relay.log());
         assert_eq!(relay.logged("the database is unavailable"), 0, "{:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));

@@ -16,10 +16,10 @@ const INSERT: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
     SELECT 'order', random()::text, 'order.placed', json_build_object('total_cents', 4200, 'note', repeat('-', 80))
       FROM generate_series(1, 20)";
-const EACH: Duration = Duration::from_millis(10);
+const INSERT_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Aggressive per-table autovacuum settings, for comparison with the defaults.
-const EAGER: &str = "
+const AGGRESSIVE: &str = "
     ALTER TABLE outbox.events SET (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 1000,
       autovacuum_vacuum_insert_scale_factor = 0, autovacuum_vacuum_cost_delay = 0, vacuum_truncate = off)";
 
@@ -34,7 +34,7 @@ async fn events_table_stays_small_under_load() {
     within(seconds(2 * length + 120), async {
         println!("{}", busy("with PostgreSQL's options", "", seconds(length), naptime).await);
         if is_full() {
-            println!("{}", busy("with aggressive options", EAGER, seconds(length), naptime).await);
+            println!("{}", busy("with aggressive options", AGGRESSIVE, seconds(length), naptime).await);
         }
     })
     .await;
@@ -50,18 +50,18 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
     relay.wait_owner(seconds(20)).await;
     let (mut conn, mut writer) = (db.connect().await, JoinSet::new());
     writer.spawn(async move {
-        let mut ticks = interval(EACH);
+        let mut ticks = interval(INSERT_INTERVAL);
         loop {
             ticks.tick().await;
             run(&mut conn, INSERT).await;
         }
     });
 
-    let (mut conn, mut largest, mut most_dead, mut before) = (db.connect().await, 0, 0, (0.0, 0.0));
+    let (mut conn, mut largest, mut max_dead, mut before) = (db.connect().await, 0, 0, (0.0, 0.0));
     for part in 0..20 {
         pass(length / 20).await;
         largest = largest.max(number(&mut conn, SIZE).await);
-        most_dead = most_dead.max(number(&mut conn, DEAD).await);
+        max_dead = max_dead.max(number(&mut conn, DEAD).await);
         if part < 18 {
             before = reads(&relay).await;
         }
@@ -78,8 +78,8 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
     let written = number(&mut conn, WRITTEN).await;
     let milliseconds = 1000.0 * (after.0 - before.0) / (after.1 - before.1);
     format!(
-        "{state}: {written} events; the table had {} KiB and {most_dead} dead rows at most; a read took {milliseconds:.1} ms \
-         on average at the end",
+        "{state}: {written} events; the table had {} KiB and {max_dead} dead rows at most; a read took \
+         {milliseconds:.1} ms on average at the end",
         largest / 1024
     )
 }

@@ -9,7 +9,7 @@ use std::path::Path;
 const MUTATIONS: usize = 300;
 
 /// The maximum number of bytes that one mutation inserts or removes.
-const MOST_BYTES: usize = 16;
+const MAX_MUTATION_BYTES: usize = 16;
 
 /// A stand-in for the `libfuzzer_sys` crate, which the targets import.
 pub(crate) mod fuzzer {
@@ -76,7 +76,7 @@ fn try_seeds(target: &str, run: fn(&[u8])) {
     for _ in 0..MUTATIONS {
         let mut input = any(&seeds).clone();
         for _ in 0..fastrand::usize(1..=4) {
-            change(&mut input, any(&seeds));
+            mutate(&mut input, any(&seeds));
         }
         try_one(run, &input);
     }
@@ -87,15 +87,15 @@ fn any(seeds: &[Vec<u8>]) -> &Vec<u8> {
 }
 
 /// Replaces a byte, removes a range, or splices in a range from another seed.
-fn change(input: &mut Vec<u8>, other: &[u8]) {
+fn mutate(input: &mut Vec<u8>, other: &[u8]) {
     let at = fastrand::usize(..=input.len());
-    let end = input.len().min(at + fastrand::usize(..=MOST_BYTES));
+    let end = input.len().min(at + fastrand::usize(..=MAX_MUTATION_BYTES));
     match fastrand::u8(..3) {
         0 if at < input.len() => input[at] = fastrand::u8(..),
         1 => drop(input.drain(at..end)),
         _ => {
             let from = fastrand::usize(..=other.len());
-            let through = other.len().min(from + fastrand::usize(..=MOST_BYTES));
+            let through = other.len().min(from + fastrand::usize(..=MAX_MUTATION_BYTES));
             drop(input.splice(at..end, other[from..through].iter().copied()));
         }
     }

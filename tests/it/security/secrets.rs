@@ -20,11 +20,11 @@ const TOKEN: &str = "Authorization: Bearer planted-secret-of-the-api\r\n";
 
 /// Captured output, as pairs of source and text.
 #[derive(Default)]
-struct Heard(Vec<(String, String)>);
+struct Captured(Vec<(String, String)>);
 
-impl Heard {
-    fn add(&mut self, who: impl Into<String>, text: impl Into<String>) {
-        self.0.push((who.into(), text.into()));
+impl Captured {
+    fn add(&mut self, source: impl Into<String>, text: impl Into<String>) {
+        self.0.push((source.into(), text.into()));
     }
 
     /// Runs a command with JSON and text output and captures stdout and stderr. Returns the text output.
@@ -38,23 +38,23 @@ impl Heard {
         printed
     }
 
-    async fn ask(&mut self, relay: &Relay, paths: &[&str]) {
+    async fn http_get(&mut self, relay: &Relay, paths: &[&str]) {
         for path in paths {
             for headers in [TOKEN, "Authorization: Bearer planted-secret-of-nobody\r\n"] {
-                let (head, body) = relay.ask(path, headers).await;
+                let (head, body) = relay.http_get(path, headers).await;
                 self.add(*path, format!("{head}\n{body}"));
             }
         }
     }
 
     #[track_caller]
-    fn assert_silent(&self) {
-        for (who, text) in &self.0 {
+    fn assert_no_leak(&self) {
+        for (source, text) in &self.0 {
             for planted in PLANTED.into_iter().chain([&SIGNING[6..]]) {
                 let at = text.find(planted);
                 let near = at.map(|at| &text[text.floor_char_boundary(at.saturating_sub(300))..]);
                 let near = near.map(|near| &near[..near.floor_char_boundary(600)]);
-                assert!(near.is_none(), "{who} leaks {planted:?}: {}", near.unwrap_or_default());
+                assert!(near.is_none(), "{source} leaks {planted:?}: {}", near.unwrap_or_default());
             }
         }
     }
@@ -151,7 +151,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
     let config =
         config.with_short_lease().with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
     let files = tempfile::tempdir().unwrap();
-    let mut heard = Heard::default();
+    let mut captured = Captured::default();
     within(seconds(120), async {
         for format in ["text", "json"] {
             let mut endpoint = WebhookEndpoint::own().await;
@@ -160,13 +160,13 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
             let text = "to_json('planted-payload'::text)";
             write(&db, &[("order", text), ("cart", text), ("sale", text), ("visit", text), ("job", text)]).await;
             until(seconds(20), "the webhook's topic is paused", async || {
-                heard.call(&config, &["status"]).contains("1 paused")
+                captured.call(&config, &["status"]).contains("1 paused")
             })
             .await;
-            heard.ask(&relay, &PATHS).await;
-            endpoint.make().await;
+            captured.http_get(&relay, &PATHS).await;
+            endpoint.provision().await;
             until(seconds(20), "one event is delivered", async || endpoint.received().len() == 1).await;
-            heard.add(format!("the first log as {format}"), relay.log_text());
+            captured.add(format!("the first log as {format}"), relay.log_text());
             assert_eq!(relay.stop().await, Some(0));
             let relay = config.clone().with("relay.blame_after", "0s").start().await;
             // The endpoint rejects two events with responses that echo the payload or only the headers. The third is
@@ -182,12 +182,12 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
                 paused.filter(|why| !why.contains("not checked yet")).count() == 4
             })
             .await;
-            let told = heard.call(&config, &["retries", "list"]);
-            assert!(told.contains("it contains event data") && told.contains("***"), "not quoted: {told}");
+            let printed = captured.call(&config, &["retries", "list"]);
+            assert!(printed.contains("it contains event data") && printed.contains("***"), "not quoted: {printed}");
             for read in READS {
-                heard.call(&config, read);
+                captured.call(&config, read);
             }
-            heard.ask(&relay, &PATHS).await;
+            captured.http_get(&relay, &PATHS).await;
             let letter: String = sqlx::query_scalar(LETTER).fetch_one(&mut db.connect().await).await.unwrap();
             let shown = config.call(&["dead-letters", "show", &letter]);
             let shown = String::from_utf8(shown.stdout).unwrap();
@@ -198,12 +198,12 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
                 reasons(&relay).await.iter().all(|why| why.starts_with("database: "))
             })
             .await;
-            heard.call(&config, &["status"]);
-            heard.ask(&relay, &PATHS).await;
+            captured.call(&config, &["status"]);
+            captured.http_get(&relay, &PATHS).await;
             address.apply(Mode::Pass).await;
             until(seconds(20), "the database is back", async || reasons(&relay).await[0].is_empty()).await;
-            heard.add(format!("the log as {format}"), relay.log_text());
-            heard.add("the relay's output", relay.output());
+            captured.add(format!("the log as {format}"), relay.log_text());
+            captured.add("the relay's output", relay.output());
             assert!(
                 relay.log_text().contains("answered") && relay.log_text().contains("TRACE"),
                 "the log lacks the expected detail"
@@ -213,7 +213,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
         }
     })
     .await;
-    heard.assert_silent();
+    captured.assert_no_leak();
 }
 
 /// The settings that a destination requires, and the keys of its secrets.
@@ -251,21 +251,21 @@ const KEYS: [BrokerKeys; 6] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn config_errors_do_not_leak_secrets() {
     let Some(config) = RelayConfig::new("postgres://relay:planted@127.0.0.1:1/app") else { return };
-    let (mut heard, mut refused) = (Heard::default(), 0);
+    let (mut captured, mut refused) = (Captured::default(), 0);
     for (needed, keys) in KEYS {
         let whole = needed.iter().fold(config.clone(), |config, (key, value)| config.with(key, value));
         for key in keys {
             let is_url = key.ends_with("url");
             let wrong = if is_url { "planted://relay:planted@[h:99999/%zz" } else { "planted: %zz\n\u{7} @:/?" };
-            refused += usize::from(heard.call(&whole.clone().with(key, wrong), &["check"]).contains("problem"));
+            refused += usize::from(captured.call(&whole.clone().with(key, wrong), &["check"]).contains("problem"));
         }
     }
     assert!(refused > 12, "{refused}");
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("outbox.toml");
     let mut check = |arguments: &[&str]| {
-        let told = heard.call(&config, &[&["check"], arguments].concat());
-        assert!(told.contains("problem"), "the invalid configuration was accepted: {told}");
+        let printed = captured.call(&config, &[&["check"], arguments].concat());
+        assert!(printed.contains("problem"), "the invalid configuration was accepted: {printed}");
     };
     for text in [
         "[database]\nurl = \"postgres://relay:planted@127.0.0.1/app\n",
@@ -282,6 +282,6 @@ async fn config_errors_do_not_leak_secrets() {
     check(&["--set", "database.url=postgres://relay:planted@127.0.0.1/app"]);
     let enqueue =
         ["enqueue", "--aggregate-type", "a", "--aggregate-id", "1", "--event-type", "b", "--payload", "{planted"];
-    heard.call(&config, &enqueue);
-    heard.assert_silent();
+    captured.call(&config, &enqueue);
+    captured.assert_no_leak();
 }

@@ -9,21 +9,22 @@ use uuid::Uuid;
 
 use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
-use crate::fixtures::doorbell::{FALLBACK, KEYS, Ringing, enqueue, sleeps};
+use crate::fixtures::doorbell::{DOORBELL_LOCKS, DoorbellRelay, FALLBACK, enqueue, wait_asleep};
 use crate::fixtures::load::event;
 use crate::fixtures::recorder::Recorder;
 use crate::fixtures::relay::RelayConfig;
 
 /// The delivery timeout for one commit. After a missed notification, delivery would take the whole fallback interval.
-const SOON: Duration = Duration::from_secs(30);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Commits bursts of one to four concurrent transactions. Each burst starts after the previous one was delivered, so a
 /// later notification cannot mask a missed one.
-async fn no_commit_is_slept_over(relays: usize) {
+async fn assert_no_missed_wakeup(relays: usize) {
     let Some(db) = Database::shared(&format!("doorbell_{relays}")).await else { return };
     let recorder = Recorder::new();
-    let relays: Vec<Ringing> = (0..relays).map(|_| Ringing::start(&PgConfig::new(db.url()), &recorder)).collect();
-    sleeps(&db).await;
+    let relays: Vec<DoorbellRelay> =
+        (0..relays).map(|_| DoorbellRelay::start(&PgConfig::new(db.url()), &recorder)).collect();
+    wait_asleep(&db).await;
     let commits: usize = if is_full() { 100_000 } else { 600 };
     let mut conns = Vec::new();
     for _ in 0..4 {
@@ -51,7 +52,7 @@ async fn no_commit_is_slept_over(relays: usize) {
         }
         while let Some(written) = writers.join_next().await {
             let (conn, id, at) = written.unwrap();
-            slowest = slowest.max(recorder.wait_for(id, SOON).await.saturating_duration_since(at));
+            slowest = slowest.max(recorder.wait_for(id, DELIVERY_TIMEOUT).await.saturating_duration_since(at));
             conns.push(conn);
             committed += 1;
         }
@@ -66,12 +67,12 @@ async fn no_commit_is_slept_over(relays: usize) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_commit_is_missed_by_one_sleeping_relay() {
-    within(seconds(if is_full() { 3_000 } else { 250 }), no_commit_is_slept_over(1)).await;
+    within(seconds(if is_full() { 3_000 } else { 250 }), assert_no_missed_wakeup(1)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_commit_is_missed_by_three_sleeping_relays() {
-    within(seconds(if is_full() { 3_000 } else { 250 }), no_commit_is_slept_over(3)).await;
+    within(seconds(if is_full() { 3_000 } else { 250 }), assert_no_missed_wakeup(3)).await;
 }
 
 /// A route with an unavailable broker never becomes idle, so its process never sleeps and producers stop notifying. The
@@ -86,11 +87,11 @@ async fn stalled_route_does_not_stop_other_routes_from_polling() {
     let config = config.with("route.1.name", "rest").with("route.1.stdout", "{}").with("relay.poll_interval", "1s");
     within(seconds(60), async {
         let relay = config.start().await;
-        sleeps(&db).await;
+        wait_asleep(&db).await;
         db.psql("SELECT outbox.enqueue('away', n::text, 'x', '1') FROM generate_series(1, 2000) AS n");
         let arrives = async |id: &str| {
             db.psql(&format!("SELECT outbox.enqueue('order', '{id}', 'x', '1')"));
-            until(SOON, id, || async { relay.output().contains(id) }).await;
+            until(DELIVERY_TIMEOUT, id, || async { relay.output().contains(id) }).await;
         };
         for number in 0..5 {
             arrives(&format!("rung-{number}")).await;
@@ -111,21 +112,21 @@ async fn commits_notify_only_while_a_relay_sleeps() {
     let recorder = Recorder::new();
     let mut conn = db.connect().await;
     let events = number(&mut conn, "SELECT 'outbox.events'::regclass::oid::bigint").await;
-    let mut heard = sqlx::postgres::PgListener::connect(&db.url()).await.unwrap();
-    heard.listen(&format!("outbox_{events}")).await.unwrap();
+    let mut listener = sqlx::postgres::PgListener::connect(&db.url()).await.unwrap();
+    listener.listen(&format!("outbox_{events}")).await.unwrap();
     within(seconds(60), async {
         // No relay is listening yet, so these commits send no notification.
         for _ in 0..20 {
             enqueue(&mut conn).await;
         }
-        assert!(heard.next_buffered().is_none());
-        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
-        recorder.wait_distinct(20, SOON).await;
-        sleeps(&db).await;
+        assert!(listener.next_buffered().is_none());
+        let relay = DoorbellRelay::start(&PgConfig::new(db.url()), &recorder);
+        recorder.wait_distinct(20, DELIVERY_TIMEOUT).await;
+        wait_asleep(&db).await;
         let id = enqueue(&mut conn).await;
-        recorder.wait_for(id, SOON).await;
-        let rang = heard.recv().await.unwrap();
-        assert_eq!(rang.payload(), "", "a notification carries no data");
+        recorder.wait_for(id, DELIVERY_TIMEOUT).await;
+        let notification = listener.recv().await.unwrap();
+        assert_eq!(notification.payload(), "", "a notification carries no data");
         relay.stop().await;
     })
     .await;
@@ -140,8 +141,8 @@ async fn listener_never_holds_a_long_transaction() {
     let Some(db) = Database::shared("doorbell_listener").await else { return };
     let recorder = Recorder::new();
     within(seconds(100), async {
-        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
-        sleeps(&db).await;
+        let relay = DoorbellRelay::start(&PgConfig::new(db.url()), &recorder);
+        wait_asleep(&db).await;
         let mut conn = db.connect().await;
         let listener = number(&mut conn, &LISTENERS.replace("pid", "pid::bigint")).await;
         let mut writers = JoinSet::new();
@@ -180,8 +181,8 @@ async fn doorbell_does_not_fail_large_producer_transaction() {
     migrate::up(&mut conn, &schema).await.unwrap();
     let recorder = Recorder::new();
     within(seconds(120), async {
-        let relay = Ringing::start(&PgConfig::new(db.url()).with_schema(schema.clone()), &recorder);
-        sleeps(&db).await;
+        let relay = DoorbellRelay::start(&PgConfig::new(db.url()).with_schema(schema.clone()), &recorder);
+        wait_asleep(&db).await;
         let mut tx = conn.begin().await.unwrap();
         let events: Vec<_> = (0..10_000).map(|n| event(Uuid::now_v7(), &format!("{n:0>250}"), 1)).collect();
         let outbox = Outbox::new(schema);
@@ -203,9 +204,9 @@ async fn terminated_listener_reconnects_without_stalling_delivery() {
     let recorder = Recorder::new();
     let mut conn = db.connect().await;
     within(seconds(120), async {
-        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        let relay = DoorbellRelay::start(&PgConfig::new(db.url()), &recorder);
         for _ in 0..3 {
-            sleeps(&db).await;
+            wait_asleep(&db).await;
             run(
                 &mut conn,
                 "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE locktype = 'advisory' AND mode = 'ExclusiveLock'
@@ -213,7 +214,7 @@ async fn terminated_listener_reconnects_without_stalling_delivery() {
             )
             .await;
             let id = enqueue(&mut conn).await;
-            recorder.wait_for(id, SOON).await;
+            recorder.wait_for(id, DELIVERY_TIMEOUT).await;
         }
         relay.stop().await;
     })
@@ -229,29 +230,29 @@ async fn relay_polls_without_notifications_or_trigger() {
     within(seconds(120), async {
         // Listen on a different database, which receives no notifications.
         let elsewhere = PgConfig::new(db.url()).with_listen_url(other.url());
-        let why = Doorbell::new(&elsewhere, FALLBACK).unwrap().check().await.unwrap_err();
-        assert!(why.lacks_notifications() && !why.lacks_trigger(), "{why}");
+        let error = Doorbell::new(&elsewhere, FALLBACK).unwrap().check().await.unwrap_err();
+        assert!(error.lacks_notifications() && !error.lacks_trigger(), "{error}");
         let recorder = Recorder::new();
-        let relay = Ringing::start(&elsewhere, &recorder);
+        let relay = DoorbellRelay::start(&elsewhere, &recorder);
         for _ in 0..3 {
             let id = enqueue(&mut conn).await;
-            recorder.wait_for(id, SOON).await;
+            recorder.wait_for(id, DELIVERY_TIMEOUT).await;
         }
-        assert_eq!((db.number(KEYS).await, other.number(KEYS).await), (0, 0));
+        assert_eq!((db.number(DOORBELL_LOCKS).await, other.number(DOORBELL_LOCKS).await), (0, 0));
         relay.stop().await;
         assert!(migrate::remove_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
         assert!(!migrate::remove_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
-        let why = Doorbell::new(&PgConfig::new(db.url()), FALLBACK).unwrap().check().await.unwrap_err();
-        assert!(why.lacks_trigger() && !why.lacks_notifications(), "{why}");
-        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        let error = Doorbell::new(&PgConfig::new(db.url()), FALLBACK).unwrap().check().await.unwrap_err();
+        assert!(error.lacks_trigger() && !error.lacks_notifications(), "{error}");
+        let relay = DoorbellRelay::start(&PgConfig::new(db.url()), &recorder);
         for _ in 0..3 {
             let id = enqueue(&mut conn).await;
-            recorder.wait_for(id, SOON).await;
+            recorder.wait_for(id, DELIVERY_TIMEOUT).await;
         }
-        assert_eq!(db.number(KEYS).await, 0);
+        assert_eq!(db.number(DOORBELL_LOCKS).await, 0);
         // The relay detects the restored trigger without a restart.
         assert!(migrate::add_doorbell(&mut conn, &SchemaName::default()).await.unwrap());
-        sleeps(&db).await;
+        wait_asleep(&db).await;
         relay.stop().await;
     })
     .await;
@@ -264,20 +265,20 @@ async fn sleeping_relay_detects_dropped_or_recreated_trigger() {
     let Some(db) = Database::shared("doorbell_gone").await else { return };
     let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
     within(seconds(150), async {
-        let relay = Ringing::with_fallback(&PgConfig::new(db.url()), &recorder, seconds(2));
-        sleeps(&db).await;
+        let relay = DoorbellRelay::with_fallback(&PgConfig::new(db.url()), &recorder, seconds(2));
+        wait_asleep(&db).await;
         assert!(migrate::remove_doorbell(&mut conn, &schema).await.unwrap());
-        until(seconds(30), "the relay polls", || async { db.number(KEYS).await == 0 }).await;
+        until(seconds(30), "the relay polls", || async { db.number(DOORBELL_LOCKS).await == 0 }).await;
         assert!(migrate::add_doorbell(&mut conn, &schema).await.unwrap());
-        sleeps(&db).await;
+        wait_asleep(&db).await;
         // Recreate the table with a new OID, as restoring a dump would.
         migrate::down(&mut conn, &schema, 0).await.unwrap();
         migrate::up(&mut conn, &schema).await.unwrap();
-        let ours = format!("{KEYS} AND objid = 'outbox.events'::regclass");
+        let ours = format!("{DOORBELL_LOCKS} AND objid = 'outbox.events'::regclass");
         until(seconds(40), "the relay holds the new table's doorbell lock", || async { db.number(&ours).await == 1 })
             .await;
         let id = enqueue(&mut conn).await;
-        recorder.wait_for(id, SOON).await;
+        recorder.wait_for(id, DELIVERY_TIMEOUT).await;
         relay.stop().await;
     })
     .await;
@@ -291,14 +292,14 @@ async fn migration_replaces_old_trigger_and_keeps_its_enabled_state() {
     let (mut conn, schema, recorder) = (db.connect().await, SchemaName::default(), Recorder::new());
     within(seconds(100), async {
         migrate::down(&mut conn, &schema, BEFORE).await.unwrap();
-        let relay = Ringing::start(&PgConfig::new(db.url()), &recorder);
+        let relay = DoorbellRelay::start(&PgConfig::new(db.url()), &recorder);
         // The relay requires the current schema, and starts delivering after the migration.
         let early = enqueue(&mut conn).await;
         migrate::up(&mut conn, &schema).await.unwrap();
-        recorder.wait_for(early, SOON).await;
-        sleeps(&db).await;
+        recorder.wait_for(early, DELIVERY_TIMEOUT).await;
+        wait_asleep(&db).await;
         let id = enqueue(&mut conn).await;
-        recorder.wait_for(id, SOON).await;
+        recorder.wait_for(id, DELIVERY_TIMEOUT).await;
         relay.stop().await;
         let state = "SELECT ascii(tgenabled)::bigint FROM pg_trigger WHERE tgname = 'outbox_doorbell'";
         for (order, state_after) in [("DISABLE", b'D'), ("ENABLE ALWAYS", b'A')] {
@@ -321,21 +322,21 @@ async fn binary_uses_doorbell_by_default_and_check_reports_mismatches() {
     within(seconds(120), async {
         let check = |config: &RelayConfig| String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
         let relay = config.start().await;
-        sleeps(&db).await;
+        wait_asleep(&db).await;
         let id = enqueue(&mut db.connect().await).await;
-        until(SOON, "the event is printed", || async { relay.output().contains(&id.to_string()) }).await;
+        until(DELIVERY_TIMEOUT, "the event is printed", || async { relay.output().contains(&id.to_string()) }).await;
         assert!(!check(&config).contains("rings"), "{}", check(&config));
         assert!(check(&config.clone().with("relay.wakeup", "poll")).contains("migrate up --no-doorbell"));
         // Listening on another database simulates a pooler that does not forward notifications.
-        let deaf = check(&config.clone().with("database.listen_url", &other.url()));
-        assert!(deaf.contains("warning: database.listen_url: ") && deaf.contains("behind a pooler"), "{deaf}");
+        let report = check(&config.clone().with("database.listen_url", &other.url()));
+        assert!(report.contains("warning: database.listen_url: ") && report.contains("behind a pooler"), "{report}");
         let up = config.call(&["migrate", "up", "--no-doorbell"]);
         assert!(String::from_utf8_lossy(&up.stdout).contains("doorbell trigger removed"), "{up:?}");
         // A plain `migrate up`, as run at every deployment, does not restore the trigger.
-        for (args, is_away) in [(&["migrate", "up"][..], true), (&["migrate", "up", "--doorbell"], false)] {
+        for (args, is_missing) in [(&["migrate", "up"][..], true), (&["migrate", "up", "--doorbell"], false)] {
             let up = config.call(args);
             assert!(up.status.success(), "{up:?}");
-            assert_eq!(check(&config).contains("the doorbell trigger is missing"), is_away, "{}", check(&config));
+            assert_eq!(check(&config).contains("the doorbell trigger is missing"), is_missing, "{}", check(&config));
         }
         assert!(relay.is_alive());
     })

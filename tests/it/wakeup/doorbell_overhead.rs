@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{seconds, until, within};
-use crate::fixtures::doorbell::{KEYS, Ringing, enqueue, sleeps};
+use crate::fixtures::doorbell::{DOORBELL_LOCKS, DoorbellRelay, enqueue, wait_asleep};
 use crate::fixtures::recorder::Recorder;
 
 /// Commits that call `NOTIFY` are serialized across the server. At 10 ms each, a relay that kept the doorbell lock
@@ -19,8 +19,9 @@ async fn doorbell_does_not_serialize_slow_commits() {
     let Some(db) = Database::own_with(slow.with_setting("commit_siblings", "0")).await else { return };
     within(seconds(100), async {
         let recorder = Recorder::new();
-        let relays: Vec<Ringing> = (0..2).map(|_| Ringing::start(&PgConfig::new(db.url()), &recorder)).collect();
-        sleeps(&db).await;
+        let relays: Vec<DoorbellRelay> =
+            (0..2).map(|_| DoorbellRelay::start(&PgConfig::new(db.url()), &recorder)).collect();
+        wait_asleep(&db).await;
         let mut writers = JoinSet::new();
         for _ in 0..WRITERS {
             let mut conn = db.connect().await;
@@ -30,7 +31,7 @@ async fn doorbell_does_not_serialize_slow_commits() {
                 }
             });
         }
-        until(seconds(20), "the doorbell lock is released", || async { db.number(KEYS).await == 0 }).await;
+        until(seconds(20), "the doorbell lock is released", || async { db.number(DOORBELL_LOCKS).await == 0 }).await;
         writers.shutdown().await;
         for relay in relays {
             relay.stop().await;
@@ -75,17 +76,19 @@ async fn awake_relay_drains_the_notification_queue() {
 async fn hung_listener_keepalive_does_not_delay_events() {
     let Some(db) = Database::shared("doorbell_deaf").await else { return };
     within(seconds(100), async {
-        let ear = FaultProxy::start(db.authority()).await.unwrap();
+        let listener_proxy = FaultProxy::start(db.authority()).await.unwrap();
         let (recorder, mut conn) = (Recorder::new(), db.connect().await);
-        let config = PgConfig::new(db.url()).with_listen_url(ear.url_for(&db.url()));
-        let relay = Ringing::with_fallback(&config, &recorder, seconds(2));
-        sleeps(&db).await;
+        let config = PgConfig::new(db.url()).with_listen_url(listener_proxy.url_for(&db.url()));
+        let relay = DoorbellRelay::with_fallback(&config, &recorder, seconds(2));
+        wait_asleep(&db).await;
         let listener_is = async |condition: &str| {
-            db.number(&format!("{KEYS} AND pid IN (SELECT pid FROM pg_stat_activity WHERE {condition})")).await == 1
+            db.number(&format!("{DOORBELL_LOCKS} AND pid IN (SELECT pid FROM pg_stat_activity WHERE {condition})"))
+                .await
+                == 1
         };
         let idle = "state = 'idle' AND state_change < now() - interval '3 s'";
         until(seconds(30), "the listener is idle", async || listener_is(idle).await).await;
-        ear.set_mode(Mode::CutReplies);
+        listener_proxy.set_mode(Mode::CutReplies);
         // The keepalive check starts with BEGIN, whose reply is lost.
         until(seconds(60), "the check is pending", async || listener_is("state = 'idle in transaction'").await).await;
         // One event might be found by a read that was already under way.

@@ -16,7 +16,7 @@ use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 /// The observation period, in seconds.
-const WATCHED: u64 = 8;
+const OBSERVED_SECONDS: u64 = 8;
 
 /// A fragment that appears only in the first statement of each read.
 const READ: &str = "'{}'::int[] AS processes";
@@ -57,7 +57,7 @@ impl Log {
 }
 
 /// Returns the size of the fullest time slot.
-fn together(slots: impl Iterator<Item = u64>) -> usize {
+fn fullest_slot(slots: impl Iterator<Item = u64>) -> usize {
     let mut counts = BTreeMap::new();
     slots.for_each(|slot| *counts.entry(slot).or_insert(0) += 1);
     counts.into_values().max().unwrap_or(0)
@@ -93,13 +93,13 @@ async fn idle_relays_spread_out_polls_and_reconnects() {
         // All relays read at once on resuming. Jitter must spread out their later polls.
         pass(seconds(2)).await;
         let (begun, log) = (Instant::now(), Log::from_now(&mut db));
-        pass(seconds(WATCHED)).await;
+        pass(seconds(OBSERVED_SECONDS)).await;
         until(seconds(30), "reads are logged", || std::future::ready(log.times(READ).len() > count)).await;
         let (reads, watched) = (log.times(READ), begun.elapsed().as_secs());
         // Group the reads by their 50 ms slot within the one-second poll interval.
-        let in_step = together(reads.iter().map(|time| time % 1_000 / 50));
-        println!("{count} idle relays: {} reads in {watched} s, {in_step} of them in the same slot", reads.len());
-        assert!(in_step < reads.len() / 2, "polls are synchronized: {reads:?}");
+        let synchronized = fullest_slot(reads.iter().map(|time| time % 1_000 / 50));
+        println!("{count} idle relays: {} reads in {watched} s, {synchronized} of them in the same slot", reads.len());
+        assert!(synchronized < reads.len() / 2, "polls are synchronized: {reads:?}");
         let budget = count * usize::try_from(watched).unwrap() * 3 / 2;
         assert!(reads.len() < budget, "{} reads of {count} idle relays in {watched} s", reads.len());
 
@@ -107,22 +107,22 @@ async fn idle_relays_spread_out_polls_and_reconnects() {
         load::write(&mut db.connect().await, "one").await.unwrap();
         until(seconds(30), "the event is delivered", || async { db.count("events").await == 0 }).await;
         pass(Duration::from_millis(500)).await;
-        let (rung, took) = (log.times(READ).len(), written.elapsed());
-        println!("one event: {rung} reads in {took:?}");
+        let (wakeup_reads, took) = (log.times(READ).len(), written.elapsed());
+        println!("one event: {wakeup_reads} reads in {took:?}");
         // The notification wakes every relay, and each reads at least every 50 ms until it sleeps again.
         let each = 20 + usize::try_from(took.as_millis() / 25).unwrap();
-        assert!(rung < count * each, "{rung} reads for one event");
+        assert!(wakeup_reads < count * each, "{wakeup_reads} reads for one event");
 
         block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
         let log = Log { path: db.server().log(), begun: 0 };
         until(seconds(60), "all listeners reconnect", || std::future::ready(log.times(LISTEN).len() >= count)).await;
         let listened = log.times(LISTEN);
-        let in_step = together(listened.iter().map(|time| time / 250));
+        let synchronized = fullest_slot(listened.iter().map(|time| time / 250));
         println!(
-            "after a restart: {in_step} of {count} listeners reconnect together, the last {} ms after the first",
+            "after a restart: {synchronized} of {count} listeners reconnect together, the last {} ms after the first",
             listened[count - 1] - listened[0]
         );
-        assert!(in_step <= count / 2, "reconnects are synchronized: {listened:?}");
+        assert!(synchronized <= count / 2, "reconnects are synchronized: {listened:?}");
     })
     .await;
 }

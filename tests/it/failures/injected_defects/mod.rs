@@ -18,7 +18,7 @@ use outbox_testkit::history::Verdict;
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinHandle;
 
-use self::store::{Bug, Gate, Planted};
+use self::store::{Bug, FaultyStore, Gate};
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{pass, seconds, until, within};
 use crate::fixtures::embedded::config;
@@ -26,7 +26,7 @@ use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
 
 /// How long to wait before concluding that an event will not arrive.
-const WATCHED: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_secs(2);
 
 /// An in-process relay. Dropping it aborts its task, which simulates a crash.
 struct Running {
@@ -59,7 +59,7 @@ struct Gated {
     recorder: Arc<Recorder>,
     gate: Gate,
     /// Whether to acknowledge events immediately, although they are sent only when the gate opens.
-    hasty: bool,
+    acks_early: bool,
     /// The error kind to inject, and the number of calls that still fail.
     fails: Option<(ErrorKind, AtomicUsize)>,
     capabilities: Capabilities,
@@ -68,7 +68,7 @@ struct Gated {
 impl Gated {
     fn new(recorder: &Arc<Recorder>) -> Self {
         let (recorder, gate, capabilities) = (Arc::clone(recorder), Gate::open(), Capabilities::CAUTIOUS);
-        Self { recorder, gate, hasty: false, fails: None, capabilities }
+        Self { recorder, gate, acks_early: false, fails: None, capabilities }
     }
 }
 
@@ -83,7 +83,7 @@ impl Publisher for Gated {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        if self.hasty {
+        if self.acks_early {
             let (recorder, gate, events) = (Arc::clone(&self.recorder), self.gate.clone(), events.to_vec());
             let taken = events.len();
             tokio::spawn(async move {
@@ -117,7 +117,7 @@ impl Publisher for Gated {
     async fn close(&self) {}
 }
 
-async fn scene() -> Option<(Database, Arc<Recorder>)> {
+async fn scenario() -> Option<(Database, Arc<Recorder>)> {
     let db = Database::own().await?;
     load::prepare(&db).await;
     Some((db, Recorder::new()))
@@ -140,7 +140,7 @@ async fn commit(conn: &mut PgConnection, aggregate: &str) {
 /// Waits for `arrivals` distinct events and any stragglers, then runs the history checker.
 async fn verdict(db: &Database, recorder: &Recorder, arrivals: usize) -> Verdict {
     recorder.wait_distinct(arrivals, seconds(20)).await;
-    pass(WATCHED).await;
+    pass(GRACE_PERIOD).await;
     let verdict = load::history(db).await.judge(recorder.arrivals());
     println!("{verdict}");
     verdict
@@ -149,9 +149,9 @@ async fn verdict(db: &Database, recorder: &Recorder, arrivals: usize) -> Verdict
 /// An open transaction holds an aggregate's first event while another aggregate's event is delivered. That transaction
 /// and the aggregate's next event then both commit between two reads.
 async fn late_commit(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scene().await?;
-    let store = Planted::new(&db.url(), bug);
-    let relay = Running::start(config(), Arc::<Planted>::clone(&store), Arc::<Recorder>::clone(&recorder));
+    let (db, recorder) = scenario().await?;
+    let store = FaultyStore::new(&db.url(), bug);
+    let relay = Running::start(config(), Arc::<FaultyStore>::clone(&store), Arc::<Recorder>::clone(&recorder));
     relay.owns().await;
     let (mut first, mut second) = (db.connect().await, db.connect().await);
     let mut late = first.begin().await.unwrap();
@@ -169,8 +169,8 @@ async fn late_commit(bug: Bug) -> Option<Verdict> {
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_missing_or_delayed_look_back() {
     within(seconds(90), async {
-        let Some(sound) = late_commit(Bug::None).await else { return };
-        assert!(sound.holds() && sound.committed == 3, "{sound}");
+        let Some(control) = late_commit(Bug::None).await else { return };
+        assert!(control.holds() && control.committed == 3, "{control}");
         assert_eq!(late_commit(Bug::NoLookBack).await.unwrap().lost, 1);
         assert_eq!(late_commit(Bug::LookBackByTimer).await.unwrap().order_violations, 1);
         assert_eq!(late_commit(Bug::OtherSnapshot).await.unwrap().order_violations, 1);
@@ -179,49 +179,49 @@ async fn checker_detects_missing_or_delayed_look_back() {
 }
 
 /// The relay crashes after the publisher has accepted events but before it has sent them.
-async fn death_before_the_answer(hasty: bool) -> Option<Verdict> {
-    let (db, recorder) = scene().await?;
+async fn crash_before_acknowledgement(acks_early: bool) -> Option<Verdict> {
+    let (db, recorder) = scenario().await?;
     let mut dying = Gated::new(&recorder);
-    dying.hasty = hasty;
+    dying.acks_early = acks_early;
     dying.gate.set_open(false);
-    let relay = Running::start(config(), Planted::new(&db.url(), Bug::None), Arc::new(dying));
+    let relay = Running::start(config(), FaultyStore::new(&db.url(), Bug::None), Arc::new(dying));
     relay.owns().await;
     for number in 0..5 {
         commit(&mut db.connect().await, &format!("a{number}")).await;
     }
-    if hasty {
+    if acks_early {
         until(seconds(30), "all events are settled", || async { db.count("events").await == 0 }).await;
     } else {
         until(seconds(30), "all events are in flight", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 })
             .await;
     }
     drop(relay);
-    let next = Running::start(config(), Planted::new(&db.url(), Bug::None), Arc::<Recorder>::clone(&recorder));
+    let next = Running::start(config(), FaultyStore::new(&db.url(), Bug::None), Arc::<Recorder>::clone(&recorder));
     owns_all(&next, &db).await;
-    Some(verdict(&db, &recorder, if hasty { 0 } else { 5 }).await)
+    Some(verdict(&db, &recorder, if acks_early { 0 } else { 5 }).await)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_premature_acknowledgement() {
     within(seconds(120), async {
-        let Some(sound) = death_before_the_answer(false).await else { return };
-        assert!(sound.holds() && sound.committed == 5, "{sound}");
-        assert_eq!(death_before_the_answer(true).await.unwrap().lost, 5);
+        let Some(control) = crash_before_acknowledgement(false).await else { return };
+        assert!(control.holds() && control.committed == 5, "{control}");
+        assert_eq!(crash_before_acknowledgement(true).await.unwrap().lost, 5);
     })
     .await;
 }
 
 /// Two relays share the route. One stalls its events until it crashes, while the other's cursor moves past them.
-async fn death_of_a_neighbour(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scene().await?;
+async fn crash_of_peer(bug: Bug) -> Option<Verdict> {
+    let (db, recorder) = scenario().await?;
     let mut config = config();
     config.lease = RouteConfig::MIN_LEASE;
-    let survivor = Running::start(config.clone(), Planted::new(&db.url(), bug), Arc::<Recorder>::clone(&recorder));
+    let survivor = Running::start(config.clone(), FaultyStore::new(&db.url(), bug), Arc::<Recorder>::clone(&recorder));
     survivor.owns().await;
     let silent = Gated::new(&recorder);
     silent.gate.set_open(false);
-    let dying = Running::start(config, Planted::new(&db.url(), Bug::None), Arc::new(silent));
+    let dying = Running::start(config, FaultyStore::new(&db.url(), Bug::None), Arc::new(silent));
     dying.owns().await;
     let halves = "SELECT count(*) FROM (SELECT FROM outbox.buckets GROUP BY owner HAVING count(*) = 32) AS owners";
     until(seconds(30), "each relay owns half of the buckets", || async { db.number(halves).await == 2 }).await;
@@ -247,23 +247,23 @@ async fn death_of_a_neighbour(bug: Bug) -> Option<Verdict> {
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_takeover_without_rescan() {
     within(seconds(180), async {
-        let Some(sound) = death_of_a_neighbour(Bug::None).await else { return };
-        assert!(sound.holds() && sound.committed == 40, "{sound}");
-        assert!(death_of_a_neighbour(Bug::NoCatchUp).await.unwrap().lost > 0);
+        let Some(control) = crash_of_peer(Bug::None).await else { return };
+        assert!(control.holds() && control.committed == 40, "{control}");
+        assert!(crash_of_peer(Bug::NoCatchUp).await.unwrap().lost > 0);
     })
     .await;
 }
 
 /// A relay freezes before writing back a dead letter. Another relay takes over and is about to publish the same event.
 async fn late_write_back(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scene().await?;
+    let (db, recorder) = scenario().await?;
     let mut config = config();
     config.lease = RouteConfig::MIN_LEASE;
-    let frozen = Planted::new(&db.url(), bug);
+    let frozen = FaultyStore::new(&db.url(), bug);
     let mut rejecting = Gated::new(&recorder);
     rejecting.fails = Some((ErrorKind::Rejected, AtomicUsize::new(1)));
     let rejecting = Arc::new(rejecting);
-    let first = Running::start(config.clone(), Arc::<Planted>::clone(&frozen), Arc::<Gated>::clone(&rejecting));
+    let first = Running::start(config.clone(), Arc::<FaultyStore>::clone(&frozen), Arc::<Gated>::clone(&rejecting));
     first.owns().await;
     frozen.write_backs.set_open(false);
     commit(&mut db.connect().await, "a").await;
@@ -273,7 +273,7 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
     let second = Gated::new(&recorder);
     second.gate.set_open(false);
     let gate = second.gate.clone();
-    let second = Running::start(config, Planted::new(&db.url(), Bug::None), Arc::new(second));
+    let second = Running::start(config, FaultyStore::new(&db.url(), Bug::None), Arc::new(second));
     until(seconds(30), "the second relay has the event in flight", || async {
         second.health.gauges().in_flight.load(Relaxed) == 1
     })
@@ -283,7 +283,7 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
         until(seconds(20), "the late write-back is done", || async { db.count("dead_letters").await == 1 }).await;
         0
     } else {
-        pass(WATCHED).await;
+        pass(GRACE_PERIOD).await;
         1
     };
     // The second relay crashes before the broker receives the event.
@@ -292,7 +292,7 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
     drop(first);
     let third = Running::start(
         crate::fixtures::embedded::config(),
-        Planted::new(&db.url(), Bug::None),
+        FaultyStore::new(&db.url(), Bug::None),
         Arc::<Recorder>::clone(&recorder),
     );
     owns_all(&third, &db).await;
@@ -303,18 +303,18 @@ async fn late_write_back(bug: Bug) -> Option<Verdict> {
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_unfenced_write_back() {
     within(seconds(180), async {
-        let Some(sound) = late_write_back(Bug::None).await else { return };
-        assert!(sound.holds() && sound.committed == 1, "{sound}");
+        let Some(control) = late_write_back(Bug::None).await else { return };
+        assert!(control.holds() && control.committed == 1, "{control}");
         assert_eq!(late_write_back(Bug::NoFencing).await.unwrap().lost, 1);
     })
     .await;
 }
 
 /// The ID sequence restarts while an acknowledged event is about to be deleted.
-async fn ids_that_return(bug: Bug) -> Option<Verdict> {
-    let (db, recorder) = scene().await?;
-    let store = Planted::new(&db.url(), bug);
-    let relay = Running::start(config(), Arc::<Planted>::clone(&store), Arc::<Recorder>::clone(&recorder));
+async fn reused_ids(bug: Bug) -> Option<Verdict> {
+    let (db, recorder) = scenario().await?;
+    let store = FaultyStore::new(&db.url(), bug);
+    let relay = Running::start(config(), Arc::<FaultyStore>::clone(&store), Arc::<Recorder>::clone(&recorder));
     relay.owns().await;
     store.settles.set_open(false);
     commit(&mut db.connect().await, "a").await;
@@ -328,7 +328,7 @@ async fn ids_that_return(bug: Bug) -> Option<Verdict> {
         until(seconds(20), "the settle is done", || async { db.count("events").await == 0 }).await;
         1
     } else {
-        pass(WATCHED).await;
+        pass(GRACE_PERIOD).await;
         2
     };
     drop(closed);
@@ -338,9 +338,9 @@ async fn ids_that_return(bug: Bug) -> Option<Verdict> {
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_settle_by_row_id_only() {
     within(seconds(90), async {
-        let Some(sound) = ids_that_return(Bug::None).await else { return };
-        assert!(sound.holds() && sound.committed == 2, "{sound}");
-        assert_eq!(ids_that_return(Bug::SettlesById).await.unwrap().lost, 1);
+        let Some(control) = reused_ids(Bug::None).await else { return };
+        assert!(control.holds() && control.committed == 2, "{control}");
+        assert_eq!(reused_ids(Bug::SettlesById).await.unwrap().lost, 1);
     })
     .await;
 }
@@ -348,13 +348,13 @@ async fn checker_detects_settle_by_row_id_only() {
 /// The first of an aggregate's two events fails. If the publisher falsely claims ordered batches, the second overtakes
 /// it.
 async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
-    let (db, recorder) = scene().await?;
-    let store = Planted::new(&db.url(), Bug::None);
+    let (db, recorder) = scenario().await?;
+    let store = FaultyStore::new(&db.url(), Bug::None);
     let closed = store.reads.write().await;
     let mut failing = Gated::new(&recorder);
     failing.fails = Some((ErrorKind::Failed, AtomicUsize::new(1)));
     failing.capabilities.keeps_order_in_batch = keeps_order_in_batch;
-    let relay = Running::start(config(), Arc::<Planted>::clone(&store), Arc::new(failing));
+    let relay = Running::start(config(), Arc::<FaultyStore>::clone(&store), Arc::new(failing));
     relay.owns().await;
     commit(&mut db.connect().await, "a").await;
     commit(&mut db.connect().await, "a").await;
@@ -365,8 +365,8 @@ async fn failed_head(keeps_order_in_batch: bool) -> Option<Verdict> {
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_overtaken_retry() {
     within(seconds(90), async {
-        let Some(sound) = failed_head(false).await else { return };
-        assert!(sound.holds() && sound.committed == 2, "{sound}");
+        let Some(control) = failed_head(false).await else { return };
+        assert!(control.holds() && control.committed == 2, "{control}");
         assert_eq!(failed_head(true).await.unwrap().order_violations, 1);
     })
     .await;

@@ -54,7 +54,7 @@ impl Gate {
 }
 
 #[derive(Debug)]
-pub(super) struct Planted {
+pub(super) struct FaultyStore {
     inner: PgStore,
     url: String,
     bug: Bug,
@@ -66,7 +66,7 @@ pub(super) struct Planted {
     pub(super) renewals: Gate,
 }
 
-impl Planted {
+impl FaultyStore {
     pub(super) fn new(url: &str, bug: Bug) -> Arc<Self> {
         let inner = PgStore::new(&PgConfig::new(url), "planted").unwrap();
         let (reads, settles) = (Arc::default(), Gate::open());
@@ -79,12 +79,12 @@ impl Planted {
     }
 
     fn lane(&self, inner: Box<dyn Lane>) -> Box<dyn Lane> {
-        Box::new(PlantedLane { inner, bug: self.bug, reads: Arc::clone(&self.reads), held: Vec::new() })
+        Box::new(FaultyLane { inner, bug: self.bug, reads: Arc::clone(&self.reads), held: Vec::new() })
     }
 }
 
 #[async_trait]
-impl Store for Planted {
+impl Store for FaultyStore {
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.inner.acquire(route, lease).await
     }
@@ -158,7 +158,7 @@ impl Store for Planted {
 }
 
 #[derive(Debug)]
-struct PlantedLane {
+struct FaultyLane {
     inner: Box<dyn Lane>,
     bug: Bug,
     reads: Arc<RwLock<()>>,
@@ -167,7 +167,7 @@ struct PlantedLane {
 }
 
 #[async_trait]
-impl Lane for PlantedLane {
+impl Lane for FaultyLane {
     async fn read(&mut self, request: ReadRequest) -> Result<ReadBatch, StoreError> {
         let _reads = self.reads.read().await;
         let mut batch = self.inner.read(request).await?;
@@ -177,12 +177,12 @@ impl Lane for PlantedLane {
             _ => return Ok(batch),
         };
         batch.late = 0;
-        let ripe = match self.bug {
+        let delay = match self.bug {
             Bug::NoLookBack => return Ok(batch),
             Bug::LookBackByTimer => TIMER,
             _ => Duration::ZERO,
         };
-        let (due, held) = std::mem::take(&mut self.held).into_iter().partition(|(since, _)| since.elapsed() >= ripe);
+        let (due, held) = std::mem::take(&mut self.held).into_iter().partition(|(since, _)| since.elapsed() >= delay);
         self.held = held;
         batch.events.extend(due.into_iter().map(|(_, event): (Instant, Claimed)| event));
         self.held.extend(late.into_iter().map(|event| (Instant::now(), event)));

@@ -18,14 +18,14 @@ use tokio::task::block_in_place;
 
 /// Appends event IDs to a file and syncs it, or aborts the process on an event of the poison aggregate.
 #[derive(Debug)]
-struct Deadly {
+struct AbortingPublisher {
     /// Opened in append mode, so that lines from concurrent calls do not interleave.
     file: File,
-    killer: String,
+    poison: String,
 }
 
 #[async_trait]
-impl Publisher for Deadly {
+impl Publisher for AbortingPublisher {
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }
@@ -37,7 +37,7 @@ impl Publisher for Deadly {
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         for (at, event) in events.iter().enumerate() {
-            if event.aggregate_id == self.killer {
+            if event.aggregate_id == self.poison {
                 std::process::abort();
             }
             let written = (&self.file).write_all(format!("{}\n", event.event_id).as_bytes());
@@ -64,7 +64,7 @@ impl Publisher for Deadly {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [url, path, killer, window] = arguments.as_slice() else {
+    let [url, path, poison, window] = arguments.as_slice() else {
         return Err("expected four arguments: database URL, output file, poison aggregate ID, window size".into());
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
@@ -73,7 +73,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     (config.lease, config.full_sweep_interval) = (RouteConfig::MIN_LEASE, Duration::from_secs(3600));
     (config.window, config.retry_initial) = (window.parse()?, Duration::from_millis(100));
     let store = Arc::new(PgStore::new(&PgConfig::new(url), "killable")?);
-    let publisher = Arc::new(Deadly { file, killer: killer.clone() });
+    let publisher = Arc::new(AbortingPublisher { file, poison: poison.clone() });
     let relay = Relay::builder(store).route(config, publisher).build()?;
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let shutdown = async {
