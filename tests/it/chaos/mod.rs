@@ -1,7 +1,7 @@
-//! Everything at once: producers, three relays, a database and a broker, each behind proxies, and a schedule of faults that
-//! follows from a seed. At the end the history tells whether the promises held.
+//! Runs producers, three relays, a database and a broker through a seeded schedule of faults. The history checker then
+//! verifies the delivery guarantees.
 //!
-//! `cargo xtask chaos` runs it longer, with other seeds and another broker.
+//! `cargo xtask chaos` runs the test for longer, with other seeds and brokers.
 
 mod schedule;
 
@@ -17,25 +17,25 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use self::schedule::{Fault, Schedule, Side};
-use crate::database::{Database, authority, run as run_sql};
-use crate::deadline::{pass, seconds, until, within};
-use crate::destination::{ByUrl, Destination as _, KafkaTopic, NatsStream, RabbitMqQueue};
-use crate::load::{self, Background, Load};
-use crate::relay::{Relay, RelayConfig};
+use crate::fixtures::database::{Database, authority, run as run_sql};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::destination::{Destination as _, KafkaTopic, NatsStream, Proxyable, RabbitMqQueue};
+use crate::fixtures::load::{self, Background, Load};
+use crate::fixtures::relay::{Relay, RelayConfig};
 
-/// What every change is tried with: half a minute that holds every kind of fault.
+/// The default seed. Its schedule contains every kind of fault within about 30 seconds.
 const SEED: u64 = 90;
 const LENGTH: Duration = seconds(25);
 
 const RELAYS: usize = 3;
-/// The events that a relay may have at the broker: what may come twice for each fault.
+/// The limit on a relay's events in flight, and therefore on its duplicates per fault.
 const WINDOW: usize = 300;
-/// After the last fault.
-const HEALS_WITHIN: Duration = Duration::from_secs(60);
-/// Where nothing is wrong: a relay polls every two seconds, and the machine that tests may be busy.
-const SOON: Duration = Duration::from_secs(10);
+/// The time allowed for recovery after the last fault.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delivery timeout when no fault is active. It allows for the two-second poll interval and a busy machine.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A relay of this role believes that nobody holds a lock: ids that are not visible yet look like gaps to it.
+/// Creates a role for which `pg_lock_status()` is empty. A relay with this role mistakes uncommitted IDs for gaps.
 const BLIND: &str = "
     CREATE SCHEMA blind;
     CREATE FUNCTION blind.pg_lock_status() RETURNS SETOF pg_catalog.pg_locks LANGUAGE sql
@@ -43,49 +43,49 @@ const BLIND: &str = "
     CREATE ROLE blind LOGIN SUPERUSER;
     ALTER ROLE blind SET search_path = blind, pg_catalog";
 
-/// What is asked for, from the environment.
-struct Wanted {
+/// The run's parameters, read from environment variables.
+struct Params {
     seed: u64,
     length: Duration,
     broker: String,
 }
 
-impl Wanted {
+impl Params {
     fn from_env() -> Self {
         let number = |name: &str| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
         Self {
             seed: number("OUTBOX_CHAOS_SEED").unwrap_or(SEED),
             length: number("OUTBOX_CHAOS_SECONDS").map_or(LENGTH, seconds),
-            // By default the one that is back soonest: a busy machine takes a minute to start a RabbitMQ node.
+            // NATS is the default because it restarts fastest. RabbitMQ can take a minute on a busy machine.
             broker: std::env::var("OUTBOX_CHAOS_BROKER").unwrap_or_else(|_| "nats".to_owned()),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_promises_hold() {
-    let wanted = Wanted::from_env();
-    match wanted.broker.as_str() {
+async fn delivery_guarantees_hold_under_random_faults() {
+    let params = Params::from_env();
+    match params.broker.as_str() {
         "rabbitmq" => {
             if let Some(destination) = RabbitMqQueue::own().await {
-                run(wanted, destination).await;
+                run(params, destination).await;
             }
         }
         "nats" => {
             if let Some(destination) = NatsStream::own(Version::New).await {
-                run(wanted, destination.batching()).await;
+                run(params, destination.batching()).await;
             }
         }
         "kafka" => {
             if let Some(destination) = KafkaTopic::own() {
-                run(wanted, destination).await;
+                run(params, destination).await;
             }
         }
         other => panic!("OUTBOX_CHAOS_BROKER must be rabbitmq, nats or kafka, got `{other}`"),
     }
 }
 
-/// A relay with its ways to the database and to the broker.
+/// A relay with its own fault proxies for the database and the broker.
 struct Member {
     config: RelayConfig,
     to_database: FaultProxy,
@@ -96,10 +96,10 @@ struct Member {
 }
 
 impl Member {
-    async fn new(database: &str, destination: &impl ByUrl) -> Option<Self> {
+    async fn new(database: &str, destination: &impl Proxyable) -> Option<Self> {
         let to_database = FaultProxy::start(authority(database)).await.unwrap();
         let to_broker = FaultProxy::start(authority(&destination.url())).await.unwrap();
-        let config = destination.lead(RelayConfig::new(&to_database.url_for(database))?);
+        let config = destination.configure(RelayConfig::new(&to_database.url_for(database))?);
         let (config, gateway) = if destination.kind() == "kafka" {
             let proxy = to_broker.addr().to_string();
             let gateway = Gateway::start(authority(&destination.url()), &proxy).await.unwrap();
@@ -135,44 +135,44 @@ impl Member {
     }
 }
 
-struct Scene<D> {
+struct Scenario<D> {
     db: Database,
     destination: D,
     members: Vec<Member>,
 }
 
-async fn run<D: ByUrl>(wanted: Wanted, destination: D) {
-    let Wanted { seed, length, broker } = wanted;
+async fn run<D: Proxyable>(params: Params, destination: D) {
+    let Params { seed, length, broker } = params;
     let schedule = Schedule::new(seed, length, RELAYS);
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
     let Some(db) = Database::own_with(postgres::Options::default().durable()).await else { return };
-    // Each relay's start and each restart of a server takes time beside the schedule.
+    // Relay starts and server restarts take time in addition to the schedule.
     within(length * 4 + seconds(200), async {
-        let Some(mut scene) = Scene::new(db, destination, |url| url).await else { return };
-        scene.play(&schedule).await;
-        scene.judge(&schedule).await;
+        let Some(mut scenario) = Scenario::new(db, destination, |url| url).await else { return };
+        scenario.play(&schedule).await;
+        scenario.judge(&schedule).await;
     })
     .await;
 }
 
-/// Relays with a defect: the judge must tell it. No fault lets a relay begin anew, for that brings back what was passed
-/// over.
+/// The checker must detect relays that miss late commits. The schedule has no fault that restarts a relay, because a
+/// restart would find the skipped events.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_planted_defect_is_told() {
+async fn checker_detects_relays_that_miss_late_commits() {
     let Some(destination) = NatsStream::own(Version::New).await else { return };
     let Some(db) = Database::own().await else { return };
     within(seconds(200), async {
         run_sql(&mut db.connect().await, BLIND).await;
-        let Some(mut scene) = Scene::new(db, destination, |url| url.replace("postgres@", "blind@")).await else {
+        let Some(mut scenario) = Scenario::new(db, destination, |url| url.replace("postgres@", "blind@")).await else {
             return;
         };
-        scene.shares_are_settled().await;
+        scenario.wait_balanced().await;
         let faults = [Fault::Cut(0, Side::Broker), Fault::LateCommit(seconds(1)), Fault::LateCommit(seconds(2))];
-        scene.play(&Schedule::of(&faults)).await;
-        // What was passed over stays; what is only on its way goes meanwhile.
+        scenario.play(&Schedule::of(&faults)).await;
+        // Let in-flight events arrive. Skipped events stay in the outbox.
         pass(seconds(2)).await;
-        scene.members.clear();
-        let verdict = load::history(&scene.db).await.judge(scene.destination.arrived().await);
+        scenario.members.clear();
+        let verdict = load::history(&scenario.db).await.judge(scenario.destination.arrived().await);
         println!("{verdict}");
         assert!(verdict.lost + verdict.order_violations > 0, "{verdict}");
         assert_eq!(verdict.invented, 0, "{verdict}");
@@ -180,7 +180,7 @@ async fn a_planted_defect_is_told() {
     .await;
 }
 
-/// One is steady and small, so that the server is nearly silent whenever the other one is not there.
+/// A light and a heavy workload. The light one leaves the server nearly idle whenever the heavy one is not writing.
 struct Loads([Background; 2]);
 
 impl Loads {
@@ -197,11 +197,11 @@ impl Loads {
     }
 }
 
-impl<D: ByUrl> Scene<D> {
-    /// Relays that find the database by what `as_role` makes of its URL.
+impl<D: Proxyable> Scenario<D> {
+    /// Starts the relays. `as_role` rewrites the database URL that they use.
     async fn new(db: Database, mut destination: D, as_role: impl Fn(String) -> String) -> Option<Self> {
         load::prepare(&db).await;
-        destination.make().await;
+        destination.provision().await;
         let mut members = Vec::new();
         for _ in 0..RELAYS {
             members.push(Member::new(&as_role(db.url()), &destination).await?);
@@ -217,10 +217,10 @@ impl<D: ByUrl> Scene<D> {
             println!("{:>8.1?} {number}: {fault:?}, {waiting} events wait", begun.elapsed());
             if matches!(fault, Fault::Quiet(_)) {
                 loads.stop().await;
-                self.happens(*fault).await;
+                self.inject(*fault).await;
                 loads = Loads::start(&self.db);
             } else {
-                self.happens(*fault).await;
+                self.inject(*fault).await;
             }
         }
         loads.stop().await;
@@ -230,8 +230,8 @@ impl<D: ByUrl> Scene<D> {
         until(limit, what, || async { self.db.count("events").await == 0 }).await;
     }
 
-    async fn shares_are_settled(&self) {
-        until(HEALS_WITHIN, "the relays have settled their shares", || async {
+    async fn wait_balanced(&self) {
+        until(RECOVERY_TIMEOUT, "the buckets are balanced", || async {
             let mut shares = Vec::new();
             for member in &self.members {
                 shares.push(member.relay().buckets().await);
@@ -241,13 +241,13 @@ impl<D: ByUrl> Scene<D> {
         .await;
     }
 
-    /// An event whose place was taken before another's and that is committed after it, and nothing that would bring it
-    /// by chance: no other writer, no sweep, no relay that starts or takes buckets over.
+    /// Commits an event after a later one was delivered, with nothing that could reveal it by chance: no other writer,
+    /// full sweep, relay start or rebalance.
     async fn quiet(&mut self, length: Duration) {
-        self.all_delivered(HEALS_WITHIN, "the outbox is empty before it is quiet").await;
-        // As a consumer would: a node that keeps the events of ten minutes starts ever more slowly.
+        self.all_delivered(RECOVERY_TIMEOUT, "the outbox is empty before the quiet phase").await;
+        // Drain the destination, because a broker that holds ten minutes of events restarts increasingly slowly.
         self.destination.arrived().await;
-        self.shares_are_settled().await;
+        self.wait_balanced().await;
         let name = |kind: &str| format!("{kind}-{}", Uuid::now_v7().simple());
         let (mut open, mut short) = (self.db.connect().await, self.db.connect().await);
         let mut late = open.begin().await.unwrap();
@@ -255,49 +255,49 @@ impl<D: ByUrl> Scene<D> {
         let mut tx = short.begin().await.unwrap();
         load::write(&mut tx, &name("short")).await.unwrap();
         tx.commit().await.unwrap();
-        self.all_delivered(SOON, "the short transaction's event is delivered").await;
+        self.all_delivered(DELIVERY_TIMEOUT, "the short transaction's event is delivered").await;
         pass(length).await;
         late.commit().await.unwrap();
-        self.all_delivered(SOON, "the late transaction's event is delivered").await;
+        self.all_delivered(DELIVERY_TIMEOUT, "the late transaction's event is delivered").await;
     }
 
-    async fn happens(&mut self, fault: Fault) {
+    async fn inject(&mut self, fault: Fault) {
         match fault {
-            Fault::Kill(place) => {
-                let member = &mut self.members[place];
+            Fault::Kill(index) => {
+                let member = &mut self.members[index];
                 member.relay.take().expect("a relay runs between faults").kill9().await;
                 member.relay = Some(member.config.start().await);
             }
-            Fault::Deploy(place) => {
-                let member = &mut self.members[place];
+            Fault::Deploy(index) => {
+                let member = &mut self.members[index];
                 let old = member.relay.take().expect("a relay runs between faults");
-                assert_eq!(old.stop().await, Some(0), "a deploy ends in order");
+                assert_eq!(old.stop().await, Some(0), "a deployment shuts down gracefully");
                 member.relay = Some(member.config.start().await);
             }
-            Fault::Freeze(place, length) => {
-                let relay = self.members[place].relay();
+            Fault::Freeze(index, length) => {
+                let relay = self.members[index].relay();
                 relay.signal("STOP");
                 pass(length).await;
                 relay.signal("CONT");
             }
             Fault::KillBroker(length) => {
-                self.destination.go_down().await;
+                self.destination.kill_server().await;
                 pass(length).await;
-                self.destination.come_back().await;
+                self.destination.restart_server().await;
             }
             Fault::CrashDatabase => {
                 block_in_place(|| self.db.server().restart(postgres::Mode::Immediate)).unwrap();
             }
-            Fault::Cut(place, side) => self.members[place].proxy(side).cut(),
-            Fault::Silence(place, side, length) => {
-                self.members[place].mode_for(side, Mode::Blackhole, length).await;
+            Fault::Cut(index, side) => self.members[index].proxy(side).cut(),
+            Fault::Silence(index, side, length) => {
+                self.members[index].mode_for(side, Mode::Blackhole, length).await;
             }
-            Fault::LoseReplies(place, side, length) => {
-                self.members[place].mode_for(side, Mode::CutReplies, length).await;
+            Fault::LoseReplies(index, side, length) => {
+                self.members[index].mode_for(side, Mode::CutReplies, length).await;
             }
-            Fault::Slow(place, side, length) => {
+            Fault::Slow(index, side, length) => {
                 let slow = Mode::Latency(Duration::from_millis(40));
-                self.members[place].mode_for(side, slow, length).await;
+                self.members[index].mode_for(side, slow, length).await;
             }
             Fault::LateCommit(length) => self.late(length, true).await,
             Fault::LateRollback(length) => self.late(length, false).await,
@@ -305,7 +305,8 @@ impl<D: ByUrl> Scene<D> {
         }
     }
 
-    /// A transaction over an aggregate of its own, and beside it one of the same aggregate that waits for it.
+    /// Keeps a transaction open on a new aggregate for `length`, while a second transaction waits for the aggregate's
+    /// lock.
     async fn late(&self, length: Duration, commits: bool) {
         let aggregate = format!("late-{}", Uuid::now_v7().simple());
         let mut conn = self.db.connect().await;
@@ -325,14 +326,14 @@ impl<D: ByUrl> Scene<D> {
         } else {
             tx.rollback().await.unwrap();
         }
-        waiting.join_next().await.expect("it was spawned").unwrap();
+        waiting.join_next().await.expect("the task was spawned").unwrap();
     }
 
     async fn judge(mut self, schedule: &Schedule) {
         let (db, healed) = (&self.db, Instant::now());
-        self.all_delivered(HEALS_WITHIN, "the outbox is empty").await;
+        self.all_delivered(RECOVERY_TIMEOUT, "the outbox is empty").await;
         println!("everything was delivered {:?} after the last fault", healed.elapsed());
-        let charged = (db.count("retries").await, db.count("dead_letters").await);
+        let failures = (db.count("retries").await, db.count("dead_letters").await);
         for member in &mut self.members {
             let relay = member.relay.take().expect("a relay runs between faults");
             assert!(relay.is_alive());
@@ -340,10 +341,10 @@ impl<D: ByUrl> Scene<D> {
             assert_eq!(relay.stop().await, Some(0));
         }
         let verdict = load::history(db).await.judge(self.destination.arrived().await);
-        let most = schedule.doubts(RELAYS) * WINDOW;
-        println!("{verdict} (at most {most} duplicates by {} faults)", schedule.steps().len());
+        let max_duplicates = schedule.duplicate_windows(RELAYS) * WINDOW;
+        println!("{verdict} (at most {max_duplicates} duplicates by {} faults)", schedule.steps().len());
         assert!(verdict.committed > 100, "{verdict}");
-        assert!(verdict.holds_with(most), "{verdict}");
-        assert_eq!(charged, (0, 0), "no fault of these charges an event");
+        assert!(verdict.holds_with(max_duplicates), "{verdict}");
+        assert_eq!(failures, (0, 0), "these faults must use no attempts");
     }
 }

@@ -6,8 +6,8 @@ use outbox_testkit::services::require_or_skip;
 use tokio::task::block_in_place;
 
 use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES};
-use crate::destination::{Destination as _, KafkaTopic};
-use crate::relay::RelayConfig;
+use crate::fixtures::destination::{Destination as _, KafkaTopic};
+use crate::fixtures::relay::RelayConfig;
 
 const TOPIC: &str = "orders";
 
@@ -21,12 +21,12 @@ impl Cluster for KafkaCluster {
         let nodes = block_in_place(|| require_or_skip("kafka", Kafka::start_cluster()))?;
         let brokers: Vec<String> = nodes.iter().map(Kafka::address).collect();
         let mut topic = KafkaTopic::on_cluster(brokers.join(","), TOPIC);
-        topic.make().await;
+        topic.provision().await;
         Some(Self { nodes, topic })
     }
 
     fn configure(&self, config: RelayConfig) -> RelayConfig {
-        self.topic.lead(config).with("route.0.kafka.confirm_timeout", CONFIRM_TIMEOUT)
+        self.topic.configure(config).with("route.0.kafka.confirm_timeout", CONFIRM_TIMEOUT)
     }
 
     fn apply(&mut self, action: Action, node: usize) {

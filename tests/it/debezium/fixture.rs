@@ -10,12 +10,12 @@ use tempfile::NamedTempFile;
 use tokio::task::block_in_place;
 use uuid::Uuid;
 
-use crate::database::Database;
-use crate::deadline::{seconds, until};
-use crate::destination::{Destination as _, KafkaTopic, header};
-use crate::relay::RelayConfig;
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::destination::{Destination as _, KafkaTopic, header};
+use crate::fixtures::relay::RelayConfig;
 
-/// Includes the start of Kafka Connect on a busy machine.
+/// The timeout includes the startup of Kafka Connect on a busy machine.
 pub(super) const TIMEOUT: Duration = seconds(240);
 
 pub(super) struct Fixture {
@@ -40,7 +40,7 @@ impl Fixture {
         let brokers = block_in_place(kafka::shared_or_skip)?.replace("kafka://", "");
         let aggregate_type = format!("Shop.order_{}", Uuid::now_v7());
         let mut topic = KafkaTopic::on_cluster(brokers.clone(), &format!("outbox.event.{aggregate_type}"));
-        topic.make().await;
+        topic.provision().await;
         let db = Database::own_with(Options::default().with_setting("wal_level", "logical")).await?;
         let config = NamedTempFile::new().unwrap();
         std::fs::write(&config, format!("[capture]\nslot = 'relay'\nidle_checkpoint = '1s'\n{tables}")).unwrap();

@@ -1,4 +1,4 @@
-//! The same rows produce the same Kafka records.
+//! Capture and Debezium produce the same Kafka records from the same rows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,8 +6,8 @@ use bytes::Bytes;
 use krafka::consumer::ConsumerRecord;
 
 use super::fixture::{Fixture, TIMEOUT};
-use crate::deadline::until;
-use crate::destination::header;
+use crate::fixtures::deadline::until;
+use crate::fixtures::destination::header;
 
 const STRING_CONVERTER: &str = "org.apache.kafka.connect.storage.StringConverter";
 const JSON_CONVERTER: &str = "org.apache.kafka.connect.json.JsonConverter";
@@ -15,12 +15,12 @@ const BYTES_CONVERTER: &str = "io.debezium.converters.BinaryDataConverter";
 
 const KEYS: [&str; 6] = ["42", "order-7", r#"a"b\c/d"#, "ключ😀", "tab\tnewline\n\u{1f}", " padded "];
 
-/// Gets one row for each key and payload.
+/// A source table, which gets one row for each combination of key and payload.
 struct Table {
     name: &'static str,
     id_type: &'static str,
     payload_type: &'static str,
-    /// SQL expressions.
+    /// The payloads, as SQL expressions.
     payloads: &'static [&'static str],
 }
 

@@ -1,7 +1,7 @@
-//! A relay composed by hand, for tests of death by payload: its publisher writes the ids of events to a file, one line
-//! each, and aborts the process over events of one aggregate, as a bug in a client library would.
+//! A relay for crash isolation tests. Its publisher appends each event ID to a file, and aborts the process on any
+//! event of one aggregate, as a bug in a client library might.
 //!
-//! Arguments: the database's URL, the file, the aggregate id that kills, and the window.
+//! Arguments: the database URL, the output file, the aggregate ID that causes the abort, and the window size.
 
 use std::borrow::Cow;
 use std::error::Error;
@@ -16,16 +16,16 @@ use outbox_pg::{PgConfig, PgStore};
 use outbox_relay::{Relay, RouteConfig};
 use tokio::task::block_in_place;
 
-/// Writes and syncs ids; dies over its killer.
+/// Appends event IDs to a file and syncs it, or aborts the process on an event of the poison aggregate.
 #[derive(Debug)]
-struct Deadly {
-    /// Opened to append: lines of calls side by side don't mix.
+struct AbortingPublisher {
+    /// Opened in append mode, so that lines from concurrent calls do not interleave.
     file: File,
-    killer: String,
+    poison: String,
 }
 
 #[async_trait]
-impl Publisher for Deadly {
+impl Publisher for AbortingPublisher {
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }
@@ -37,14 +37,14 @@ impl Publisher for Deadly {
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         for (at, event) in events.iter().enumerate() {
-            if event.aggregate_id == self.killer {
+            if event.aggregate_id == self.poison {
                 std::process::abort();
             }
             let written = (&self.file).write_all(format!("{}\n", event.event_id).as_bytes());
             let failed = |error: std::io::Error| PublishError::new(ErrorKind::Failed, error.to_string());
             report.set(at, written.map(|()| Receipt::confirmed()).map_err(failed));
         }
-        // As long as a broker takes that keeps what it confirms, so that some events are always on their way.
+        // The sync takes about as long as a durable broker's acknowledgement, so some events are always in flight.
         if let Err(error) = block_in_place(|| self.file.sync_data()) {
             return PublishReport::all_failed(
                 events.len(),
@@ -64,8 +64,8 @@ impl Publisher for Deadly {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [url, path, killer, window] = arguments.as_slice() else {
-        return Err("four arguments: database URL, file, killing aggregate id, window".into());
+    let [url, path, poison, window] = arguments.as_slice() else {
+        return Err("expected four arguments: database URL, output file, poison aggregate ID, window size".into());
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let file = OpenOptions::new().create(true).append(true).open(path)?;
@@ -73,7 +73,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     (config.lease, config.full_sweep_interval) = (RouteConfig::MIN_LEASE, Duration::from_secs(3600));
     (config.window, config.retry_initial) = (window.parse()?, Duration::from_millis(100));
     let store = Arc::new(PgStore::new(&PgConfig::new(url), "killable")?);
-    let publisher = Arc::new(Deadly { file, killer: killer.clone() });
+    let publisher = Arc::new(AbortingPublisher { file, poison: poison.clone() });
     let relay = Relay::builder(store).route(config, publisher).build()?;
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let shutdown = async {

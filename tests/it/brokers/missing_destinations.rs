@@ -1,0 +1,87 @@
+//! A missing destination pauses delivery without using attempts. Delivery resumes soon after it is created.
+
+use std::time::Duration;
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::destination::{
+    Destination, KafkaTopic, NatsStream, RabbitMqQueue, SqsKind, SqsQueue, WebhookEndpoint,
+};
+use crate::fixtures::load;
+use crate::fixtures::relay::RelayConfig;
+
+/// An observation period that spans several health probes.
+const OBSERVED: Duration = Duration::from_secs(5);
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_rabbitmq_exchange_pauses_until_created() {
+    if let Some(queue) = RabbitMqQueue::shared().await {
+        assert_pauses_until_created(queue).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_nats_stream_pauses_until_created() {
+    if let Some(stream) = NatsStream::shared().await {
+        assert_pauses_until_created(stream).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_nats_stream_pauses_despite_plain_subscriber() {
+    if let Some(stream) = NatsStream::shared().await {
+        assert_pauses_until_created(stream.with_plain_subscriber().await).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_kafka_topic_pauses_until_created() {
+    if let Some(topic) = KafkaTopic::shared() {
+        assert_pauses_until_created(topic).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_sqs_queue_pauses_until_created() {
+    for kind in [SqsKind::Standard, SqsKind::Fifo] {
+        if let Some(queue) = SqsQueue::shared(kind) {
+            assert_pauses_until_created(queue.with_predicted_url().await).await;
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn missing_webhook_path_pauses_until_created() {
+    assert_pauses_until_created(WebhookEndpoint::own().await).await;
+}
+
+async fn assert_pauses_until_created(mut destination: impl Destination) {
+    let Some(db) = Database::shared(&format!("missing_{}", destination.kind())).await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(90), async {
+        load::prepare(&db).await;
+        load::fill(&db, 500, 20).await;
+        let relay = destination.configure(config).start().await;
+        until(seconds(30), "the relay reports the missing destination", || async {
+            relay.reason().await.contains(destination.name_when_missing())
+        })
+        .await;
+        // The route must stay paused across several probes.
+        let pauses =
+            async { until(seconds(60), "the relay is ready", || async { relay.reason().await.is_empty() }).await };
+        assert!(tokio::time::timeout(OBSERVED, pauses).await.is_err(), "ready without a destination");
+        assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (500, 0, 0));
+        assert!(relay.logged("") < 40, "{:?}", relay.log());
+
+        destination.provision().await;
+        until(seconds(30), "the first event is delivered", || async { db.count("events").await < 500 }).await;
+        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let verdict = load::history(&db).await.judge(destination.arrived().await);
+        assert_eq!((verdict.lost, verdict.invented, verdict.duplicates), (0, 0, 0), "{verdict}");
+        assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    })
+    .await;
+}

@@ -1,0 +1,284 @@
+//! Failover to an up-to-date or lagging replica, and a database that is temporarily read-only.
+
+use std::collections::HashSet;
+
+use outbox_core::EventId;
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::postgres::{self, Postgres};
+use tokio::task::block_in_place;
+use tokio::time::Instant;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::load::{self, Background, Load};
+use crate::fixtures::queue::{Consumer, Queue, broker};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+const WINDOW: usize = 300;
+
+/// A relay that reaches the database through a redirectable proxy, which simulates a virtual IP or DNS name.
+struct Scenario {
+    db: Database,
+    address: FaultProxy,
+    config: RelayConfig,
+    consumer: Consumer,
+    _queue: Queue,
+}
+
+impl Scenario {
+    async fn start() -> Option<Self> {
+        let url = broker()?;
+        let db = Database::own().await?;
+        let address = FaultProxy::start(db.authority()).await.unwrap();
+        let queue = Queue::declared(&url).await;
+        let config = RelayConfig::new(&address.url_for(&db.url()))?.with_rabbitmq(&url, &queue.name);
+        let config = config.with_short_lease().with("relay.window", &WINDOW.to_string());
+        let consumer = queue.consume().await;
+        load::prepare(&db).await;
+        Some(Self { db, address, config, consumer, _queue: queue })
+    }
+
+    async fn relay(&self) -> Relay {
+        let relay = self.config.start().await;
+        relay.wait_owner(seconds(20)).await;
+        relay
+    }
+
+    /// Starts a standby that replicates from `upstream`.
+    fn standby(&mut self, upstream: &str) -> Postgres {
+        block_in_place(|| self.db.server().start_standby(upstream)).unwrap()
+    }
+
+    /// Redirects the proxy to another server and closes the existing connections.
+    fn redirect_to(&self, port: u16) {
+        self.address.set_upstream(format!("127.0.0.1:{port}"));
+        self.address.cut();
+    }
+
+    async fn wait_for_more(&self, messages: usize) {
+        self.consumer.wait_for(self.consumer.count() + messages, seconds(40)).await;
+    }
+
+    async fn drained(&self, relay: &Relay) {
+        until(seconds(60), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
+        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        assert!(relay.is_alive());
+        assert_eq!((self.db.count("retries").await, self.db.count("dead_letters").await), (0, 0));
+    }
+}
+
+async fn wait_for_reason(relay: &Relay, reason: &str) {
+    until(seconds(30), reason, || async {
+        let text = relay.reason().await;
+        text.starts_with("database: ") && text.contains(reason)
+    })
+    .await;
+}
+
+/// A planned switchover. The address points to the replica before its promotion, and the relay must not read from it
+/// until then.
+#[tokio::test(flavor = "multi_thread")]
+async fn switchover_to_up_to_date_replica_loses_no_events() {
+    within(seconds(200), async {
+        let Some(mut scenario) = Scenario::start().await else { return };
+        let upstream = scenario.db.authority();
+        let standby = scenario.standby(&upstream);
+        let relay = scenario.relay().await;
+        let url = scenario.address.url_for(&scenario.db.url());
+        let writers = Background::start(&url, 6);
+        scenario.wait_for_more(2 * WINDOW).await;
+
+        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+        scenario.redirect_to(standby.port());
+        wait_for_reason(&relay, "the server is a replica").await;
+        let checked = String::from_utf8(scenario.config.call(&["check", "--connect"]).stdout).unwrap();
+        assert!(checked.contains("database: error: the server is a replica: connect to the primary"), "{checked}");
+        let _old = scenario.db.replace_server(standby);
+        block_in_place(|| scenario.db.server().promote()).unwrap();
+        let promoted = Instant::now();
+        scenario.wait_for_more(1).await;
+        println!("delivery resumed {:?} after the promotion", promoted.elapsed());
+
+        scenario.wait_for_more(WINDOW).await;
+        writers.stop().await;
+        let history = load::history(&scenario.db).await;
+        scenario.drained(&relay).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let consumer = &scenario.consumer;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        let verdict = history.judge(consumer.events());
+        println!("{verdict}");
+        assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
+    })
+    .await;
+}
+
+/// Whether the relay's lease was replicated to the standby.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Owner {
+    Replicated,
+    Unknown,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn failover_to_lagging_replica_delivers_reused_ids() {
+    fail_over_with_reused_ids(Owner::Replicated).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_to_replica_without_the_lease_delivers_reused_ids() {
+    fail_over_with_reused_ids(Owner::Unknown).await;
+}
+
+/// Fails over to a lagging replica. Unreplicated events are lost with their business data, and their row IDs are
+/// reused. Every event on the new primary must be delivered, even if its row ID matches one that the relay has queued,
+/// has in flight or has delivered.
+async fn fail_over_with_reused_ids(owner: Owner) {
+    within(seconds(200), async {
+        let Some(mut scenario) = Scenario::start().await else { return };
+        let link = FaultProxy::start(scenario.db.authority()).await.unwrap();
+        let standby = scenario.standby(&link.addr().to_string());
+        load::fill(&scenario.db, 500, 50).await;
+        let early = match owner {
+            Owner::Replicated => Some(scenario.relay().await),
+            Owner::Unknown => None,
+        };
+        if owner == Owner::Replicated {
+            until(seconds(20), "the outbox is empty", || async { scenario.db.count("events").await == 0 }).await;
+        }
+        // Wait until the standby has replayed all WAL written so far. Lease renewals keep adding more.
+        let end = scenario.db.psql("SELECT pg_current_wal_lsn()");
+        let caught_up = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
+        until(seconds(20), "the standby has caught up", || async {
+            block_in_place(|| standby.psql(&caught_up)).unwrap() == "t"
+        })
+        .await;
+        link.apply(Mode::Closed).await;
+        let relay = match early {
+            Some(relay) => relay,
+            None => scenario.relay().await,
+        };
+
+        // These writes reach only the old primary. The writers on the new primary use the same aggregates.
+        let load = Load { writers: 8, pause_ms: 0..4, ..Load::ordinary(1_000_000) };
+        let writers = load::spawn(&scenario.db.url(), &load);
+        scenario.wait_for_more(1_500).await;
+        block_in_place(|| scenario.db.server().kill9()).unwrap();
+        scenario.address.apply(Mode::Closed).await;
+        drop(writers);
+        let mut old = scenario.db.replace_server(standby);
+        block_in_place(|| scenario.db.server().promote()).unwrap();
+        // These events were delivered, but their deletion was not replicated.
+        let back = usize::try_from(scenario.db.count("events").await).unwrap();
+        assert_eq!(back, if owner == Owner::Replicated { 0 } else { 500 });
+        let first = scenario.db.number("SELECT nextval('outbox.events_id_seq')").await;
+
+        // Advance the new primary's sequence past the old one before the relay connects, so that only the server's
+        // identity reveals the failover.
+        load::finish(load::spawn(&scenario.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
+        let port = scenario.db.server().port();
+        scenario.redirect_to(port);
+        scenario.address.apply(Mode::Pass).await;
+        let redirected = Instant::now();
+        scenario.wait_for_more(1).await;
+        println!("delivery resumed {:?} after the address moved to the new primary", redirected.elapsed());
+        load::finish(load::spawn(&scenario.db.url(), &Load { events: 500, ..load })).await;
+        scenario.drained(&relay).await;
+        assert_eq!(relay.stop().await, Some(0));
+
+        block_in_place(|| old.start_again()).unwrap();
+        let last = block_in_place(|| old.psql("SELECT last_value FROM outbox.events_id_seq")).unwrap();
+        let reused = last.parse::<i64>().unwrap() - first;
+        assert!(reused > 500, "only {reused} IDs were reused");
+        assert!(scenario.db.number("SELECT last_value FROM outbox.events_id_seq").await > first + reused);
+        let history = load::history(&scenario.db).await;
+        let consumer = &scenario.consumer;
+        until(seconds(20), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        let verdict = history.judge(consumer.events());
+        println!("{reused} IDs were reused, {back} events reappeared: {verdict}");
+        assert_eq!((verdict.lost, verdict.order_violations, verdict.contradictory), (0, 0, 0), "{verdict}");
+        assert!(verdict.duplicates <= back + WINDOW, "{verdict}");
+        // Any delivered event that the new primary lacks must have been committed on the old one.
+        let text = block_in_place(|| old.psql("SELECT event_id FROM ledger")).unwrap();
+        let committed: HashSet<EventId> = text.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
+        let here = scenario.db.psql("SELECT event_id FROM ledger");
+        let here: HashSet<EventId> = here.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
+        let unknown = consumer.events().into_iter().filter(|id| !here.contains(id) && !committed.contains(id));
+        assert_eq!(unknown.count(), 0, "an uncommitted event was delivered");
+        assert!(verdict.invented > 500, "{verdict}");
+    })
+    .await;
+}
+
+/// Administrators and cloud providers make a database read-only when its disk is nearly full.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn read_only_database_pauses_delivery_until_writable() {
+    within(seconds(150), async {
+        let Some(scenario) = Scenario::start().await else { return };
+        let relay = scenario.relay().await;
+        let mut conn = scenario.db.connect().await;
+        let url = scenario.address.url_for(&scenario.db.url());
+        let writers = Background::start(&url, 6);
+        for (set, reset) in [
+            // `ALTER SYSTEM` affects existing sessions, whereas `ALTER DATABASE` affects only new ones.
+            ("ALTER SYSTEM SET default_transaction_read_only = on", "ALTER SYSTEM RESET default_transaction_read_only"),
+            (
+                "ALTER DATABASE postgres SET default_transaction_read_only = on",
+                "ALTER DATABASE postgres RESET default_transaction_read_only",
+            ),
+        ] {
+            scenario.wait_for_more(800).await;
+            run(&mut conn, set).await;
+            run(&mut conn, "SELECT pg_reload_conf()").await;
+            scenario.address.cut();
+            wait_for_reason(&relay, "the database is read-only").await;
+            let before = scenario.consumer.count();
+            assert_eq!(relay.probe("/livez").await.0, 200);
+            until(seconds(20), "no lease is left", || async {
+                scenario.db.number("SELECT count(*) FROM outbox.relays WHERE lease_end > now()").await == 0
+            })
+            .await;
+            assert!(scenario.consumer.count() <= before + 2 * WINDOW, "the relay kept publishing without a lease");
+            run(&mut conn, "SET default_transaction_read_only = off").await;
+            run(&mut conn, reset).await;
+            run(&mut conn, "SELECT pg_reload_conf()").await;
+            let writable = Instant::now();
+            scenario.wait_for_more(1).await;
+            println!("delivery resumed {:?} after writes were allowed again", writable.elapsed());
+        }
+        writers.stop().await;
+        let history = load::history(&scenario.db).await;
+        scenario.drained(&relay).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let consumer = &scenario.consumer;
+        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        let verdict = history.judge(consumer.events());
+        println!("{verdict}");
+        assert!(verdict.holds() && verdict.duplicates <= 2 * WINDOW, "{verdict}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_started_on_replica_delivers_after_promotion() {
+    within(seconds(100), async {
+        let Some(mut scenario) = Scenario::start().await else { return };
+        load::fill(&scenario.db, 100, 10).await;
+        let upstream = scenario.db.authority();
+        let standby = scenario.standby(&upstream);
+        scenario.redirect_to(standby.port());
+        let relay = scenario.config.start().await;
+        wait_for_reason(&relay, "the server is a replica").await;
+        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+        let _old = scenario.db.replace_server(standby);
+        block_in_place(|| scenario.db.server().promote()).unwrap();
+        scenario.consumer.wait_for(100, seconds(20)).await;
+        scenario.drained(&relay).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let verdict = load::history(&scenario.db).await.judge(scenario.consumer.events());
+        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+    })
+    .await;
+}

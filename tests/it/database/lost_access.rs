@@ -1,0 +1,98 @@
+//! An administrator drops the relay's tables or revokes its privileges while it runs. The relay reports the cause,
+//! backs off and resumes when access is restored.
+
+use outbox_pg::{SchemaName, migrate};
+use outbox_testkit::proxy::FaultProxy;
+use tokio::time::Instant;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::load;
+use crate::fixtures::relay::RelayConfig;
+
+/// Runs a relay as the existing `role` and executes `take`. `/readyz` must then report `reason` and the log must
+/// contain `line`. Delivery must resume after `restore`.
+async fn assert_recovers(
+    db: &Database,
+    role: &str,
+    take: &[&str],
+    (reason, line): (&str, &str),
+    restore: impl AsyncFnOnce(),
+) {
+    let length = seconds(if is_full() { 60 } else { 8 });
+    load::prepare(db).await;
+    let proxy = FaultProxy::start(db.authority()).await.unwrap();
+    let url = proxy.url_for(&db.url()).replace("postgres@", &format!("{role}@"));
+    let Some(config) = RelayConfig::new(&url) else { return };
+    // Use the default lease, because a failed renewal is retried ten times per lease period.
+    let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
+    relay.wait_owner(seconds(20)).await;
+    let delivers = async || {
+        load::write(&mut db.connect().await, "one").await.unwrap();
+        until(seconds(20), "an event is delivered", || async { db.count("events").await == 0 }).await;
+    };
+    delivers().await;
+    for sql in take {
+        run(&mut db.connect().await, sql).await;
+    }
+    until(seconds(20), "the relay reports the cause", || async {
+        let reported = relay.reason().await;
+        reported.starts_with("database: ") && reported.contains(reason)
+    })
+    .await;
+    let (attempts, cpu_used, begun) = (proxy.accepted(), relay.cpu_time(), Instant::now());
+    pass(length).await;
+    let (attempts, cpu_used, took) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used, begun.elapsed());
+    relay.wait_idle().await;
+    // If the outage began with a different error, the new cause is logged only after 20 s.
+    until(seconds(40), "the log reports the cause", || std::future::ready(relay.logged(line) > 0)).await;
+    restore().await;
+    let restored = Instant::now();
+    until(seconds(40), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+    println!(
+        "{reason}: {attempts} connections in {took:?}, {cpu_used:?} of CPU time, {} lines; ready after {:?}",
+        relay.logged(""),
+        restored.elapsed()
+    );
+    delivers().await;
+    // After a few fast retries, reads and settles reconnect at most once per second, as does the lease. The doorbell
+    // reconnects less often.
+    assert!(attempts < 10 + 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
+    assert!(relay.logged("") < if is_full() { 60 } else { 30 }, "{:?}", relay.log());
+    assert_eq!(relay.stop().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_recovers_after_dropped_schema_is_recreated() {
+    let Some(db) = Database::shared("no_tables").await else { return };
+    within(seconds(250), async {
+        let restore = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
+        assert_recovers(&db, "postgres", &["DROP SCHEMA outbox CASCADE"], ("migrate up", "migrate up"), restore).await;
+    })
+    .await;
+}
+
+/// The role has only the privileges granted by `migrate roles`.
+#[tokio::test(flavor = "multi_thread")]
+async fn relay_recovers_after_connect_privilege_is_restored() {
+    let Some(db) = Database::own().await else { return };
+    within(seconds(250), async {
+        let mut conn = db.connect().await;
+        run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
+        run(&mut conn, "CREATE ROLE humble LOGIN IN ROLE outbox_relay").await;
+        let name: String = sqlx::query_scalar("SELECT current_database()::text").fetch_one(&mut conn).await.unwrap();
+        let revoke = format!("REVOKE CONNECT ON DATABASE {name} FROM PUBLIC");
+        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'humble'";
+        let restore =
+            async || run(&mut db.connect().await, &format!("GRANT CONNECT ON DATABASE {name} TO PUBLIC")).await;
+        assert_recovers(
+            &db,
+            "humble",
+            &[&revoke, end],
+            ("lacks a privilege", "permission denied for database"),
+            restore,
+        )
+        .await;
+    })
+    .await;
+}

@@ -1,0 +1,177 @@
+//! Producers, relays and operator commands work with non-default PostgreSQL settings and collations.
+
+use futures_util::future::join_all;
+use outbox_pg::check::Severity;
+use outbox_pg::dead_letters::{self, Redriven};
+use outbox_pg::operator::{Operator, Selector};
+use outbox_pg::{SchemaName, check, migrate, status};
+use sqlx::{Connection as _, PgConnection};
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::embedded::{Embedded, config};
+use crate::fixtures::load::{self, Background, Load};
+use crate::fixtures::recorder::Recorder;
+use crate::fixtures::relay::RelayConfig;
+
+/// Named groups of settings that may be configured for a server, database or role.
+const SETTINGS: [(&str, &[&str]); 5] = [
+    // Together these settings make a read-only transaction wait for all concurrent writers.
+    ("serializable", &["default_transaction_isolation = serializable", "default_transaction_deferrable = on"]),
+    ("repeatable_read", &["default_transaction_isolation = 'repeatable read'"]),
+    ("generic_plans", &["plan_cache_mode = force_generic_plan", "row_security = off"]),
+    ("custom_plans", &["plan_cache_mode = force_custom_plan"]),
+    (
+        "formats",
+        &[
+            "bytea_output = escape",
+            "datestyle = 'German, DMY'",
+            "intervalstyle = sql_standard",
+            "timezone = 'Asia/Kolkata'",
+            "standard_conforming_strings = off",
+            "escape_string_warning = off",
+            "extra_float_digits = -10",
+            "quote_all_identifiers = on",
+            "xmloption = document",
+        ],
+    ),
+];
+
+const SHORT_TIMEOUTS: [&str; 4] = [
+    "statement_timeout = '1s'",
+    "lock_timeout = '50ms'",
+    "idle_in_transaction_session_timeout = '500ms'",
+    "timezone = 'America/St_Johns'",
+];
+
+/// Exercises migrations, producers, two relays on one route, and operator commands.
+async fn exercise(db: Database, name: &str) {
+    let schema = SchemaName::default();
+    // An empty `search_path` must not affect the outbox.
+    let url = format!("{}?options[search_path]=", db.url());
+    let mut conn = PgConnection::connect(&url).await.unwrap();
+    migrate::down(&mut conn, &schema, 0).await.unwrap();
+    migrate::up(&mut conn, &schema).await.unwrap();
+    load::prepare(&db).await;
+    let recorder = Recorder::new();
+    let first = Embedded::start(&url, config(), &recorder).await;
+    let writers = Background::start(&db.url(), 1);
+    let second = Embedded::start(&url, config(), &recorder).await;
+    load::finish(load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(100) })).await;
+    writers.stop().await;
+    // A lock timeout rolls back the whole statement, so retry it as the writers do.
+    let enqueue = "SELECT outbox.enqueue('order', 'psql', 'x', payload_bytes => decode('00ff', 'hex'))";
+    until(seconds(20), name, || async { db.try_psql(enqueue).is_ok() }).await;
+    until(seconds(20), name, || async { db.count("events").await == 0 }).await;
+    let verdict = load::history(&db).await.judge(recorder.arrivals());
+    // The event from `psql` is not in the ledger, so the checker counts it as invented.
+    let wrong = (verdict.lost, verdict.duplicates, verdict.order_violations, verdict.contradictory);
+    assert!(wrong == (0, 0, 0, 0) && verdict.invented == 1, "{name}: {verdict}");
+
+    let before = recorder.distinct();
+    run(
+        &mut db.connect().await,
+        "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
+                                          attempts, reason_kind, reason)
+         SELECT n, gen_random_uuid(), 'a', n, 'c', '1', now(), 1, 'rejected', 'x' FROM generate_series(1, 20) AS n",
+    )
+    .await;
+    let operator = Operator::default();
+    let all = Selector::default();
+    let redriven = dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 100).await.unwrap();
+    assert_eq!(redriven.affected, 20, "{name}");
+    recorder.wait_distinct(before + 20, seconds(20)).await;
+    let report = status::status(&mut conn, &schema).await.unwrap();
+    assert_eq!((report.retries.rows, report.dead_letters.rows), (0, 0), "{name}: no attempts are used");
+    let findings = check::facts(&mut conn, &schema).await.unwrap().findings();
+    assert!(findings.iter().all(|finding| finding.severity != Severity::Error), "{name}: {findings:?}");
+    first.stop().await;
+    second.stop().await;
+}
+
+async fn database_with(name: &str, settings: &[&str]) -> Option<Database> {
+    let db = Database::shared(&format!("settings_{name}")).await?;
+    let mut conn = db.connect().await;
+    for setting in settings {
+        let alter = format!("ALTER DATABASE %I SET {}", setting.replace('\'', "''"));
+        run(&mut conn, &format!("DO $$ BEGIN EXECUTE format('{alter}', current_database()); END $$")).await;
+    }
+    Some(db)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn non_default_server_settings_do_not_affect_delivery() {
+    let mut working = Vec::new();
+    for (name, settings) in SETTINGS {
+        let Some(db) = database_with(name, settings).await else { return };
+        working.push(exercise(db, name));
+    }
+    within(seconds(120), join_all(working)).await;
+}
+
+/// Separate from the other settings, whose blocking calls would stall this case inside a transaction.
+#[tokio::test(flavor = "multi_thread")]
+async fn short_server_timeouts_do_not_affect_delivery() {
+    let Some(db) = database_with("timeouts", &SHORT_TIMEOUTS).await else { return };
+    within(seconds(120), exercise(db, "timeouts")).await;
+}
+
+/// Runs the scenario in a database with the given collation, such as byte order or a language's rules for case and
+/// numbers. `probe` verifies that the collation is in effect.
+async fn exercise_with_collation(collation: &str, name: &str, probe: &str) {
+    let Some(db) = Database::shared(&format!("collation_{name}")).await else { return };
+    let Some(other) = Database::shared(&format!("collation_{name}_beside")).await else { return };
+    let own = db.url().rsplit('/').next().unwrap().to_owned();
+    other.psql(&format!("DROP DATABASE \"{own}\" WITH (FORCE)"));
+    other.psql(&format!("CREATE DATABASE \"{own}\" TEMPLATE template0 {collation}"));
+    assert_eq!(db.number(&format!("SELECT ({probe})::int::bigint")).await, 1, "{name}");
+    migrate::up(&mut db.connect().await, &SchemaName::default()).await.unwrap();
+    within(seconds(120), exercise(db, name)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn c_collation_does_not_affect_delivery() {
+    exercise_with_collation("LOCALE 'C'", "c", "'a10' < 'a9' AND 'B' < 'a'").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn icu_collation_does_not_affect_delivery() {
+    let Some(db) = Database::shared("collation_asked").await else { return };
+    let can = "SELECT (current_setting('server_version_num')::int >= 150000
+                       AND EXISTS (SELECT FROM pg_collation WHERE collname = 'de-x-icu'))::int::bigint";
+    if db.number(can).await == 0 {
+        println!("SKIPPED: ICU database collations require PostgreSQL 15 or later, built with ICU");
+        return;
+    }
+    let german = "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'de-u-kn-true-kf-lower'";
+    exercise_with_collation(german, "icu", "'a10' > 'a9' AND 'a' < 'B' AND 'a' < 'A'").await;
+}
+
+/// When `idle_session_timeout` closes its sessions, the relay reconnects without reporting an outage.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn idle_session_timeout_is_not_reported_as_outage() {
+    let Some(db) = Database::shared("settings_rest").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60), async {
+        // An idle relay only renews its lease, every five seconds, and finds its sessions closed. It skips the health
+        // check for sessions idle for under a second, so the server's timeout must be well above that.
+        let config = config.with("relay.lease", "15s").with("relay.poll_interval", "60s");
+        let set = "ALTER DATABASE %I SET idle_session_timeout = ''4s''";
+        db.psql(&format!("DO $$ BEGIN EXECUTE format('{set}', current_database()); END $$"));
+        let relay = config.with("route.0.stdout", "{}").start().await;
+        relay.wait_owner(seconds(20)).await;
+        for round in 1..=3 {
+            pass(seconds(5)).await;
+            db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
+            until(seconds(30), "all events arrive", || async { relay.output().lines().count() == round * 100 }).await;
+        }
+        // The gauges refresh every 15 s, so their second query has run after this wait.
+        pass(seconds(2)).await;
+        assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
+        let warnings = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
+        assert_eq!(warnings.collect::<Vec<_>>(), [serde_json::Value::Null; 0]);
+        assert_eq!(relay.stop().await, Some(0));
+    })
+    .await;
+}

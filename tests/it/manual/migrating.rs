@@ -1,0 +1,317 @@
+//! Runs the cut-over and rollback scripts in `docs/migrating.md` while services keep writing.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
+
+use outbox_core::EventId;
+use outbox_testkit::services::postgres::Options;
+use serde_json::Value;
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::interval;
+use uuid::Uuid;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::load;
+use crate::fixtures::pages::{below, page};
+use crate::fixtures::relay::RelayConfig;
+
+/// Each writer commits one event every 40 ms, for a total of 200 per second.
+const WRITERS: usize = 8;
+
+/// The SQL of a legacy outbox and its relay. `$1` is the event ID and `$2` the aggregate ID.
+struct Legacy {
+    /// The heading of the section that contains the migration scripts.
+    heading: &'static str,
+    table: &'static str,
+    insert: &'static str,
+    /// Some services delete each row immediately after inserting it, because their relay reads the WAL.
+    delete: Option<&'static str>,
+    /// Returns the next batch of events and marks it as published.
+    publish: &'static str,
+    /// Whether the relay sorts by transaction start time, which preserves order only if writers do not share
+    /// aggregates.
+    sorts_by_time: bool,
+}
+
+const DEBEZIUM: Legacy = Legacy {
+    heading: "## From Debezium",
+    // A replication slot must be created in a transaction that has not written anything.
+    table: "BEGIN;
+            CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype varchar(255) NOT NULL,
+              aggregateid varchar(255) NOT NULL, type varchar(255) NOT NULL, payload jsonb);
+            CREATE PUBLICATION dbz_publication FOR ALL TABLES;
+            COMMIT;
+            SELECT pg_create_logical_replication_slot('debezium', 'pgoutput')",
+    insert: "INSERT INTO outboxevent VALUES ($1, 'order', $2, 'changed', jsonb_build_object('event', $1::uuid))",
+    delete: Some("DELETE FROM outboxevent WHERE id = $1"),
+    publish: "SELECT data FROM pg_logical_slot_get_binary_changes('debezium', NULL, NULL, 'proto_version', '1',
+                                                                  'publication_names', 'dbz_publication')",
+    sorts_by_time: false,
+};
+
+const PROCESSED_AT: Legacy = Legacy {
+    heading: "## From `outbox_events` with `processed_at`",
+    table: "CREATE TABLE outbox_events (
+              id UUID PRIMARY KEY DEFAULT gen_random_uuid(), aggregate_type VARCHAR(100) NOT NULL,
+              aggregate_id VARCHAR(100) NOT NULL, event_type VARCHAR(100) NOT NULL, payload JSONB NOT NULL,
+              attempts INT NOT NULL DEFAULT 0, created_at TIMESTAMPTZ NOT NULL DEFAULT NOW(), processed_at TIMESTAMPTZ);
+            WITH given_up AS (
+              INSERT INTO ledger SELECT gen_random_uuid(), 'given up', n FROM generate_series(1, 3) AS n RETURNING *
+            )
+            INSERT INTO outbox_events (id, aggregate_type, aggregate_id, event_type, payload, attempts, created_at)
+            SELECT event_id, 'order', aggregate, 'changed', jsonb_build_object('event', event_id), 5,
+                   now() + version * interval '1 ms' FROM given_up",
+    insert: "INSERT INTO outbox_events (id, aggregate_type, aggregate_id, event_type, payload)
+             VALUES ($1, 'order', $2, 'changed', jsonb_build_object('event', $1::uuid))",
+    delete: None,
+    publish: "WITH batch AS (
+                SELECT id FROM outbox_events WHERE processed_at IS NULL AND attempts < 5
+                 ORDER BY created_at LIMIT 50 FOR UPDATE SKIP LOCKED
+              ), sent AS (
+                UPDATE outbox_events AS o SET processed_at = now() FROM batch WHERE o.id = batch.id RETURNING o.*
+              )
+              SELECT payload ->> 'event' FROM sent ORDER BY created_at",
+    sorts_by_time: true,
+};
+
+const STATUS: Legacy = Legacy {
+    heading: "## From `outbox` with `status`",
+    table: "CREATE TABLE outbox (
+              id BIGSERIAL PRIMARY KEY, aggregate_type TEXT NOT NULL, aggregate_id TEXT NOT NULL, event_type TEXT NOT NULL,
+              payload JSONB NOT NULL, status TEXT NOT NULL DEFAULT 'pending',
+              available_at TIMESTAMPTZ NOT NULL DEFAULT now(), attempts INT NOT NULL DEFAULT 0, locked_at TIMESTAMPTZ,
+              locked_by TEXT, created_at TIMESTAMPTZ NOT NULL DEFAULT now());
+            WITH given_up AS (
+              INSERT INTO ledger SELECT gen_random_uuid(), 'given up', n FROM generate_series(1, 3) AS n RETURNING *
+            )
+            INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, status)
+            SELECT 'order', aggregate, 'changed', jsonb_build_object('event', event_id), 'failed'
+              FROM given_up ORDER BY version",
+    insert: "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+             VALUES ('order', $2, 'changed', jsonb_build_object('event', $1::uuid))",
+    delete: None,
+    publish: "WITH batch AS (
+                SELECT id FROM outbox WHERE status = 'pending' AND available_at <= now()
+                 ORDER BY id LIMIT 50 FOR UPDATE SKIP LOCKED
+              ), sent AS (
+                UPDATE outbox AS o SET status = 'sent' FROM batch WHERE o.id = batch.id RETURNING o.*
+              )
+              SELECT payload ->> 'event' FROM sent ORDER BY id",
+    sorts_by_time: false,
+};
+
+/// Extracts the IDs of the events inserted into `table` from `pgoutput` messages. See "Logical Replication Message
+/// Formats" in the PostgreSQL manual.
+fn inserted(messages: &[Vec<u8>], table: &str) -> Vec<Uuid> {
+    let mut relation = None;
+    let mut events = Vec::new();
+    for message in messages {
+        match message[0] {
+            b'R' => {
+                let name = message[5..].split(|byte| *byte == 0).nth(1).expect("schema and name");
+                if name == table.as_bytes() {
+                    relation = Some(&message[1..5]);
+                }
+            }
+            // The first column's text follows `N`, the column count, `t` and the value's length.
+            b'I' if relation == Some(&message[1..5]) => {
+                let id = std::str::from_utf8(&message[13..49]).unwrap();
+                events.push(id.parse().unwrap());
+            }
+            _ => {}
+        }
+    }
+    events
+}
+
+/// Publishes one batch as the legacy relay would, with its transaction open throughout.
+async fn publish(conn: &mut PgConnection, legacy: &Legacy, seen: &Mutex<Vec<EventId>>) -> sqlx::Result<()> {
+    let mut seen = seen.lock().await;
+    let mut tx = conn.begin().await?;
+    let events: Vec<Uuid> = if legacy.delete.is_some() {
+        inserted(&sqlx::query_scalar(legacy.publish).fetch_all(&mut *tx).await?, "outboxevent")
+    } else {
+        let events: Vec<String> = sqlx::query_scalar(legacy.publish).fetch_all(&mut *tx).await?;
+        events.iter().map(|event| event.parse().unwrap()).collect()
+    };
+    pass(Duration::from_millis(10)).await;
+    tx.commit().await?;
+    seen.extend(events.into_iter().map(EventId::from_uuid));
+    Ok(())
+}
+
+/// Updates an aggregate and inserts its event in the caller's transaction. The one-second lock timeout applies only to
+/// the outbox table, not to contention on the aggregate.
+async fn write(tx: &mut PgConnection, legacy: &Legacy, aggregate: &str) -> sqlx::Result<()> {
+    let event = Uuid::now_v7();
+    let sql = "WITH changed AS (
+                 INSERT INTO aggregates VALUES ($2, 1)
+                 ON CONFLICT (name) DO UPDATE SET version = aggregates.version + 1 RETURNING version
+               )
+               INSERT INTO ledger SELECT $1, $2, version FROM changed";
+    sqlx::query(sql).bind(event).bind(aggregate).execute(&mut *tx).await?;
+    run(tx, "SET LOCAL lock_timeout = '1s'").await;
+    let written = sqlx::query(legacy.insert).bind(event).bind(aggregate).execute(&mut *tx).await?;
+    assert_eq!(written.rows_affected(), 1, "ORMs require an affected row count of 1");
+    if let Some(sql) = legacy.delete {
+        let deleted = sqlx::query(sql).bind(event).execute(&mut *tx).await?;
+        assert_eq!(deleted.rows_affected(), 1);
+    }
+    Ok(())
+}
+
+/// State shared between the test and the writers.
+#[derive(Debug, Default)]
+struct Service {
+    stop: AtomicBool,
+    /// The number of lock timeouts. On a busy machine, even a normally short wait can exceed one second.
+    late: AtomicU64,
+}
+
+/// Writes events as an application would. About 5% of transactions roll back.
+async fn serve(url: String, legacy: &'static Legacy, number: usize, service: Arc<Service>) {
+    let mut conn = PgConnection::connect(&url).await.unwrap();
+    let mut ticks = interval(Duration::from_millis(40));
+    let owner = if legacy.sorts_by_time { number } else { 0 };
+    while !service.stop.load(Relaxed) {
+        ticks.tick().await;
+        let mut tx = conn.begin().await.unwrap();
+        if let Err(error) = write(&mut tx, legacy, &format!("{owner}-{}", fastrand::u8(0..10))).await {
+            assert!(is_lock_timeout(&error), "{error}");
+            service.late.fetch_add(1, Relaxed);
+            tx.rollback().await.unwrap();
+            continue;
+        }
+        if fastrand::u8(0..20) == 0 { tx.rollback().await } else { tx.commit().await }.unwrap();
+    }
+}
+
+/// Runs a script that has a lock timeout. Returns `false` if it timed out.
+async fn try_script(conn: &mut PgConnection, script: &str) -> bool {
+    let Err(error) = sqlx::raw_sql(AssertSqlSafe(script)).execute(&mut *conn).await else { return true };
+    assert!(is_lock_timeout(&error), "{error}");
+    run(conn, "ROLLBACK").await;
+    false
+}
+
+/// Whether the error is a lock timeout (`lock_not_available`).
+fn is_lock_timeout(error: &sqlx::Error) -> bool {
+    error.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
+}
+
+/// Returns the event IDs in the order in which the relay printed them.
+fn written(output: &str) -> Vec<EventId> {
+    let event = |line: &str| serde_json::from_str::<Value>(line).unwrap()["payload"]["event"].as_str().unwrap().parse();
+    output.lines().map(|line| EventId::from_uuid(event(line).unwrap())).collect()
+}
+
+/// Cuts over to this outbox and rolls back under load, using the manual's scripts. Unused scripts are empty.
+async fn cut_over_and_roll_back(legacy: &'static Legacy, [cut_over, lsn_query, drained, requeue, back]: [&str; 5]) {
+    let options = Options::default().with_setting("wal_level", "logical");
+    let Some(db) = Database::own_with(options).await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(100), async {
+        let mut conn = db.connect().await;
+        load::prepare(&db).await;
+        run(&mut conn, legacy.table).await;
+        let guide = page("migrating.md");
+        let [functions] = below(&guide, "## Cut-over functions", "sql");
+        run(&mut conn, functions).await;
+        run(
+            &mut conn,
+            "CREATE ROLE service LOGIN;
+             GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO service;
+             GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO service",
+        )
+        .await;
+        let seen = Arc::new(Mutex::new(Vec::new()));
+        let mut old_relay = JoinSet::new();
+        let (mut publisher, published) = (db.connect().await, Arc::clone(&seen));
+        old_relay.spawn(async move {
+            loop {
+                publish(&mut publisher, legacy, &published).await.unwrap();
+            }
+        });
+        let (service, mut services) = (Arc::new(Service::default()), JoinSet::new());
+        let url = db.url().replacen("postgres://postgres@", "postgres://service@", 1);
+        for number in 0..WRITERS {
+            services.spawn(serve(url.clone(), legacy, number, Arc::clone(&service)));
+        }
+        until(seconds(20), "the old relay publishes", async || seen.lock().await.len() >= 200).await;
+
+        // Stall the old relay and keep a service's transaction open. The cut-over must wait for it and time out.
+        let behind = seen.lock().await;
+        let mut slow = PgConnection::connect(&url).await.unwrap();
+        let mut tx = slow.begin().await.unwrap();
+        write(&mut tx, legacy, "slow").await.unwrap();
+        until(seconds(20), "a cut-over attempt blocks no service for a second", async || {
+            let before = service.late.load(Relaxed);
+            assert!(!try_script(&mut conn, cut_over).await, "the cut-over did not wait for an open transaction");
+            service.late.load(Relaxed) == before
+        })
+        .await;
+        let late = service.late.load(Relaxed);
+        tx.commit().await.unwrap();
+        until(seconds(20), "the cut-over succeeds", async || try_script(&mut conn, cut_over).await).await;
+        let drained =
+            if lsn_query.is_empty() { drained.to_owned() } else { drained.replace("0/15B5898", &db.psql(lsn_query)) };
+        assert_eq!(db.psql(&drained), "f", "the stalled old relay still has a backlog");
+        drop(behind);
+        until(seconds(20), "the old relay has drained its backlog", async || db.psql(&drained) == "t").await;
+        let before = seen.lock().await.len();
+        run(&mut conn, requeue).await;
+        until(seconds(20), "events accumulate in the new outbox", async || db.count("events").await > 100).await;
+
+        let relay = config.with("route.0.stdout", "{}").start_with(&[]).await;
+        until(seconds(20), "the new relay publishes", async || relay.output().lines().count() > 400).await;
+        assert_eq!(seen.lock().await.len(), before, "the old relay published events after the cut-over");
+        relay.signal("TERM");
+        let mut relay = relay;
+        assert_eq!(relay.exit_code().await, Some(0));
+        let ours = written(&relay.output());
+        until(seconds(20), "events accumulate again", async || db.count("events").await > 50).await;
+        until(seconds(20), "the rollback succeeds", async || try_script(&mut conn, back).await).await;
+        until(seconds(20), "the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
+
+        service.stop.store(true, Relaxed);
+        load::finish(services).await;
+        assert_eq!(service.late.load(Relaxed), late, "a service was blocked for a second");
+        let history = load::history(&db).await;
+        let arrived = async || {
+            let seen = seen.lock().await;
+            [&seen[..before], &ours, &seen[before..]].concat()
+        };
+        until(seconds(20), "all events are published", async || history.judge(arrived().await).lost == 0).await;
+        old_relay.shutdown().await;
+        let verdict = history.judge(arrived().await);
+        println!("{} by the old relay, {} by ours: {verdict}", seen.lock().await.len(), ours.len());
+        assert!(verdict.holds_with(0), "{verdict}");
+        assert_eq!(db.count("events").await, 0);
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn debezium_outbox_migrates_and_rolls_back_under_load() {
+    let page = page("migrating.md");
+    let [cut_over, lsn_query, drained, back] = below(&page, DEBEZIUM.heading, "sql");
+    cut_over_and_roll_back(&DEBEZIUM, [cut_over, lsn_query, drained, "", back]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn processed_at_outbox_migrates_and_rolls_back_under_load() {
+    let page = page("migrating.md");
+    let [cut_over, drained, requeue, back] = below(&page, PROCESSED_AT.heading, "sql");
+    cut_over_and_roll_back(&PROCESSED_AT, [cut_over, "", drained, requeue, back]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_column_outbox_migrates_and_rolls_back_under_load() {
+    let page = page("migrating.md");
+    let [cut_over, drained, requeue, back] = below(&page, STATUS.heading, "sql");
+    cut_over_and_roll_back(&STATUS, [cut_over, "", drained, requeue, back]).await;
+}

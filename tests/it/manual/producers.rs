@@ -1,0 +1,158 @@
+//! The programs in `examples/producers` write the same rows as `Outbox::enqueue`, singly or in bulk and atomically, and
+//! the relay delivers them.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use outbox_core::{EventId, NewEvent, Payload};
+use outbox_pg::Outbox;
+use outbox_testkit::services::postgres::Binaries;
+use outbox_testkit::services::{drivers, require_or_skip};
+use serde_json::Value;
+use sqlx::PgConnection;
+use tokio::task::block_in_place;
+
+use crate::fixtures::database::{Database, number, run};
+use crate::fixtures::deadline::{seconds, within};
+use crate::fixtures::queue::{Queue, broker};
+use crate::fixtures::relay::RelayConfig;
+
+/// The pages that embed the example programs.
+const PAGES: [&str; 2] = [include_str!("../../../docs/producers.md"), include_str!("../../../docs/writing-events.md")];
+
+/// Selects the rows without their generated columns. JSON is normalized, because whitespace differs between languages.
+const EVENTS: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at}'::text[])::text FROM outbox.events AS e";
+const SCHEDULED: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at,due_at}'::text[])::text
+    || round(extract(epoch FROM due_at - now()) / 86400) || ' days' FROM outbox.scheduled AS e";
+
+fn file(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../examples/producers").join(name)
+}
+
+/// Runs a program, asserts that it succeeds and returns its output.
+fn printed(command: &mut Command) -> String {
+    let output = block_in_place(|| command.output()).unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{}: {errors}", output.status);
+    // `psql` reports SQL errors on stderr.
+    format!("{}{errors}", String::from_utf8_lossy(&output.stdout))
+}
+
+/// Returns the event ID in a program's output, after checking that it named the constraint that its invalid event
+/// violated.
+fn enqueued_id(output: &str) -> EventId {
+    let refused =
+        output.lines().find(|line| line.starts_with("refused: ")).expect("the program reports the invalid event");
+    assert!(refused.contains("events_event_type"), "{refused}");
+    let id = output.lines().find_map(|line| line.strip_prefix("enqueued: ")).expect("the program prints the event ID");
+    EventId::from_uuid(id.parse().unwrap())
+}
+
+/// Asserts that the query returns two identical rows.
+async fn assert_identical_rows(conn: &mut PgConnection, sql: &'static str) {
+    let rows: Vec<String> = sqlx::query_scalar(sql).fetch_all(conn).await.unwrap();
+    assert_eq!(rows.len(), 2, "{rows:?}");
+    assert_eq!(rows[0], rows[1]);
+}
+
+/// Runs a producer, then writes the same events with `Outbox`. The rows and the delivered messages must be equivalent.
+async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
+    let Some(db) = Database::shared(name).await else { return };
+    let Some(url) = broker() else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(100), async {
+        let mut conn = db.connect().await;
+        run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, state text NOT NULL)").await;
+        let theirs = produce(&db.url()).await;
+        assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
+        // The bulk insert keeps its order, with more events than one bind parameter per value would allow.
+        let in_order = "SELECT count(*) FROM (SELECT aggregate_id::bigint - lag(aggregate_id::bigint, 1, -1::bigint)
+                          OVER (ORDER BY id) AS step FROM outbox.events WHERE event_type = 'order.imported') AS e WHERE step = 1";
+        assert_eq!(number(&mut conn, in_order).await, 20_000);
+        run(&mut conn, "DELETE FROM outbox.events WHERE event_type = 'order.imported'").await;
+
+        let outbox = Outbox::default();
+        let paid = Payload::raw_json(r#"{"order":17,"customer":"Zoë"}"#);
+        let paid = NewEvent::new("order", "17", "order.paid", paid).with_header("tenant", "acme");
+        let ours = outbox.enqueue(&mut conn, &paid).await.unwrap();
+        let review = NewEvent::new("order", "17", "order.review", Payload::raw_json(r#"{"order":17}"#));
+        outbox.enqueue_in(&mut conn, seconds(7 * 86_400), &review).await.unwrap();
+        assert_identical_rows(&mut conn, EVENTS).await;
+        assert_identical_rows(&mut conn, SCHEDULED).await;
+
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        let relay = config.with_rabbitmq(&url, &queue.name).start().await;
+        consumer.wait_for(2, seconds(30)).await;
+        assert_eq!(relay.stop().await, Some(0));
+        assert_eq!(consumer.events(), [theirs, ours]);
+        let [theirs, ours] = consumer.messages().try_into().expect("two messages arrived");
+        let read = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap();
+        assert_eq!(read(&theirs.body), read(&ours.body));
+        assert_eq!(theirs.content_type, ours.content_type);
+        assert_eq!(theirs.headers["tenant"], "acme");
+        assert!(theirs.headers.keys().eq(ours.headers.keys()), "{theirs:?}, {ours:?}");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_producer_matches_rust_enqueue() {
+    let driver = block_in_place(|| drivers::psycopg(&|line| println!("{line}")));
+    let Some(driver) = require_or_skip("python", driver) else { return };
+    assert_matches_rust("producers_python", async |url| {
+        let mut python = Command::new("python3");
+        enqueued_id(&printed(python.arg(file("producer.py")).env("PYTHONPATH", driver).env("DATABASE_URL", url)))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_producer_matches_rust_enqueue() {
+    let driver = block_in_place(|| drivers::node_pg(&|line| println!("{line}")));
+    let Some(driver) = require_or_skip("node", driver) else { return };
+    assert_matches_rust("producers_node", async |url| {
+        let mut node = Command::new("node");
+        enqueued_id(&printed(node.arg(file("producer.js")).env("NODE_PATH", driver).env("DATABASE_URL", url)))
+    })
+    .await;
+}
+
+/// Converts a PostgreSQL URL to a JDBC URL.
+fn jdbc_url(url: &str) -> String {
+    let (_, rest) = url.split_once("://").expect("a URL");
+    let (login, address) = rest.split_once('@').expect("the URL has a user");
+    let (user, password) = login.split_once(':').unwrap_or((login, ""));
+    let separator = if address.contains('?') { '&' } else { '?' };
+    format!("jdbc:postgresql://{address}{separator}user={user}&password={password}")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn java_producer_matches_rust_enqueue() {
+    let driver = block_in_place(|| drivers::jdbc(&|line| println!("{line}")));
+    let Some(driver) = require_or_skip("java", driver) else { return };
+    assert_matches_rust("producers_java", async |url| {
+        let mut java = Command::new("java");
+        enqueued_id(&printed(java.arg("-cp").arg(driver).arg(file("Producer.java")).env("JDBC_URL", jdbc_url(url))))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn psql_producer_matches_rust_enqueue() {
+    assert_matches_rust("producers_psql", async |url| {
+        let program = Binaries::find(None).map_or_else(|_| PathBuf::from("psql"), |found| found.path("psql"));
+        enqueued_id(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))))
+    })
+    .await;
+}
+
+#[test]
+fn manual_embeds_current_producer_examples() {
+    for entry in fs::read_dir(file("")).unwrap() {
+        let path = entry.unwrap().path();
+        let block = format!("\n{}```\n", fs::read_to_string(&path).unwrap());
+        assert!(PAGES.iter().any(|page| page.contains(&block)), "no page shows {}", path.display());
+    }
+}

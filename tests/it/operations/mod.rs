@@ -1,0 +1,6 @@
+//! Monitoring and graceful shutdown.
+
+mod metrics;
+mod shutdown;
+mod status;
+mod traces;

@@ -1,0 +1,201 @@
+//! Buckets are rebalanced when relays join, leave, crash or freeze.
+
+use std::time::{Duration, Instant};
+
+use outbox_testkit::proxy::{FaultProxy, Mode};
+
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::load::{self, Background};
+use crate::fixtures::queue::{Consumer, Queue, broker};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+const WINDOW: usize = 200;
+
+/// Waits until all 64 buckets are divided evenly among `relays`, and returns the time that took.
+async fn wait_balanced(relays: &[&Relay], limit: Duration) -> Duration {
+    let (began, count) = (Instant::now(), relays.len() as u64);
+    until(limit, "each relay has its share", || async {
+        let mut all = 0;
+        for relay in relays {
+            let buckets = relay.buckets().await;
+            if buckets < 64 / count {
+                return false;
+            }
+            all += buckets;
+        }
+        all == 64
+    })
+    .await;
+    began.elapsed()
+}
+
+/// Waits for the outbox to drain, then asserts that all events arrived in order with at most `duplicates` duplicates.
+async fn assert_drained(db: &Database, consumer: &Consumer, duplicates: usize) {
+    until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+    let history = load::history(db).await;
+    until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    let verdict = history.judge(consumer.events());
+    println!("{verdict}");
+    assert!(verdict.holds() && verdict.duplicates <= duplicates, "{verdict}");
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "no attempts are used");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn buckets_rebalance_when_relays_join_leave_and_crash() {
+    let Some(url) = broker() else { return };
+    let Some(db) = Database::shared("shares").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(200), async {
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
+        let config = config.with("relay.lease", "6s");
+        load::prepare(&db).await;
+        let writers = Background::start(&db.url(), 3);
+        let first = config.start().await;
+        first.wait_owner(seconds(20)).await;
+        let (second, third) = (config.start().await, config.start().await);
+        println!("three relays: {:?}", wait_balanced(&[&first, &second, &third], seconds(30)).await);
+        let report = config.call(&["status"]);
+        let report = String::from_utf8(report.stdout).unwrap();
+        assert_eq!(report.lines().filter(|line| line.contains("buckets owned by")).count(), 3, "{report}");
+        let fourth = config.start().await;
+        println!(
+            "rebalanced after a join: {:?}",
+            wait_balanced(&[&first, &second, &third, &fourth], seconds(30)).await
+        );
+        assert_eq!(second.stop().await, Some(0));
+        println!("rebalanced after a shutdown: {:?}", wait_balanced(&[&first, &third, &fourth], seconds(30)).await);
+        let history = load::history(&db).await;
+        assert_eq!(history.judge(consumer.events()).duplicates, 0, "joining and leaving must cause no duplicates");
+        consumer.wait_for(consumer.count() + 100, seconds(20)).await;
+        first.kill9().await;
+        println!("rebalanced after a kill: {:?}", wait_balanced(&[&third, &fourth], seconds(60)).await);
+        writers.stop().await;
+        assert_drained(&db, &consumer, WINDOW).await;
+        assert_eq!((third.stop().await, fourth.stop().await), (Some(0), Some(0)));
+        assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
+        assert_eq!(db.count("relays").await, 0);
+    })
+    .await;
+}
+
+/// A crashed relay's buckets are unserved until its lease expires, so a relay in a crash loop must not receive any. A
+/// relay that stays up does get its share.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn crash_looping_relay_receives_no_buckets() {
+    let Some(db) = Database::shared("dying").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(100), async {
+        let config = config.with("route.0.stdout", "{}").with("relay.lease", "15s");
+        let healthy = config.start().await;
+        healthy.wait_owner(seconds(20)).await;
+        // A relay becomes eligible for a share after running for a third of its lease.
+        let shares = "SELECT count(*) FROM outbox.relays WHERE shares_until IS NOT NULL";
+        until(seconds(15), "the relay is eligible for a share", || async { db.number(shares).await == 1 }).await;
+        // The row count cannot show a join, because a joining relay also removes the rows of long-expired relays.
+        let newest = "SELECT coalesce((extract(epoch FROM max(started_at)) * 1000000)::bigint, 0) FROM outbox.relays";
+        for dead in 1..=12 {
+            let before = db.number(newest).await;
+            let crashing = config.start().await;
+            until(seconds(30), "the new relay has joined", || async { db.number(newest).await > before }).await;
+            assert_eq!(healthy.buckets().await, 64, "after {dead}");
+            crashing.kill9().await;
+        }
+        let stable = config.start().await;
+        println!("rebalanced with a stable relay: {:?}", wait_balanced(&[&healthy, &stable], seconds(20)).await);
+        assert_eq!(healthy.logged("this relay owns a share of the route"), 1);
+        assert_eq!((healthy.stop().await, stable.stop().await), (Some(0), Some(0)));
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn frozen_relay_resumes_without_losing_or_reordering_events() {
+    let rounds = if is_full() { 20 } else { 1 };
+    let Some(url) = broker() else { return };
+    let Some(db) = Database::shared("frozen").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(60 + 25 * rounds), async {
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
+        let config = config.with("relay.lease", "5s");
+        load::prepare(&db).await;
+        let (frozen, other) = (config.start().await, config.start().await);
+        wait_balanced(&[&frozen, &other], seconds(20)).await;
+        let writers = Background::start(&db.url(), 4);
+        let mut duplicates = 0;
+        for round in 1..=rounds {
+            consumer.wait_for(consumer.count() + 200, seconds(20)).await;
+            frozen.signal("STOP");
+            let stopped = Instant::now();
+            until(seconds(30), "the other relay has taken over", || async { other.buckets().await == 64 }).await;
+            println!("round {round}: taken over after {:?}", stopped.elapsed());
+            until(seconds(30), "the relay has been frozen for 12 s", || {
+                std::future::ready(stopped.elapsed() > seconds(12))
+            })
+            .await;
+            frozen.signal("CONT");
+            wait_balanced(&[&frozen, &other], seconds(20)).await;
+            let so_far = consumer.duplicates();
+            assert!(so_far - duplicates <= WINDOW, "round {round}: {} duplicates", so_far - duplicates);
+            duplicates = so_far;
+        }
+        writers.stop().await;
+        assert_drained(&db, &consumer, duplicates).await;
+        assert!(frozen.logged("lost the route lease") >= usize::try_from(rounds).unwrap());
+        assert_eq!((frozen.stop().await, other.stop().await), (Some(0), Some(0)));
+    })
+    .await;
+}
+
+/// A crashed relay's buckets hold a large backlog (100,000 events with `--full`). The next owner must start publishing
+/// before it has read more events than its queue can hold.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow; runs with --full"]
+async fn takeover_publishes_before_reading_whole_backlog() {
+    let Some(url) = broker() else { return };
+    let Some(db) = Database::shared("taken_backlog").await else { return };
+    let Some(config) = RelayConfig::new(&db.url()) else { return };
+    within(seconds(150), async {
+        let queue = Queue::declared(&url).await;
+        let consumer = queue.consume().await;
+        let (_, rest) = url.split_once('@').unwrap();
+        let proxy = FaultProxy::start(rest.split('/').next().unwrap()).await.unwrap();
+        proxy.set_mode(Mode::Refuse);
+        load::prepare(&db).await;
+        // The backlog keeps the database busy, and neither relay may lose its lease before the kill.
+        let config = config.with("relay.lease", "10s");
+        // The first relay cannot reach the broker, so its buckets accumulate a backlog.
+        let stalled = config.clone().with_rabbitmq(&proxy.url_for(&url), &queue.name).start().await;
+        until(seconds(20), "the first relay owns all buckets", || async { stalled.buckets().await == 64 }).await;
+        let healthy = config.with_rabbitmq(&url, &queue.name).with("log.level", "debug").start().await;
+        wait_balanced(&[&stalled, &healthy], seconds(20)).await;
+        let events = if is_full() { 200_000 } else { 40_000 };
+        load::fill(&db, events, 5_000).await;
+        let stalled_backlog = "SELECT count(*) FROM outbox.events e JOIN outbox.buckets b USING (bucket)
+                          JOIN outbox.relays r ON r.id = b.owner WHERE r.started_at = (SELECT min(started_at) FROM outbox.relays)";
+        until(seconds(60), "the other half is delivered", || async {
+            db.count("events").await == db.number(stalled_backlog).await
+        })
+        .await;
+        let waiting = db.count("events").await;
+        assert!(waiting > events / 5 * 2, "{waiting}");
+        let before = healthy.log().len();
+        stalled.kill9().await;
+        until(seconds(60), "the backlog is taken over", async || db.count("events").await < waiting).await;
+        let lines = healthy.log();
+        let since = lines[before..].iter().skip_while(|line| line["message"] != "this relay owns the route");
+        let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
+        let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
+        println!("{waiting} events taken over, {read} of them read before the first was confirmed");
+        // The default of `queue_events` is 10,000.
+        assert!((1..=10_000).contains(&read), "{read}");
+        assert_drained(&db, &consumer, 0).await;
+        assert_eq!(healthy.stop().await, Some(0));
+    })
+    .await;
+}

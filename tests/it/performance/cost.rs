@@ -1,0 +1,102 @@
+//! Bounds the database cost per event in hardware-independent units: round trips, WAL bytes and row updates.
+//!
+//! These tests count a relay's calls. `plans.rs` in `outbox-pg` checks the query plan and messages of each call.
+
+use std::collections::BTreeMap;
+
+use outbox_relay::Ordering;
+use outbox_testkit::services::postgres::Options;
+use sqlx::PgConnection;
+
+use crate::fixtures::database::{Database, number, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::embedded::{Embedded, config};
+use crate::fixtures::recorder::Recorder;
+use crate::fixtures::tap::Tap;
+
+/// The backlog is large enough that the few round trips at shutdown are negligible.
+const EVENTS: usize = 50_000;
+
+/// The limit on round trips per 1,000 events, excluding watermark queries. A read takes three and returns up to 5,000
+/// events, a settle takes one, and startup and shutdown add a few.
+const MAX_ROUND_TRIPS: f64 = 3.0;
+
+/// The limit on WAL bytes per event. A `DELETE` record has 54 bytes and is aligned to 8 bytes. The remainder covers WAL
+/// page headers, commit records and relay startup.
+const MAX_WAL_BYTES: f64 = 60.0;
+
+const WAL: &str = "SELECT (pg_current_wal_insert_lsn() - '0/0'::pg_lsn)::bigint";
+
+async fn write(conn: &mut PgConnection, events: usize) {
+    let write = format!(
+        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'order', 'order-' || n % 10000, 'order.changed', '{{\"total_cents\":4200}}'
+           FROM generate_series(1, {events}) AS n"
+    );
+    run(conn, &write).await;
+}
+
+/// Starts a server with autovacuum disabled, because vacuum also writes WAL.
+async fn database() -> Option<Database> {
+    Database::own_with(Options::default().with_setting("autovacuum", "off")).await
+}
+
+/// Returns the round trips per 1,000 events, starting at the first read and excluding watermark queries.
+#[allow(clippy::cast_precision_loss, reason = "small numbers")]
+fn per_thousand(trips: &[String]) -> f64 {
+    let is_watermark_query = |trip: &String| trip.contains("pg_lock_status");
+    let trips = &trips[trips.iter().position(is_watermark_query).unwrap()..];
+    let mut kinds: BTreeMap<&str, usize> = BTreeMap::new();
+    for trip in trips {
+        let caller = trip.split_once("Called by: ").and_then(|(_, rest)| rest.lines().next());
+        *kinds.entry(caller.or_else(|| trip.lines().next()).unwrap_or_default()).or_default() += 1;
+    }
+    let watermarks = trips.iter().filter(|trip| is_watermark_query(trip)).count();
+    let counted = (trips.len() - watermarks) as f64 * 1000.0 / EVENTS as f64;
+    println!("{counted:.2} round trips per 1000 events, and {watermarks} watermark queries in total: {kinds:#?}");
+    counted
+}
+
+/// Waits for the statistics first, because a session may report its row counts only when it ends.
+async fn assert_nothing_was_updated(conn: &mut PgConnection) {
+    let counted =
+        |what| format!("SELECT {what} FROM pg_stat_user_tables WHERE schemaname = 'outbox' AND relname = 'events'");
+    until(seconds(30), "the statistics include all deletions", async || {
+        number(conn, &counted("n_tup_del")).await == i64::try_from(EVENTS).unwrap()
+    })
+    .await;
+    assert_eq!(number(conn, &counted("n_tup_upd")).await, 0);
+}
+
+#[allow(clippy::cast_precision_loss, reason = "small numbers")]
+async fn drains_a_backlog(ordering: Ordering) {
+    let Some(db) = database().await else { return };
+    within(seconds(60), async {
+        let mut conn = db.connect().await;
+        write(&mut conn, EVENTS).await;
+        let (tap, recorder, written) = (Tap::start(&db.url()).await, Recorder::new(), number(&mut conn, WAL).await);
+        let mut config = config();
+        config.ordering = ordering;
+        let relay = Embedded::alone(&tap.url(&db.url()), config, &recorder).await;
+        recorder.wait_distinct(EVENTS, seconds(40)).await;
+        // Shutdown deletes all acknowledged events. Polling the table instead would prune pages, which writes WAL.
+        relay.stop().await;
+        let (trips, wal) = (per_thousand(&tap.take()), number(&mut conn, WAL).await - written);
+        let wal = wal as f64 / EVENTS as f64;
+        println!("{wal:.1} bytes of WAL for each event");
+        assert_nothing_was_updated(&mut conn).await;
+        assert!(trips <= MAX_ROUND_TRIPS, "{trips} round trips for 1000 events");
+        assert!(wal <= MAX_WAL_BYTES, "{wal} bytes of WAL for each event");
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn ordered_backlog_stays_within_round_trip_and_wal_limits() {
+    drains_a_backlog(Ordering::Aggregate).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn unordered_backlog_stays_within_round_trip_and_wal_limits() {
+    drains_a_backlog(Ordering::None).await;
+}

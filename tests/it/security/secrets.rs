@@ -1,0 +1,287 @@
+//! No output contains a secret, at any log level or after any failure. Only `dead-letters show` displays a payload.
+
+use std::path::Path;
+
+use outbox_testkit::proxy::{FaultProxy, Mode};
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
+use crate::fixtures::queue::broker;
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// The marker in every secret, header and payload of these tests, as text and as a debug-printed byte slice.
+const PLANTED: [&str; 2] = ["planted", "112, 108, 97, 110, 116, 101, 100"];
+
+/// A webhook signing secret, which is `planted-secret-of-webhooks-123` in Base64.
+const SIGNING: &str = "whsec_cGxhbnRlZC1zZWNyZXQtb2Ytd2ViaG9va3MtMTIz";
+
+const TOKEN: &str = "Authorization: Bearer planted-secret-of-the-api\r\n";
+
+/// Captured output, as pairs of source and text.
+#[derive(Default)]
+struct Captured(Vec<(String, String)>);
+
+impl Captured {
+    fn add(&mut self, source: impl Into<String>, text: impl Into<String>) {
+        self.0.push((source.into(), text.into()));
+    }
+
+    /// Runs a command with JSON and text output and captures stdout and stderr. Returns the text output.
+    fn call(&mut self, config: &RelayConfig, arguments: &[&str]) -> String {
+        let [_, printed] = ["json", "text"].map(|format| {
+            let output = config.call(&[arguments, &["--output", format]].concat());
+            let text = [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap()).concat();
+            self.add(arguments.join(" "), text.as_str());
+            text
+        });
+        printed
+    }
+
+    async fn http_get(&mut self, relay: &Relay, paths: &[&str]) {
+        for path in paths {
+            for headers in [TOKEN, "Authorization: Bearer planted-secret-of-nobody\r\n"] {
+                let (head, body) = relay.http_get(path, headers).await;
+                self.add(*path, format!("{head}\n{body}"));
+            }
+        }
+    }
+
+    #[track_caller]
+    fn assert_no_leak(&self) {
+        for (source, text) in &self.0 {
+            for planted in PLANTED.into_iter().chain([&SIGNING[6..]]) {
+                let at = text.find(planted);
+                let near = at.map(|at| &text[text.floor_char_boundary(at.saturating_sub(300))..]);
+                let near = near.map(|near| &near[..near.floor_char_boundary(600)]);
+                assert!(near.is_none(), "{source} leaks {planted:?}: {}", near.unwrap_or_default());
+            }
+        }
+    }
+}
+
+const READS: [&[&str]; 5] = [
+    &["status"],
+    &["check", "--show", "--connect"],
+    &["dead-letters", "list"],
+    &["blocked", "list"],
+    &["migrate", "status"],
+];
+
+const PATHS: [&str; 8] = [
+    "/readyz",
+    "/livez",
+    "/metrics",
+    "/api/v1/status",
+    "/api/v1/dead-letters",
+    "/api/v1/retries",
+    "/api/v1/blocked?limit=0",
+    "/api/v1/dead-letters/unknown",
+];
+
+/// Configures one route per broker, each with every secret it supports. Only the webhook accepts events.
+fn planted(config: RelayConfig, endpoint: &WebhookEndpoint, amqp: &str, dir: &Path) -> RelayConfig {
+    let file = |name: &str, secret: &str| {
+        let path = dir.join(name);
+        std::fs::write(&path, secret).unwrap();
+        path.to_str().unwrap().to_owned()
+    };
+    let (_, at_broker) = amqp.rsplit_once('@').unwrap();
+    let refused = format!("amqp://guest:planted-secret-of-rabbitmq@{at_broker}");
+    let mut config = config.with("admin.token_file", &file("token", &TOKEN["Authorization: Bearer ".len()..]));
+    for (route, aggregate_type) in ["order", "cart", "sale", "visit", "job"].into_iter().enumerate() {
+        config = config.with(&format!("route.{route}.name"), aggregate_type);
+        config = config.with(&format!("route.{route}.match.aggregate_type"), aggregate_type);
+    }
+    for (key, value) in [
+        ("relay.retry_initial", "1h"),
+        ("relay.retry_max", "1h"),
+        ("route.0.webhook.url", &format!("{}/planted-secret-path", endpoint.url())),
+        ("route.0.webhook.secret_file", &file("signing", SIGNING)),
+        ("route.0.webhook.authorization", "planted-secret-of-the-endpoint"),
+        ("route.0.webhook.max_message_bytes", "1KiB"),
+        ("route.1.rabbitmq.url", &refused),
+        ("route.1.rabbitmq.exchange", "events"),
+        ("route.2.nats.url", "nats://127.0.0.1:1"),
+        ("route.2.nats.user", "relay"),
+        ("route.2.nats.password_file", &file("password", "planted-secret-of-nats")),
+        ("route.3.kafka.brokers", "127.0.0.1:1"),
+        ("route.3.kafka.sasl", "plain"),
+        ("route.3.kafka.username", "relay"),
+        ("route.3.kafka.password", "planted-secret-of-kafka"),
+        ("route.4.sqs.queue_url", "http://127.0.0.1:1/000000000000/jobs"),
+        ("route.4.sqs.endpoint_url", "http://127.0.0.1:1"),
+        ("route.4.sqs.region", "eu-west-1"),
+        ("route.4.sqs.access_key_id", "relay"),
+        ("route.4.sqs.secret_access_key", "planted-secret-of-sqs"),
+        ("route.4.sqs.session_token", "planted-secret-session"),
+    ] {
+        config = config.with(key, value);
+    }
+    config.with("log.level", "trace")
+}
+
+const LETTER: &str = "SELECT event_id::text FROM outbox.dead_letters LIMIT 1";
+
+/// Inserts events, given as pairs of aggregate type and SQL payload expression. Each gets a marked header.
+async fn write(db: &Database, events: &[(&str, &str)]) {
+    for (aggregate_type, payload) in events {
+        let insert = format!(
+            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+             VALUES ('{aggregate_type}', gen_random_uuid(), 'changed', {payload}, '{{\"tenant\": \"planted-header\"}}')"
+        );
+        run(&mut db.connect().await, &insert).await;
+    }
+}
+
+/// Returns each route's reason for not being ready, which is empty for a ready route.
+async fn reasons(relay: &Relay) -> Vec<String> {
+    let (_, ready) = relay.probe("/readyz").await;
+    let routes = ready["routes"].as_array().unwrap();
+    routes.iter().map(|route| route["reason"].as_str().unwrap_or_default().to_owned()).collect()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn logs_commands_and_api_do_not_leak_secrets() {
+    let Some(amqp) = broker() else { return };
+    let Some(db) = Database::shared("secrets").await else { return };
+    let address = FaultProxy::start(db.authority()).await.unwrap();
+    let url = |of: &str| address.url_for(&db.url()).replacen("postgres@", &format!("postgres:planted-secret-{of}@"), 1);
+    let Some(config) = RelayConfig::new(&url("relay")) else { return };
+    let config =
+        config.with_short_lease().with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
+    let files = tempfile::tempdir().unwrap();
+    let mut captured = Captured::default();
+    within(seconds(120), async {
+        for format in ["text", "json"] {
+            let mut endpoint = WebhookEndpoint::own().await;
+            let config = planted(config.clone(), &endpoint, &amqp, files.path()).with("log.format", format);
+            let relay = config.start().await;
+            let text = "to_json('planted-payload'::text)";
+            write(&db, &[("order", text), ("cart", text), ("sale", text), ("visit", text), ("job", text)]).await;
+            until(seconds(20), "the webhook's topic is paused", async || {
+                captured.call(&config, &["status"]).contains("1 paused")
+            })
+            .await;
+            captured.http_get(&relay, &PATHS).await;
+            endpoint.provision().await;
+            until(seconds(20), "one event is delivered", async || endpoint.received().len() == 1).await;
+            captured.add(format!("the first log as {format}"), relay.log_text());
+            assert_eq!(relay.stop().await, Some(0));
+            let relay = config.clone().with("relay.blame_after", "0s").start().await;
+            // The endpoint rejects two events with responses that echo the payload or only the headers. The third is
+            // oversized.
+            endpoint.refuse(2);
+            write(&db, &[("order", text), ("order", "'1'"), ("order", "to_json(repeat('planted', 200))")]).await;
+            until(seconds(20), "two events await a retry and one is dead-lettered", async || {
+                (db.count("retries").await, db.count("dead_letters").await) == (2, 1)
+            })
+            .await;
+            until(seconds(30), "the relay reports all four unavailable brokers", async || {
+                let paused = reasons(&relay).await.into_iter().filter(|why| why.starts_with("destination: "));
+                paused.filter(|why| !why.contains("not checked yet")).count() == 4
+            })
+            .await;
+            let printed = captured.call(&config, &["retries", "list"]);
+            assert!(printed.contains("it contains event data") && printed.contains("***"), "not quoted: {printed}");
+            for read in READS {
+                captured.call(&config, read);
+            }
+            captured.http_get(&relay, &PATHS).await;
+            let letter: String = sqlx::query_scalar(LETTER).fetch_one(&mut db.connect().await).await.unwrap();
+            let shown = config.call(&["dead-letters", "show", &letter]);
+            let shown = String::from_utf8(shown.stdout).unwrap();
+            assert!(shown.contains("planted-header") && !shown.contains("planted-secret"), "{shown}");
+
+            address.apply(Mode::Closed).await;
+            until(seconds(20), "each route reports the database outage", async || {
+                reasons(&relay).await.iter().all(|why| why.starts_with("database: "))
+            })
+            .await;
+            captured.call(&config, &["status"]);
+            captured.http_get(&relay, &PATHS).await;
+            address.apply(Mode::Pass).await;
+            until(seconds(20), "the database is back", async || reasons(&relay).await[0].is_empty()).await;
+            captured.add(format!("the log as {format}"), relay.log_text());
+            captured.add("the relay's output", relay.output());
+            assert!(
+                relay.log_text().contains("answered") && relay.log_text().contains("TRACE"),
+                "the log lacks the expected detail"
+            );
+            assert_eq!(relay.stop().await, Some(0));
+            run(&mut db.connect().await, "TRUNCATE outbox.events, outbox.retries, outbox.dead_letters").await;
+        }
+    })
+    .await;
+    captured.assert_no_leak();
+}
+
+/// The settings that a destination requires, and the keys of its secrets.
+type BrokerKeys = (&'static [(&'static str, &'static str)], &'static [&'static str]);
+
+/// Each list of secret keys also includes misspelled keys.
+const KEYS: [BrokerKeys; 6] = [
+    (
+        &[("route.0.stdout", "{}")],
+        &["database.url", "database.listen_url", "database.urll", "admin.database_url", "admin.token", "admin.tokens"],
+    ),
+    (
+        &[("route.0.rabbitmq.url", "amqp://h"), ("route.0.rabbitmq.exchange", "x")],
+        &["route.0.rabbitmq.url", "route.0.rabbitmq.urls"],
+    ),
+    (
+        &[("route.0.nats.url", "nats://h"), ("route.0.nats.user", "relay"), ("route.0.nats.password", "x")],
+        &["route.0.nats.url", "route.0.nats.password", "route.0.nats.token", "route.0.nats.pasword"],
+    ),
+    (
+        &[("route.0.kafka.brokers", "h:1"), ("route.0.kafka.sasl", "plain"), ("route.0.kafka.username", "relay")],
+        &["route.0.kafka.password", "route.0.kafka.passwort"],
+    ),
+    (
+        &[("route.0.sqs.queue_url", "https://sqs.eu-west-1.amazonaws.com/123456789012/jobs")],
+        &["route.0.sqs.secret_access_key", "route.0.sqs.session_token", "route.0.sqs.sesion_token"],
+    ),
+    (
+        &[("route.0.webhook.url", "https://h"), ("route.0.webhook.secret", SIGNING)],
+        &["route.0.webhook.url", "route.0.webhook.secret", "route.0.webhook.authorization", "route.0.webhook.secrets"],
+    ),
+];
+
+/// A configuration error in or near a secret is reported without the secret's value.
+#[tokio::test(flavor = "multi_thread")]
+async fn config_errors_do_not_leak_secrets() {
+    let Some(config) = RelayConfig::new("postgres://relay:planted@127.0.0.1:1/app") else { return };
+    let (mut captured, mut refused) = (Captured::default(), 0);
+    for (needed, keys) in KEYS {
+        let whole = needed.iter().fold(config.clone(), |config, (key, value)| config.with(key, value));
+        for key in keys {
+            let is_url = key.ends_with("url");
+            let wrong = if is_url { "planted://relay:planted@[h:99999/%zz" } else { "planted: %zz\n\u{7} @:/?" };
+            refused += usize::from(captured.call(&whole.clone().with(key, wrong), &["check"]).contains("problem"));
+        }
+    }
+    assert!(refused > 12, "{refused}");
+    let dir = tempfile::tempdir().unwrap();
+    let file = dir.path().join("outbox.toml");
+    let mut check = |arguments: &[&str]| {
+        let printed = captured.call(&config, &[&["check"], arguments].concat());
+        assert!(printed.contains("problem"), "the invalid configuration was accepted: {printed}");
+    };
+    for text in [
+        "[database]\nurl = \"postgres://relay:planted@127.0.0.1/app\n",
+        "[database]\nurl = postgres://relay:planted@127.0.0.1/app\n",
+        "[database]\nurl = [\"planted\"]\n",
+        "[databse]\nurl = \"planted\"\n",
+        "[admin]\ntoken = \"planted-secret\" listen = \"off\"\n",
+        "database = \"planted\"\n",
+        "[[route]]\n[route.webhook]\nurl = \"https://h\"\nsecret = \"whsec_planted\"\nsigning = 5\n",
+    ] {
+        std::fs::write(&file, text).unwrap();
+        check(&["--config", file.to_str().unwrap()]);
+    }
+    check(&["--set", "database.url=postgres://relay:planted@127.0.0.1/app"]);
+    let enqueue =
+        ["enqueue", "--aggregate-type", "a", "--aggregate-id", "1", "--event-type", "b", "--payload", "{planted"];
+    captured.call(&config, &enqueue);
+    captured.assert_no_leak();
+}

@@ -1,0 +1,103 @@
+//! The doorbell must not serialize slow commits, fill the notification queue or delay events when its connection hangs.
+
+use outbox_pg::{Doorbell, PgConfig};
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::postgres;
+use tokio::task::JoinSet;
+
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::doorbell::{DOORBELL_LOCKS, DoorbellRelay, enqueue, wait_asleep};
+use crate::fixtures::recorder::Recorder;
+
+/// Commits that call `NOTIFY` are serialized across the server. At 10 ms each, a relay that kept the doorbell lock
+/// would limit producers to 100 commits per second and mistake that rate for the full load.
+#[tokio::test(flavor = "multi_thread")]
+async fn doorbell_does_not_serialize_slow_commits() {
+    const WRITERS: usize = 16;
+    let slow = postgres::Options::default().durable().with_setting("commit_delay", "10000");
+    let Some(db) = Database::own_with(slow.with_setting("commit_siblings", "0")).await else { return };
+    within(seconds(100), async {
+        let recorder = Recorder::new();
+        let relays: Vec<DoorbellRelay> =
+            (0..2).map(|_| DoorbellRelay::start(&PgConfig::new(db.url()), &recorder)).collect();
+        wait_asleep(&db).await;
+        let mut writers = JoinSet::new();
+        for _ in 0..WRITERS {
+            let mut conn = db.connect().await;
+            writers.spawn(async move {
+                loop {
+                    enqueue(&mut conn).await;
+                }
+            });
+        }
+        until(seconds(20), "the doorbell lock is released", || async { db.number(DOORBELL_LOCKS).await == 0 }).await;
+        writers.shutdown().await;
+        for relay in relays {
+            relay.stop().await;
+        }
+    })
+    .await;
+}
+
+/// A relay that stays awake, such as one without buckets, still receives the notifications meant for other relays.
+#[tokio::test(flavor = "multi_thread")]
+async fn awake_relay_drains_the_notification_queue() {
+    const USED: &str = "SELECT (pg_notification_queue_usage() * 1e9)::bigint";
+    let Some(db) = Database::own().await else { return };
+    within(seconds(150), async {
+        let doorbell = Doorbell::new(&PgConfig::new(db.url()), seconds(60)).unwrap();
+        let (_wakeup, health, mut bell) = (doorbell.wakeup(), doorbell.health(), JoinSet::new());
+        bell.spawn(async move {
+            doorbell.run().await;
+        });
+        until(seconds(20), "the doorbell is listening", || std::future::ready(health.is_listening())).await;
+        let listening = db.psql("SELECT clock_timestamp()");
+        // Send more data than the socket buffers can hold.
+        run(
+            &mut db.connect().await,
+            "SELECT pg_notify('outbox_' || 'outbox.events'::regclass::oid, n || repeat('x', 7900))
+               FROM generate_series(1, 8000) AS n",
+        )
+        .await;
+        until(seconds(60), "the queue is empty", || async { db.number(USED).await == 0 }).await;
+        // Disconnecting a listener that does not read would also empty the queue.
+        let survivors = format!(
+            "SELECT count(*) FROM pg_stat_activity WHERE backend_type = 'client backend' AND backend_start < '{listening}'"
+        );
+        assert!(db.number(&survivors).await > 0, "the listener was disconnected");
+        assert!(health.is_listening());
+    })
+    .await;
+}
+
+/// A listener connection that has been idle for a while gets a keepalive check, which must not delay events.
+#[tokio::test(flavor = "multi_thread")]
+async fn hung_listener_keepalive_does_not_delay_events() {
+    let Some(db) = Database::shared("doorbell_deaf").await else { return };
+    within(seconds(100), async {
+        let listener_proxy = FaultProxy::start(db.authority()).await.unwrap();
+        let (recorder, mut conn) = (Recorder::new(), db.connect().await);
+        let config = PgConfig::new(db.url()).with_listen_url(listener_proxy.url_for(&db.url()));
+        let relay = DoorbellRelay::with_fallback(&config, &recorder, seconds(2));
+        wait_asleep(&db).await;
+        let listener_is = async |condition: &str| {
+            db.number(&format!("{DOORBELL_LOCKS} AND pid IN (SELECT pid FROM pg_stat_activity WHERE {condition})"))
+                .await
+                == 1
+        };
+        let idle = "state = 'idle' AND state_change < now() - interval '3 s'";
+        until(seconds(30), "the listener is idle", async || listener_is(idle).await).await;
+        listener_proxy.set_mode(Mode::CutReplies);
+        // The keepalive check starts with BEGIN, whose reply is lost.
+        until(seconds(60), "the check is pending", async || listener_is("state = 'idle in transaction'").await).await;
+        // One event might be found by a read that was already under way.
+        for _ in 0..2 {
+            recorder.wait_for(enqueue(&mut conn).await, seconds(30)).await;
+        }
+        assert!(relay.health.is_listening(), "delivery waited for the check to time out");
+        until(seconds(30), "the check times out", async || !relay.health.is_listening()).await;
+        relay.stop().await;
+    })
+    .await;
+}
