@@ -235,7 +235,7 @@ impl RabbitMqConfig {
             format!("must be 1B to 512MiB, got {} bytes", self.max_message_bytes),
         );
         for name in &self.properties_from_headers {
-            let known = crate::properties::NAMES;
+            let known = crate::encode::properties::NAMES;
             need(
                 known.contains(&name.as_str()),
                 "properties_from_headers",

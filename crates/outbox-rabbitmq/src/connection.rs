@@ -1,5 +1,8 @@
 //! One connection at a time, opened on demand, and its channels in confirm mode.
 
+mod nodes;
+mod socket;
+
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -13,10 +16,10 @@ use outbox_core::{ErrorKind, PublishError};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use self::nodes::Nodes;
+use self::socket::SocketGuard;
 use crate::config::RabbitMqConfig;
 use crate::error::{ACCESS_REFUSED, Fault, Stage, classify};
-use crate::nodes::Nodes;
-use crate::socket::SocketGuard;
 
 /// AMQP's reply code for a normal end.
 const REPLY_SUCCESS: u16 = 200;

@@ -1,5 +1,7 @@
 //! From an envelope to an AMQP message. Pure: no clock, no connection.
 
+pub(crate) mod properties;
+
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;

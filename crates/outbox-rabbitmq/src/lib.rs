@@ -4,16 +4,13 @@ mod config;
 mod connection;
 mod encode;
 mod error;
-mod nodes;
-mod properties;
+mod job_queue;
 mod publisher;
-mod queue;
 mod receive;
-mod socket;
+mod response;
 #[cfg(feature = "tls")]
 mod tls;
 mod transmit;
-mod verdict;
 
 pub use config::{
     DEFAULT_CHANNELS, DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_HEARTBEAT, DEFAULT_MAX_MESSAGE_BYTES,

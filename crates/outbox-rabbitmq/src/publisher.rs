@@ -16,9 +16,8 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::RabbitMqConfig;
 use crate::connection::{Link, blocked, unavailable};
-use crate::encode::{Message, encode, rejected};
-use crate::properties;
-use crate::queue::{Job, Queue};
+use crate::encode::{Message, encode, properties, rejected};
+use crate::job_queue::{Job, Queue};
 use crate::transmit::transmit;
 
 /// A part of a batch that is worth a channel of its own; smaller ones only add round trips.

@@ -15,7 +15,7 @@ use tokio::time::{Instant, interval, sleep_until};
 use crate::config::RabbitMqConfig;
 use crate::connection::Session;
 use crate::encode::Message;
-use crate::verdict::{Answer, Answers, End};
+use crate::response::{Answer, Answers, End};
 
 /// How often a wait looks whether the broker has blocked the connection; the library reports it only in a status.
 const BLOCKED_POLL: Duration = Duration::from_millis(100);

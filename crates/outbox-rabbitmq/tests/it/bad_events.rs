@@ -4,7 +4,7 @@ use outbox_core::{Envelope, ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::proxy::FaultProxy;
 
-use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
 
 /// A publisher through a proxy that counts its connections.
 async fn counted(broker: &Broker) -> (FaultProxy, RabbitMqPublisher) {

@@ -8,7 +8,7 @@ use outbox_core::wire::Format;
 use outbox_rabbitmq::{RabbitMqPublisher, receive};
 use outbox_testkit::services::{install, process, require_or_skip};
 
-use crate::broker::{Broker, Kind, events, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, events, publish_until_confirmed, url};
 
 const READER: &str = "import json, sys
 from cloudevents.core.bindings.rabbitmq import RabbitMQMessage, from_rabbitmq

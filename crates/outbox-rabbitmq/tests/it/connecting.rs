@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use lapin::{Connection, ConnectionProperties};
 use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use tokio::runtime::Handle;
 
-use crate::broker::{until, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, until, url};
 
 const ATTEMPTS: usize = 50;
 /// The shortest that the config allows.
@@ -50,4 +51,81 @@ async fn attempts_that_time_out_leave_no_task_behind() {
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("amqp://{}/%2f", frozen.local_addr().unwrap());
     leaves_nothing_behind("silent", RabbitMqConfig::new(url, "x").with_connect_timeout(SHORT), 10).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn url_list_fails_over_to_the_next_node() {
+    let Some(url) = url() else { return };
+    let broker = Broker::bound(&url, Kind::Classic).await;
+    let address = url.split('/').nth(2).unwrap().rsplit('@').next().unwrap();
+    let (first, second) = (FaultProxy::start(address).await.unwrap(), FaultProxy::start(address).await.unwrap());
+    let list = format!("{}, {}", first.url_for(&url), second.url_for(&url));
+    let publisher = RabbitMqPublisher::connect(RabbitMqConfig::new(list, &broker.exchange)).unwrap();
+    publish_until_confirmed(&publisher, &events(1)[0]).await;
+    assert!(first.accepted() > 0);
+    first.apply(Mode::Blackhole).await;
+    first.cut();
+    publish_until_confirmed(&publisher, &events(1)[0]).await;
+    assert!(second.accepted() > 0);
+}
+
+#[test]
+fn malformed_lists_are_refused_without_the_password() {
+    for list in
+        ["amqp://u:s3cret@a/%2f;amqp://u:s3cret@b/%2f", "amqp://a/ amqp://u:s3cret@b", "amqp://u:s3cret@a,b/%2f"]
+    {
+        let error = RabbitMqPublisher::connect(RabbitMqConfig::new(list, "")).unwrap_err().to_string();
+        assert!(error.contains("commas") && !error.contains("s3cret"), "{error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn connection_errors_explain_the_mistake() {
+    let Some(url) = url() else { return };
+    let authority = url.split('/').nth(2).unwrap();
+    let report = async |url| {
+        RabbitMqPublisher::connect(RabbitMqConfig::new(url, "")).unwrap().check().await.unwrap_err().report()
+    };
+    assert!(report(format!("amqp://{authority}/")).await.contains("/%2f"));
+    let password = authority.split([':', '@']).nth(1).unwrap();
+    let echoed = report(format!("amqp://{authority}/{password}")).await;
+    assert!(echoed.contains("***") && !echoed.contains(password), "{echoed}");
+    if cfg!(feature = "tls") {
+        let plain = report(format!("amqps://{authority}/%2f")).await;
+        assert!(plain.contains("does not speak TLS"), "{plain}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_connection_of_the_users_own_is_used_until_it_ends() {
+    let Some(url) = url() else { return };
+    let broker = Broker::bound(&url, Kind::Classic).await;
+    let connection = Connection::connect(&url, ConnectionProperties::default()).await.unwrap();
+    let publisher = RabbitMqPublisher::from_client(connection, broker.config()).unwrap();
+    let batch = events(10);
+    assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
+    publisher.check().await.unwrap();
+    publisher.close().await;
+    assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
+    assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn it_works_again_after_the_runtime_that_opened_the_connection_has_ended() {
+    let Some(url) = url() else { return };
+    let broker = Broker::bound(&url, Kind::Classic).await;
+    let short = Duration::from_millis(1500);
+    let config = broker.config().with_confirm_timeout(short).with_connect_timeout(short);
+    let publisher = std::sync::Arc::new(RabbitMqPublisher::connect(config).unwrap());
+    let first = std::sync::Arc::clone(&publisher);
+    let batch = events(2);
+    let in_first = batch[0].clone();
+    let other_runtime = std::thread::spawn(move || {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+        runtime.block_on(async { assert!(publish(&*first, &[in_first]).await[0].is_ok()) });
+    });
+    tokio::task::block_in_place(|| other_runtime.join().unwrap());
+    until(|| async { publish(&*publisher, &batch[1..]).await[0].is_ok() }).await;
+    let arrived = arrived_ids(&broker.take().await);
+    assert!(ids(&batch).iter().all(|id| arrived.contains(id)));
 }

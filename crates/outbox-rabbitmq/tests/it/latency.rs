@@ -21,7 +21,7 @@ use outbox_testkit::services::require_or_skip;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, interval, sleep_until};
 
-use crate::broker::{Broker, Kind, events, publish};
+use crate::fixture::{Broker, Kind, events, publish};
 
 /// As the relay's engine has it.
 const MAX_CALLS: usize = 16;

@@ -5,7 +5,7 @@ use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require_or_skip;
 
-use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn bad_names_are_rejected_and_their_neighbours_are_sent() {

@@ -8,7 +8,7 @@ use outbox_core::{ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::broker::{Broker, Kind, error, events, publish, url};
+use crate::fixture::{Broker, Kind, error, events, publish, url};
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);

@@ -2,20 +2,20 @@
 
 #![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
 
+mod auth;
+mod backpressure;
 mod bad_events;
-mod broker;
 mod cloudevents;
+mod conformance;
 mod connecting;
-mod contract;
+mod fixture;
 mod latency;
 mod limits;
 mod logs;
-mod pressure;
+mod outages;
 mod probe;
 mod properties;
-mod restart;
 mod routing;
 #[cfg(feature = "tls")]
 mod tls;
 mod topology;
-mod urls;

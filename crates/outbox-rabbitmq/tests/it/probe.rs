@@ -5,7 +5,7 @@ use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::broker::url;
+use crate::fixture::url;
 
 /// Forwards one connection and clears the `passive` flag of each `exchange.declare`.
 async fn forward(listener: TcpListener, broker: String) -> std::io::Result<()> {

@@ -4,7 +4,7 @@ use lapin::options::BasicGetOptions;
 use outbox_core::ErrorKind;
 use outbox_rabbitmq::RabbitMqPublisher;
 
-use crate::broker::{Broker, Kind, error, events, publish, url};
+use crate::fixture::{Broker, Kind, error, events, publish, url};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn listed_headers_become_properties_and_invalid_values_reject_only_their_event() {

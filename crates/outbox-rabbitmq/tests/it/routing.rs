@@ -4,7 +4,7 @@ use lapin::ExchangeKind;
 use outbox_core::{Envelope, ErrorKind, Publisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
-use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
 
 /// With a hundred in flight the client library hands the return to somebody else's confirm: only the message itself
 /// tells. Many positions and many messages late on disk make that certain to happen.

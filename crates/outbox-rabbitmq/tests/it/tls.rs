@@ -12,7 +12,7 @@ use outbox_testkit::services::rabbitmq::{ClientCertificates, RabbitMq, Tls};
 use outbox_testkit::services::require_or_skip;
 use tempfile::TempDir;
 
-use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);

@@ -9,7 +9,7 @@ use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require_or_skip;
 
-use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish, until};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, until};
 
 fn node() -> Option<RabbitMq> {
     tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()))

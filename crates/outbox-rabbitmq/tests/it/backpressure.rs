@@ -11,7 +11,7 @@ use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE, PATIENCE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require_or_skip;
 
-use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish, until, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, until, url};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);

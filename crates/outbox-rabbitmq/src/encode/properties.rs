@@ -2,7 +2,7 @@
 
 use outbox_core::{Envelope, PublishError};
 
-use crate::encode::{Message, rejected, short};
+use super::{Message, rejected, short};
 
 pub(crate) const NAMES: [&str; 5] = ["correlation_id", "reply_to", "priority", "expiration", "app_id"];
 

@@ -11,7 +11,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::Mutex;
 
-use crate::broker::{Broker, Kind, url};
+use crate::fixture::{Broker, Kind, url};
 
 mod classic {
     outbox_testkit::publisher_suite!(super::classic_queue);

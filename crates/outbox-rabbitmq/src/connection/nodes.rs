@@ -7,8 +7,8 @@ use lapin::uri::AMQPUri;
 use outbox_core::{ErrorKind, PublishError, Redactor};
 use tokio::time::{Instant, timeout};
 
+use super::socket::{self, Failure, SocketGuard, Tried};
 use crate::config::RabbitMqConfig;
-use crate::socket::{self, Failure, SocketGuard, Tried};
 
 const AFTER_TLS: &str =
     ": connection closed right after the TLS handshake; the client certificate (cert_file) may be missing or rejected";

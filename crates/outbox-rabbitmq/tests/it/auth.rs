@@ -1,0 +1,77 @@
+//! Authentication failures and the permissions that the publisher needs.
+
+use outbox_core::{ErrorKind, Publisher};
+use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
+use outbox_testkit::services::rabbitmq::RabbitMq;
+use outbox_testkit::services::require_or_skip;
+
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_refused_login_is_an_outage_and_shows_no_password() {
+    let Some(url) = url() else { return };
+    let (scheme, rest) = url.split_once("://").unwrap();
+    let place = rest.rsplit_once('@').map_or(rest, |(_, place)| place);
+    let wrong = RabbitMqConfig::new(format!("{scheme}://nobody:hunter2@{place}"), "x");
+    let mut no_vhost = RabbitMqConfig::new(&url, "x");
+    no_vhost.url = format!("{}/no-such-vhost", url.rsplit_once('/').unwrap().0);
+    for config in [wrong, no_vhost] {
+        let publisher = RabbitMqPublisher::connect(config).unwrap();
+        let check = publisher.check().await.unwrap_err();
+        assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
+        let outcomes = publish(&publisher, &events(1)).await;
+        let error = error(&outcomes[0]);
+        assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.report());
+        for text in [error.report(), format!("{error:?}"), check.report(), format!("{publisher:?}")] {
+            assert!(!text.contains("hunter2"), "{text}");
+        }
+    }
+}
+
+/// What `docs/brokers/rabbitmq.md` tells operators to grant.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow; runs with --full"]
+async fn the_right_to_write_to_the_exchange_is_enough() {
+    let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
+    let Some(node) = node else { return };
+    let broker = Broker::bound(&node.url(), Kind::Quorum).await;
+    tokio::task::block_in_place(|| {
+        node.ctl(&["add_user", "relay", "hunter2"]).unwrap();
+        let exchange = format!("^{}$", broker.exchange);
+        node.ctl(&["set_permissions", "-p", "/", "relay", "^$", &exchange, "^$"]).unwrap();
+    });
+    let connect = |exchange: &str| {
+        let url = node.url().replace("guest:guest@", "relay:hunter2@");
+        RabbitMqPublisher::connect(RabbitMqConfig::new(url, exchange)).unwrap()
+    };
+    let publisher = connect(&broker.exchange);
+    publisher.check().await.unwrap();
+    let batch = events(100);
+    assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
+    assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
+
+    let outcomes = publish(&connect("amq.topic"), &batch).await;
+    for outcome in &outcomes {
+        let error = error(outcome);
+        assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, None), "{}", error.report());
+    }
+    assert!(error(&outcomes[0]).report().contains("ACCESS_REFUSED"), "{}", error(&outcomes[0]).report());
+
+    // A topic that is refused closes the channel. What the relay sends to see whether that has changed takes no others along.
+    let topic = format!("^{AGGREGATE_TYPE}.{EVENT_TYPE}$");
+    let grant = ["set_topic_permissions", "-p", "/", "relay", &broker.exchange, &topic, "^$"];
+    tokio::task::block_in_place(|| node.ctl(&grant)).unwrap();
+    let url = node.url().replace("guest:guest@", "relay:hunter2@");
+    let publisher = RabbitMqPublisher::connect(RabbitMqConfig::new(url, &broker.exchange).with_channels(1)).unwrap();
+    let mut refused = events(1);
+    refused[0].event_type = "refused".to_owned();
+    for _ in 0..3 {
+        let outcomes = publish(&publisher, &refused).await;
+        let error = error(&outcomes[0]);
+        assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(&*publisher.topic(&refused[0]))));
+        let (others, more) = (events(200), events(5));
+        let all = tokio::join!(publish(&publisher, &others), publish(&publisher, &refused), publish(&publisher, &more));
+        assert!(all.0.iter().chain(&all.2).all(Result::is_ok) && all.1[0].is_err(), "{all:?}");
+    }
+}
