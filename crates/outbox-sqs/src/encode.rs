@@ -1,13 +1,16 @@
 //! From an envelope to a message of SQS. Pure: no clock, no connection.
 
+pub(crate) mod attributes;
+mod body;
+
 use std::fmt::Write as _;
 
 use outbox_core::wire::{self, Format};
 use outbox_core::{Envelope, Payload, PublishError};
 use sha2::{Digest, Sha256};
 
-use crate::attributes::{self, Attribute};
-use crate::body::{Body, Content, body};
+use self::attributes::Attribute;
+use self::body::{Body, Content, body};
 use crate::config::SqsConfig;
 use crate::error::rejected;
 

@@ -3,7 +3,7 @@
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchOutput;
 use aws_sdk_sqs::types::{BatchResultErrorEntry, SendMessageBatchResultEntry};
 
-use crate::verdict::{entry_id, outcomes};
+use crate::response::{entry_id, outcomes};
 
 /// Reads an answer of lines such as `+ID` for a success, `-ID CODE MESSAGE` for a refusal.
 ///

@@ -1,19 +1,18 @@
 #![doc = include_str!("docs.md")]
 
-mod attributes;
-mod body;
-mod client;
+mod batch;
 mod config;
-mod cut;
+mod connection;
 mod encode;
 mod error;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod probe;
 mod publisher;
 mod receive;
-mod request;
-mod verdict;
+mod response;
+mod transmit;
 
 pub use config::{
     DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_IN_FLIGHT, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_REQUEST_TIMEOUT, SqsConfig,

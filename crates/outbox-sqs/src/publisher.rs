@@ -17,16 +17,18 @@ use outbox_core::{
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::client;
+use crate::batch::cut;
 use crate::config::SqsConfig;
-use crate::cut::cut;
+use crate::connection;
 use crate::encode::{Message, encode};
-use crate::request::Queue;
+use crate::probe::Probe;
+use crate::transmit::Queue;
 
 /// Publishes to one SQS queue. See the [crate's documentation](crate) for its guarantees.
 pub struct SqsPublisher {
     config: SqsConfig,
     queue: Queue,
+    probe: Probe,
     /// A permit for each request under way.
     slots: Semaphore,
     closed: AtomicBool,
@@ -39,7 +41,7 @@ impl SqsPublisher {
     /// # Errors
     /// Returns all validation errors, each naming its field. A missing access key is an error.
     pub fn connect(config: SqsConfig) -> Result<Self, Errors<ConfigError>> {
-        let credentials = client::credentials(&config);
+        let credentials = connection::credentials(&config);
         Self::over(config, credentials)
     }
 
@@ -75,7 +77,7 @@ impl SqsPublisher {
         let mut errors = config.check_publishing();
         match (config.check_connecting(), credentials) {
             (Ok(destination), Some(credentials)) if errors.is_empty() => {
-                let client = client::connect(&config, destination, credentials).map_err(|error| vec![error])?;
+                let client = connection::connect(&config, destination, credentials).map_err(|error| vec![error])?;
                 Ok(Self::new(client, config))
             }
             (Ok(_), None) => {
@@ -91,8 +93,9 @@ impl SqsPublisher {
     }
 
     fn new(client: Client, config: SqsConfig) -> Self {
+        let probe = Probe::new(client.clone(), &config);
         let queue = Queue::new(client, &config);
-        Self { queue, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
+        Self { queue, probe, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
     }
 
     /// The longest that a publish takes: waiting for a slot, then for the answer.
@@ -169,7 +172,7 @@ impl Publisher for SqsPublisher {
         if self.is_closed() {
             return Err(closed());
         }
-        self.queue.check(&self.config).await
+        self.probe.check(&self.config).await
     }
 
     async fn close(&self) {

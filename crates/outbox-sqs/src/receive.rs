@@ -7,8 +7,8 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
-use crate::attributes::{BASE64, CONTENT_ENCODING, HEADERS};
 use crate::encode::CLOUDEVENTS_PREFIX;
+use crate::encode::attributes::{BASE64, CONTENT_ENCODING, HEADERS};
 
 /// Reads a message that a relay published in this format.
 ///

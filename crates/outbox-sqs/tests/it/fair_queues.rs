@@ -2,8 +2,8 @@
 
 use outbox_sqs::SqsPublisher;
 
-use crate::queue::{events, publish};
-use crate::stub::{Answer, Stub, entry_ids};
+use crate::fixture::stub::{Answer, Stub, entry_ids};
+use crate::fixture::{events, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tenant_header_sets_the_message_group_on_standard_queues_only() {

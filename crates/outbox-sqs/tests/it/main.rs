@@ -2,12 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
 
-mod answers;
-mod contract;
-mod events;
+mod auth;
+mod bad_events;
+mod conformance;
+mod connecting;
 mod fair_queues;
-mod queue;
-mod restart;
-mod stub;
+mod fixture;
+mod limits;
+mod outages;
+mod responses;
 mod tls;
 mod topology;

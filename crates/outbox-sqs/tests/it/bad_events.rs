@@ -2,7 +2,7 @@
 
 use outbox_core::{ErrorKind, Payload};
 
-use crate::queue::{Kind, Queue, error, events, ids, publish, read, url};
+use crate::fixture::{Kind, Queue, error, events, ids, publish, read, url};
 
 /// One bad event of each kind.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -41,7 +41,7 @@ async fn bad_events_are_rejected_or_encoded_and_their_neighbours_arrive() {
         let mut arrived = Vec::new();
         queue.take_until(&mut arrived, 98).await;
         let sent = batch.iter().enumerate().filter(|(index, _)| ![3, 11].contains(index)).map(|(_, event)| event);
-        assert_eq!(crate::queue::arrived_ids(&arrived), ids(sent.clone()));
+        assert_eq!(crate::fixture::arrived_ids(&arrived), ids(sent.clone()));
         for event in sent {
             let id = event.event_id.to_string();
             let message = arrived.iter().find(|message| message.event_id == id).unwrap();

@@ -10,8 +10,8 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::queue::{KEY, Kind, Queue, SECRET, url};
-use crate::stub::{Answer, Stub};
+use crate::fixture::stub::{Answer, Stub};
+use crate::fixture::{KEY, Kind, Queue, SECRET, url};
 
 mod standard {
     outbox_testkit::publisher_suite!(super::standard_queue);

@@ -1,13 +1,12 @@
 //! What the publisher makes of answers, and how it bounds itself.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Payload, PublishError, Publisher};
 use outbox_sqs::SqsPublisher;
 
-use crate::queue::{error, events, publish, until};
-use crate::stub::{Answer, Stub, entry_ids};
+use crate::fixture::stub::{Answer, Stub, entry_ids};
+use crate::fixture::{error, events, publish};
 
 const SHORT: Duration = Duration::from_millis(800);
 
@@ -106,36 +105,4 @@ async fn a_batch_that_is_refused_for_one_event_is_sent_one_by_one() {
     }
     assert_eq!(error(&outcomes[13]).kind(), ErrorKind::Rejected);
     assert_eq!(stub.requests(), 2 + 10);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_in_flight_are_bounded_over_all_calls() {
-    let stub = Stub::start(|_| Answer::Held).await;
-    let publisher = Arc::new(SqsPublisher::connect(stub.config().with_max_in_flight(3)).unwrap());
-    let calls: Vec<_> = (0..4)
-        .map(|_| {
-            let publisher = Arc::clone(&publisher);
-            tokio::spawn(async move { publish(&*publisher, &events(45)).await })
-        })
-        .collect();
-    until(async || stub.requests() == 3).await;
-    stub.release();
-    for call in calls {
-        assert!(call.await.unwrap().iter().all(Result::is_ok));
-    }
-    assert_eq!((stub.requests(), stub.most_at_once()), (20, 3));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_gets_no_slot_in_time_is_throttled() {
-    let stub = Stub::start(|_| Answer::Silence).await;
-    let timeout = Duration::from_secs(3);
-    let config = stub.config().with_max_in_flight(1).with_request_timeout(timeout).with_connect_timeout(timeout);
-    let publisher = SqsPublisher::connect(config).unwrap();
-    let outcomes = publish(&publisher, &events(40)).await;
-    let kinds: Vec<_> = outcomes.iter().map(|outcome| error(outcome).kind()).collect();
-    assert_eq!(kinds[..10], [ErrorKind::Unconfirmed; 10]);
-    // The slot may be free at the last moment for the second batch.
-    assert_eq!(kinds[20..], [ErrorKind::Throttled; 20]);
-    assert!(error(&outcomes[39]).report().contains("nothing was sent"));
 }

@@ -1,28 +1,25 @@
 //! One request: a batch out, its answer in, within a deadline.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::Builder;
 use aws_sdk_sqs::error::BuildError;
-use aws_sdk_sqs::types::{MessageAttributeValue, QueueAttributeName, SendMessageBatchRequestEntry};
+use aws_sdk_sqs::types::{MessageAttributeValue, SendMessageBatchRequestEntry};
 use outbox_core::{ErrorKind, Outcome, PublishError};
 use tokio::time::{Instant, timeout_at};
 
-use crate::attributes::STRING;
-use crate::client::each_request;
 use crate::config::SqsConfig;
+use crate::connection::each_request;
 use crate::encode::Message;
+use crate::encode::attributes::STRING;
 use crate::error::{Fault, Stage, Verdict, classify, fault_of, refusal};
-use crate::verdict::{entry_id, outcomes};
+use crate::response::{entry_id, outcomes};
 
 /// The way to the queue.
 pub(crate) struct Queue {
     client: Client,
     settings: Builder,
-    /// The queue was found to take less than we send, and the log says so.
-    warned: AtomicBool,
 }
 
 /// What became of a request.
@@ -34,7 +31,7 @@ enum Reply {
 
 impl Queue {
     pub(crate) fn new(client: Client, config: &SqsConfig) -> Self {
-        Self { client, settings: each_request(config), warned: AtomicBool::new(false) }
+        Self { client, settings: each_request(config) }
     }
 
     /// Sends a batch that fits and returns one outcome for each message.
@@ -96,43 +93,6 @@ impl Queue {
                 let detail = format!("sqs did not respond within request_timeout ({waited:?})");
                 Reply::Whole(verdict, PublishError::new(verdict.kind, detail))
             }
-        }
-    }
-
-    /// Asks whether the queue is there.
-    pub(crate) async fn check(&self, config: &SqsConfig) -> Result<(), PublishError> {
-        let what = "the queue could not be checked";
-        let wanted = QueueAttributeName::MaximumMessageSize;
-        let request = self.client.get_queue_attributes().queue_url(&config.queue_url).attribute_names(wanted.clone());
-        let sent = Box::pin(request.customize().config_override(self.settings.clone()).send());
-        match timeout_at(Instant::now() + config.request_timeout, sent).await {
-            Ok(Ok(answer)) => {
-                let limit = answer.attributes().and_then(|attributes| attributes.get(&wanted)?.parse().ok());
-                self.compare(limit, config);
-                Ok(())
-            }
-            Ok(Err(error)) => {
-                let verdict = classify(fault_of(&error), Stage::Checking);
-                Err(refusal(error, verdict.kind, what))
-            }
-            Err(_) => {
-                let verdict = classify(Fault::NoAnswer, Stage::Checking);
-                let waited = config.request_timeout;
-                Err(PublishError::new(verdict.kind, format!("{what} within request_timeout ({waited:?})")))
-            }
-        }
-    }
-
-    /// Says once that the queue takes less than we would send.
-    fn compare(&self, limit: Option<usize>, config: &SqsConfig) {
-        let allowed = config.max_message_bytes;
-        if let Some(limit) = limit.filter(|limit| *limit < allowed)
-            && !self.warned.swap(true, Ordering::Relaxed)
-        {
-            tracing::warn!(
-                queue = %config.queue_url,
-                "the queue limits messages to {limit} bytes (MaximumMessageSize), max_message_bytes allows {allowed}: larger events will be rejected by SQS"
-            );
         }
     }
 }

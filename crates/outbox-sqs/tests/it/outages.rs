@@ -6,7 +6,7 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_testkit::services::require_or_skip;
 use outbox_testkit::services::sqs::{Emulator, Sqs};
 
-use crate::queue::{Kind, Queue, error, events, ids, publish, until};
+use crate::fixture::{Kind, Queue, error, events, ids, publish, until};
 
 /// The emulator that keeps what it had over a polite stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,5 +1,7 @@
 //! A queue under a name of its own, and what came into it, read as a consumer does.
 
+pub(crate) mod stub;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 

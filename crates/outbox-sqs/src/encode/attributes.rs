@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use outbox_core::PublishError;
 use outbox_core::wire::{Message, encode_header};
 
-use crate::body::{escape_json, is_xml};
+use super::body::{escape_json, is_xml};
 use crate::error::rejected;
 
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/SQSDeveloperGuide/sqs-message-metadata.html>, as all

@@ -1,0 +1,64 @@
+//! The health check: verifies that the queue exists and compares its size limit with the configured one.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use aws_sdk_sqs::Client;
+use aws_sdk_sqs::config::Builder;
+use aws_sdk_sqs::types::QueueAttributeName;
+use outbox_core::PublishError;
+use tokio::time::{Instant, timeout_at};
+
+use crate::config::SqsConfig;
+use crate::connection::each_request;
+use crate::error::{Fault, Stage, classify, fault_of, refusal};
+
+/// Checks the queue with `GetQueueAttributes`.
+pub(crate) struct Probe {
+    client: Client,
+    settings: Builder,
+    /// Whether the warning about the queue's lower size limit has been logged.
+    warned: AtomicBool,
+}
+
+impl Probe {
+    pub(crate) fn new(client: Client, config: &SqsConfig) -> Self {
+        Self { client, settings: each_request(config), warned: AtomicBool::new(false) }
+    }
+
+    /// Asks whether the queue is there.
+    pub(crate) async fn check(&self, config: &SqsConfig) -> Result<(), PublishError> {
+        let what = "the queue could not be checked";
+        let wanted = QueueAttributeName::MaximumMessageSize;
+        let request = self.client.get_queue_attributes().queue_url(&config.queue_url).attribute_names(wanted.clone());
+        let sent = Box::pin(request.customize().config_override(self.settings.clone()).send());
+        match timeout_at(Instant::now() + config.request_timeout, sent).await {
+            Ok(Ok(answer)) => {
+                let limit = answer.attributes().and_then(|attributes| attributes.get(&wanted)?.parse().ok());
+                self.compare(limit, config);
+                Ok(())
+            }
+            Ok(Err(error)) => {
+                let verdict = classify(fault_of(&error), Stage::Checking);
+                Err(refusal(error, verdict.kind, what))
+            }
+            Err(_) => {
+                let verdict = classify(Fault::NoAnswer, Stage::Checking);
+                let waited = config.request_timeout;
+                Err(PublishError::new(verdict.kind, format!("{what} within request_timeout ({waited:?})")))
+            }
+        }
+    }
+
+    /// Says once that the queue takes less than we would send.
+    fn compare(&self, limit: Option<usize>, config: &SqsConfig) {
+        let allowed = config.max_message_bytes;
+        if let Some(limit) = limit.filter(|limit| *limit < allowed)
+            && !self.warned.swap(true, Ordering::Relaxed)
+        {
+            tracing::warn!(
+                queue = %config.queue_url,
+                "the queue limits messages to {limit} bytes (MaximumMessageSize), max_message_bytes allows {allowed}: larger events will be rejected by SQS"
+            );
+        }
+    }
+}

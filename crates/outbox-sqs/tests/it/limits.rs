@@ -1,0 +1,60 @@
+//! The queue's message size limit and the publisher's concurrency limit.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use aws_sdk_sqs::types::QueueAttributeName;
+use outbox_core::{ErrorKind, Payload};
+use outbox_sqs::SqsPublisher;
+
+use crate::fixture::stub::{Answer, Stub};
+use crate::fixture::{Kind, Queue, error, events, ids, publish, unique_name, until, url};
+
+/// The queue's own limit is lower than ours: SQS refuses that one with its figure.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_event_over_the_queues_own_limit_is_rejected_alone() {
+    let Some(endpoint) = url() else { return };
+    let limit = [(QueueAttributeName::MaximumMessageSize, "2048")];
+    let queue = Queue::create_named(&endpoint, &unique_name(Kind::Standard), &limit).await;
+    let publisher = queue.publisher();
+    let mut batch = events(20);
+    batch[7].payload = Payload::bytes(vec![b'x'; 2048], "text/plain");
+    let outcomes = publish(&publisher, &batch).await;
+    assert_eq!(error(&outcomes[7]).kind(), ErrorKind::Rejected);
+    assert!(error(&outcomes[7]).report().contains("shorter than 2048 bytes"), "{}", error(&outcomes[7]).report());
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 19);
+    batch.remove(7);
+    assert_eq!(queue.taken_ids(19).await, ids(&batch));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_in_flight_are_bounded_over_all_calls() {
+    let stub = Stub::start(|_| Answer::Held).await;
+    let publisher = Arc::new(SqsPublisher::connect(stub.config().with_max_in_flight(3)).unwrap());
+    let calls: Vec<_> = (0..4)
+        .map(|_| {
+            let publisher = Arc::clone(&publisher);
+            tokio::spawn(async move { publish(&*publisher, &events(45)).await })
+        })
+        .collect();
+    until(async || stub.requests() == 3).await;
+    stub.release();
+    for call in calls {
+        assert!(call.await.unwrap().iter().all(Result::is_ok));
+    }
+    assert_eq!((stub.requests(), stub.most_at_once()), (20, 3));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_call_that_gets_no_slot_in_time_is_throttled() {
+    let stub = Stub::start(|_| Answer::Silence).await;
+    let timeout = Duration::from_secs(3);
+    let config = stub.config().with_max_in_flight(1).with_request_timeout(timeout).with_connect_timeout(timeout);
+    let publisher = SqsPublisher::connect(config).unwrap();
+    let outcomes = publish(&publisher, &events(40)).await;
+    let kinds: Vec<_> = outcomes.iter().map(|outcome| error(outcome).kind()).collect();
+    assert_eq!(kinds[..10], [ErrorKind::Unconfirmed; 10]);
+    // The slot may be free at the last moment for the second batch.
+    assert_eq!(kinds[20..], [ErrorKind::Throttled; 20]);
+    assert!(error(&outcomes[39]).report().contains("nothing was sent"));
+}
