@@ -12,14 +12,14 @@ use outbox_core::{ConfigError, units};
 use outbox_tls::Files;
 use serde::Deserialize;
 
-use crate::connector::{Connector, Network};
+use crate::auth::Tokens;
+use crate::auth::grant::Grant;
+use crate::connection::address_policy::{self, Reach};
+use crate::connection::proxy::Proxy;
+use crate::connection::{Connector, Network};
 use crate::encode::{Rules, fixed_headers, is_control};
-use crate::endpoint::Endpoint;
-use crate::grant::Grant;
-use crate::guard::{self, Reach};
-use crate::oauth::Tokens;
-use crate::proxy::Proxy;
 use crate::sign::Keys;
+use crate::topic::Endpoint;
 
 /// Standard Webhooks recommends 15 to 30 seconds. With the connection wait, this stays below the relay's 30 s publish
 /// timeout.
@@ -390,8 +390,8 @@ impl WebhookConfig {
             PrivateAddresses::Allow => Reach::Anywhere,
         };
         let needs_loopback = !endpoint.is_https() && self.plain_http == PlainHttp::Loopback;
-        let is_local =
-            endpoint.host().eq_ignore_ascii_case("localhost") || endpoint.address().is_some_and(guard::is_loopback);
+        let is_local = endpoint.host().eq_ignore_ascii_case("localhost")
+            || endpoint.address().is_some_and(address_policy::is_loopback);
         // Behind a proxy, even `localhost` may be another machine.
         if needs_loopback && (self.proxy_url.is_some() || !is_local) {
             let condition = if self.proxy_url.is_some() { "with proxy_url" } else { "unless the host is localhost" };

@@ -6,7 +6,7 @@ use hyper::{HeaderMap, Uri};
 use outbox_core::wire::{Format, encode_header, is_plain_in_http, percent_encode};
 use outbox_core::{Envelope, ErrorKind, PublishError};
 
-use crate::endpoint::Endpoint;
+use crate::topic::Endpoint;
 
 /// Request line and headers together. Node.js takes 16 KiB by default (`--max-http-header-size`), Apache and nginx 8 KiB
 /// a line; one that takes less answers 431 or 400.

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use hyper::HeaderMap;
 use hyper::header::{DATE, HeaderValue, RETRY_AFTER};
 
-use crate::answer::{MAX_EXCERPT_BYTES, MIN_SECRET_BYTES, excerpt, on_one_line, retry_after};
+use crate::response::{MAX_EXCERPT_BYTES, MIN_SECRET_BYTES, excerpt, on_one_line, retry_after};
 
 /// Reads the headers `Retry-After` and `Date`, and what may be shown of the body.
 ///

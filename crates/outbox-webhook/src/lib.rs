@@ -1,25 +1,22 @@
 #![doc = include_str!("docs.md")]
 
-mod answer;
+mod auth;
 mod config;
-mod connector;
+mod connection;
 mod encode;
-mod endpoint;
 mod error;
-mod examine;
-mod exchange;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
-mod grant;
-mod guard;
-mod oauth;
-mod proxy;
+mod probe;
 mod publisher;
 mod receive;
+mod response;
 mod retry_after;
 mod sign;
 mod tls;
+mod topic;
+mod transmit;
 
 pub use config::{
     DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_IN_FLIGHT, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_REQUEST_TIMEOUT, PlainHttp,

@@ -18,15 +18,15 @@ use outbox_core::{
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::auth::{Token, Tokens};
 use crate::config::WebhookConfig;
-use crate::connector::Connector;
+use crate::connection::Connector;
 use crate::encode::{Rules, encode};
 use crate::error::{End, Verdict, classify};
-use crate::examine::speaks_http;
-use crate::exchange::{Exchange, Exchanged};
-use crate::oauth::{Token, Tokens};
+use crate::probe::speaks_http;
 use crate::retry_after::Delays;
 use crate::sign::Keys;
+use crate::transmit::{Exchange, Exchanged};
 
 /// How long an event waits for a request slot. This plus both timeouts bounds a publish. It fits the relay's 30 s
 /// publish timeout and lets a typical receiver process a full window.

@@ -40,7 +40,7 @@ mod tests {
 
     use super::*;
     use crate::encode::{Rules, encode, fixed_headers};
-    use crate::endpoint::Endpoint;
+    use crate::topic::Endpoint;
 
     #[test]
     fn events_come_back_as_they_were() {

@@ -3,8 +3,8 @@
 use outbox_core::{ErrorKind, Publisher};
 use outbox_webhook::{PlainHttp, PrivateAddresses, WebhookPublisher};
 
-use crate::events::{config, event, events, kinds, publish, publish_one};
-use crate::receiver::Receiver;
+use crate::fixture::receiver::Receiver;
+use crate::fixture::{config, event, events, kinds, publish, publish_one};
 
 /// A name that points to this machine is refused when addresses must be public; nothing is connected to.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,8 +2,8 @@
 
 use outbox_core::{ErrorKind, Payload};
 
-use crate::events::{events, id, kinds, publish, publisher};
-use crate::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::{events, id, kinds, publish, publisher};
 
 /// Invalid headers and the kinds that only webhooks have: the bad ones are told with their figures, all others arrive, and nobody
 /// sees a header that the event made up.

@@ -7,8 +7,8 @@ use outbox_core::Payload;
 use outbox_webhook::WebhookPublisher;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::events::{config, events, publish};
-use crate::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::{config, events, publish};
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);

@@ -3,15 +3,14 @@
 #![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
 
 mod addresses;
-mod answers;
+mod auth;
 mod bad_events;
-mod client;
-mod contract;
-mod events;
+mod conformance;
+mod connecting;
+mod fixture;
 mod logs;
-mod oauth;
 mod outages;
 mod proxy;
-mod receiver;
+mod responses;
 mod tls;
 mod wire;

@@ -17,8 +17,8 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_webhook::WebhookPublisher;
 use tokio::net::TcpListener;
 
-use crate::events::{config, events, kinds, publish, publish_one, publisher};
-use crate::receiver::{Receiver, Reply};
+use crate::fixture::receiver::{Receiver, Reply};
+use crate::fixture::{config, events, kinds, publish, publish_one, publisher};
 
 /// The relay decides from other events' outcomes, so earlier failures must not change a classification or the check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

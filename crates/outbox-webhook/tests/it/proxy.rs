@@ -11,8 +11,8 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidire
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::events::{config, event, events, publish, publish_one};
-use crate::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::{config, event, events, publish, publish_one};
 
 /// `relay:p@ssw0rd` in base64.
 const CREDENTIALS: &str = "cmVsYXk6cEBzc3cwcmQ=";

@@ -9,8 +9,8 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tempfile::TempDir;
 
-use crate::events::{config, event, events, publish, publish_one};
-use crate::receiver::{Receiver, SECRET};
+use crate::fixture::receiver::{Receiver, SECRET};
+use crate::fixture::{config, event, events, publish, publish_one};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);

@@ -8,8 +8,8 @@ use outbox_webhook::WebhookPublisher;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::events::{config, event, publish_one, publisher};
-use crate::receiver::{Receiver, SECRET};
+use crate::fixture::receiver::{Receiver, SECRET};
+use crate::fixture::{config, event, publish_one, publisher};
 
 const OTHER_SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 

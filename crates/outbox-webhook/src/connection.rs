@@ -1,5 +1,8 @@
 //! Opens connections: DNS, the address check, TCP, an optional proxy tunnel and TLS. Errors name the failed step.
 
+pub(crate) mod address_policy;
+pub(crate) mod proxy;
+
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
@@ -23,10 +26,10 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ProtocolVersion;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::endpoint::Endpoint;
-use crate::guard::Reach;
-use crate::proxy::Proxy;
+use self::address_policy::Reach;
+use self::proxy::Proxy;
 use crate::tls::{Tls, TlsSource};
+use crate::topic::Endpoint;
 
 /// RFC 8305, section 5: the recommended delay before the next address is tried beside the one that does not answer.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);

@@ -8,8 +8,8 @@ use hyper_util::rt::TokioExecutor;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_webhook::{PrivateAddresses, WebhookConfig, WebhookPublisher};
 
-use crate::events::{config, event, events, publish, publish_one};
-use crate::receiver::{Receiver, SECRET};
+use crate::fixture::receiver::{Receiver, SECRET};
+use crate::fixture::{config, event, events, publish, publish_one};
 
 fn client() -> Client<HttpConnector, Full<Bytes>> {
     Client::builder(TokioExecutor::new()).build_http()

@@ -12,7 +12,7 @@ use outbox_core::wire::percent_encode;
 use serde_json::Value;
 
 use crate::encode::fixed_headers;
-use crate::endpoint::Endpoint;
+use crate::topic::Endpoint;
 
 /// Assumed when the response has no `expires_in`, which is optional.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);

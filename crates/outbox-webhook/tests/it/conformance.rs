@@ -10,7 +10,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use outbox_webhook::{DEFAULT_MAX_IN_FLIGHT, WebhookConfig, WebhookPublisher};
 
-use crate::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::receiver::{Receiver, Reply, SECRET};
 
 mod http {
     outbox_testkit::publisher_suite!(super::plain);
@@ -73,7 +73,7 @@ impl Proxied {
 }
 
 /// One path exists; others are told so with everything that was sent, as debugging servers do.
-fn usual(received: &crate::receiver::Received) -> Reply {
+fn usual(received: &crate::fixture::receiver::Received) -> Reply {
     if received.path.starts_with(&format!("/{SECRET_PATH}")) {
         return Reply::status(204);
     }

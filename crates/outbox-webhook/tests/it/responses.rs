@@ -7,8 +7,8 @@ use outbox_webhook::WebhookPublisher;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
-use crate::events::{config, event, events, id, kinds, publish, publish_one, publisher};
-use crate::receiver::{Receiver, Reply};
+use crate::fixture::receiver::{Receiver, Reply};
+use crate::fixture::{config, event, events, id, kinds, publish, publish_one, publisher};
 
 async fn refused(reply: Reply) -> (PublishError, WebhookPublisher) {
     let receiver = Receiver::start().await;

@@ -8,8 +8,8 @@ use hyper_util::rt::TokioExecutor;
 use outbox_core::ErrorKind;
 use outbox_webhook::{PrivateAddresses, WebhookConfig, WebhookPublisher};
 
-use crate::events::{config, event, events, kinds, publish, publish_one};
-use crate::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::{config, event, events, kinds, publish, publish_one};
 
 const CLIENT_SECRET: &str = "client s3cret";
 

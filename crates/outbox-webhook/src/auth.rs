@@ -1,5 +1,7 @@
 //! Fetches, caches and refreshes OAuth access tokens.
 
+pub(crate) mod grant;
+
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,8 +16,8 @@ use outbox_core::{ErrorKind, PublishError};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout_at};
 
-use crate::connector::Connector;
-use crate::grant::{Grant, parse_response};
+use self::grant::{Grant, parse_response};
+use crate::connection::Connector;
 
 /// The longest wait for a token. It is part of a publish's 8 s queue wait, so OAuth does not lengthen a publish.
 const MAX_WAIT: Duration = Duration::from_secs(5);

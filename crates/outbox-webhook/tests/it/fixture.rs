@@ -1,12 +1,14 @@
 //! Events, and what became of them.
 
+pub(crate) mod receiver;
+
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{Envelope, ErrorKind, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use uuid::Uuid;
 
-use crate::receiver::SECRET;
+use self::receiver::SECRET;
 
 pub(crate) fn event(number: i64) -> Envelope {
     Envelope::new(

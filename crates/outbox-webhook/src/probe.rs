@@ -11,7 +11,7 @@ use hyper_util::rt::TokioIo;
 use outbox_core::{ErrorKind, PublishError};
 use tokio::time::timeout;
 
-use crate::connector::Socket;
+use crate::connection::Socket;
 
 /// A server answers this question by itself, without the application behind it.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -17,7 +17,7 @@ use hyper_util::rt::TokioIo;
 use outbox_core::wire::percent_decode;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use crate::endpoint::Endpoint;
+use crate::topic::Endpoint;
 
 /// A parsed `proxy_url`.
 #[derive(Clone)]

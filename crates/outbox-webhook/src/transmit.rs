@@ -16,11 +16,11 @@ use hyper_util::client::legacy::{Client, ResponseFuture};
 use outbox_core::{ErrorKind, Headers, PublishError};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::answer::{MAX_EXCERPT_BYTES, excerpt, retry_after};
-use crate::connector::{ConnectError, Served};
+use crate::auth::Token;
+use crate::connection::{ConnectError, Served};
 use crate::encode::{Outgoing, WEBHOOK_SIGNATURE, WEBHOOK_TIMESTAMP};
 use crate::error::End;
-use crate::oauth::Token;
+use crate::response::{MAX_EXCERPT_BYTES, excerpt, retry_after};
 use crate::sign::Keys;
 
 /// An answer that is read to its end leaves its connection open for the next request; a longer one costs it.
