@@ -210,46 +210,46 @@ impl RabbitMqConfig {
     /// Checks what concerns publishing and leaves out how to connect.
     pub(crate) fn check_publishing(&self) -> Result<TopicTemplate, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut need = |ok: bool, field: &'static str, problem: String| {
+        let mut require = |ok: bool, field: &'static str, problem: String| {
             if !ok {
                 errors.push(ConfigError::new(field, problem));
             }
         };
-        need(
+        require(
             self.exchange.len() <= MAX_SHORT_STRING_BYTES,
             "exchange",
             format!("must be at most {MAX_SHORT_STRING_BYTES} bytes, got {}", self.exchange.len()),
         );
-        need(
+        require(
             (1..=MAX_CHANNELS).contains(&self.channels),
             "channels",
             format!("must be 1 to {MAX_CHANNELS}, got {}", self.channels),
         );
         for (field, value) in [("confirm_timeout", self.confirm_timeout), ("connect_timeout", self.connect_timeout)] {
             let ok = (Duration::from_millis(100)..=MAX_TIMEOUT).contains(&value);
-            need(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+            require(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
         }
-        need(
+        require(
             (1..=MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
             "max_message_bytes",
             format!("must be 1B to 512MiB, got {} bytes", self.max_message_bytes),
         );
         for name in &self.properties_from_headers {
             let known = crate::encode::properties::NAMES;
-            need(
+            require(
                 known.contains(&name.as_str()),
                 "properties_from_headers",
                 format!("{name:?} is not one of {}", known.join(", ")),
             );
         }
-        need(
+        require(
             ATTRIBUTE_PREFIXES.contains(&self.cloudevents_prefix.as_str()),
             "cloudevents_prefix",
             format!("must be one of {ATTRIBUTE_PREFIXES:?}"),
         );
         let topic = TopicTemplate::parse(&self.topic, ROUTING_KEY);
         if let Err(error) = &topic {
-            need(false, "topic", error.to_string());
+            require(false, "topic", error.to_string());
         }
         match topic {
             Ok(topic) if errors.is_empty() => Ok(topic),
@@ -260,15 +260,15 @@ impl RabbitMqConfig {
     /// Checks how to connect. No error text shows the URL.
     pub(crate) fn check_connecting(&self) -> Result<Vec<AMQPUri>, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut refuse = |field: &'static str, problem: &str| {
+        let mut reject = |field: &'static str, problem: &str| {
             errors.push(ConfigError::new(field, problem));
         };
         if !outbox_core::is_percent_encoded(&self.url) {
-            refuse("url", "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`");
+            reject("url", "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`");
         }
         let uris = parse_urls(&self.url);
         if uris.is_none() {
-            refuse(
+            reject(
                 "url",
                 "must look like amqp://user:password@host:port/vhost; separate several complete URLs with commas",
             );
@@ -276,30 +276,30 @@ impl RabbitMqConfig {
         for uri in uris.iter().flatten() {
             let tls = uri.scheme == AMQPScheme::AMQPS;
             if tls && !cfg!(feature = "tls") {
-                refuse("url", "amqps:// is not compiled in; enable feature `tls` of outbox-rabbitmq");
+                reject("url", "amqps:// is not compiled in; enable feature `tls` of outbox-rabbitmq");
             }
             if !tls && (self.ca_file.is_some() || self.cert_file.is_some() || self.key_file.is_some()) {
-                refuse("url", "must be amqps:// when ca_file, cert_file or key_file is set");
+                reject("url", "must be amqps:// when ca_file, cert_file or key_file is set");
             }
             if uri.query.heartbeat.is_some() || uri.query.connection_timeout.is_some() {
-                refuse(
+                reject(
                     "url",
                     "must not set heartbeat or connection_timeout; use the `heartbeat` and `connect_timeout` keys",
                 );
             }
             // The parser takes `[::1]` for a missing host and would quietly connect to localhost.
             if self.url.contains("//[") || self.url.contains("@[") {
-                refuse("url", "must name the host or its IPv4 address, an IPv6 literal is not supported");
+                reject("url", "must name the host or its IPv4 address, an IPv6 literal is not supported");
             }
         }
 
         if self.cert_file.is_some() != self.key_file.is_some() {
-            refuse("cert_file", "must be set together with key_file");
+            reject("cert_file", "must be set together with key_file");
         }
         let whole = self.heartbeat.subsec_nanos() == 0;
         let heartbeat = u16::try_from(self.heartbeat.as_secs()).ok().filter(|s| whole && (1..=3600).contains(s));
         if heartbeat.is_none() {
-            refuse("heartbeat", "must be whole seconds from 1s to 1h");
+            reject("heartbeat", "must be whole seconds from 1s to 1h");
         }
         errors.dedup();
         let mut uris = uris.filter(|_| errors.is_empty()).ok_or(errors)?;

@@ -38,7 +38,7 @@ pub(crate) struct Session {
     idle: StdMutex<VecDeque<Channel>>,
     /// It did not answer in time, or opens no channel any more. The library may still call it connected, for as long as its
     /// heartbeat lasts or, when the runtime that opened it has ended, for ever.
-    given_up: AtomicBool,
+    abandoned: AtomicBool,
     /// Messages that the socket has not taken yet. The library sends everything in the order in which it was asked.
     unsent: AtomicUsize,
     /// Confirms that have come, in all.
@@ -46,9 +46,9 @@ pub(crate) struct Session {
 }
 
 /// A message that the socket has not taken yet, counted by the session and by its group.
-pub(crate) struct Unsent<'a>([&'a AtomicUsize; 2]);
+pub(crate) struct UnsentGuard<'a>([&'a AtomicUsize; 2]);
 
-impl Drop for Unsent<'_> {
+impl Drop for UnsentGuard<'_> {
     fn drop(&mut self) {
         for count in self.0 {
             count.fetch_sub(1, Ordering::Relaxed);
@@ -59,17 +59,17 @@ impl Drop for Unsent<'_> {
 /// What may excuse a connection that does not answer in time: on a slow link a request waits behind messages, and whether
 /// they are confirmed will tell.
 #[derive(Clone, Copy)]
-struct Excuse {
+struct TrafficSnapshot {
     /// Messages of others had not been sent when it was asked.
-    is_behind: bool,
+    has_backlog: bool,
     /// Confirms that had come until then.
     confirms: usize,
 }
 
 impl Session {
     fn new(connection: Connection, socket: Option<SocketGuard>) -> Self {
-        let (idle, given_up, unsent, confirms) = Default::default();
-        Self { connection, socket: StdMutex::new(socket), idle, given_up, unsent, confirms }
+        let (idle, abandoned, unsent, confirms) = Default::default();
+        Self { connection, socket: StdMutex::new(socket), idle, abandoned, unsent, confirms }
     }
 
     pub(crate) fn blocked(&self) -> bool {
@@ -77,26 +77,26 @@ impl Session {
     }
 
     fn alive(&self) -> bool {
-        self.connection.status().connected() && !self.given_up.load(Ordering::Relaxed)
+        self.connection.status().connected() && !self.abandoned.load(Ordering::Relaxed)
     }
 
     /// Counts a message of a group as unsent until what this returns is dropped.
-    pub(crate) fn unsent<'a>(&'a self, of_group: &'a AtomicUsize) -> Unsent<'a> {
-        let counts = [&self.unsent, of_group];
+    pub(crate) fn unsent<'a>(&'a self, group_unsent: &'a AtomicUsize) -> UnsentGuard<'a> {
+        let counts = [&self.unsent, group_unsent];
         for count in counts {
             count.fetch_add(1, Ordering::Relaxed);
         }
-        Unsent(counts)
+        UnsentGuard(counts)
     }
 
     /// `own` messages are unsent of whoever asks: they excuse nothing.
-    fn excuse(&self, own: usize) -> Excuse {
-        let is_behind = self.unsent.load(Ordering::Relaxed) > own;
-        Excuse { is_behind, confirms: self.confirms.load(Ordering::Relaxed) }
+    fn traffic(&self, own_unsent: usize) -> TrafficSnapshot {
+        let has_backlog = self.unsent.load(Ordering::Relaxed) > own_unsent;
+        TrafficSnapshot { has_backlog, confirms: self.confirms.load(Ordering::Relaxed) }
     }
 
     /// A confirm has come: the connection lives.
-    pub(crate) fn note_confirm(&self) {
+    pub(crate) fn record_confirm(&self) {
         self.confirms.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -108,7 +108,7 @@ impl Session {
     pub(crate) async fn channel(&self, config: &RabbitMqConfig) -> Result<Channel, PublishError> {
         match self.idle_channel() {
             Some(channel) => Ok(channel),
-            None => self.open_channel(deadline(config), self.excuse(0), config).await,
+            None => self.open_channel(deadline(config), self.traffic(0), config).await,
         }
     }
 
@@ -120,28 +120,29 @@ impl Session {
     async fn open_channel(
         &self,
         until: Instant,
-        excuse: Excuse,
+        traffic: TrafficSnapshot,
         config: &RabbitMqConfig,
     ) -> Result<Channel, PublishError> {
         let open = async {
-            let channel = self.connection.create_channel().await.inspect_err(|error| self.opens_no_channel(error))?;
+            let channel =
+                self.connection.create_channel().await.inspect_err(|error| self.on_channel_open_error(error))?;
             channel.confirm_select(ConfirmSelectOptions::default()).await?;
             Ok(channel)
         };
-        self.bounded(open, config, until, excuse, Stage::Opening, NO_CHANNEL).await
+        self.with_deadline(open, config, until, traffic, Stage::Opening, NO_CHANNEL).await
     }
 
     /// The library numbers channels, from 1 again after `channel_max`, and refuses each number whose channel the broker has
     /// once closed, over a missing exchange say. What comes next gets a new connection; what is under way may end on this one.
-    fn opens_no_channel(&self, error: &lapin::Error) {
-        let is_own = self.socket.lock().unwrap_or_else(PoisonError::into_inner).is_some();
-        if is_own && !is_limit(error) {
-            self.given_up.store(true, Ordering::Relaxed);
+    fn on_channel_open_error(&self, error: &lapin::Error) {
+        let is_owned = self.socket.lock().unwrap_or_else(PoisonError::into_inner).is_some();
+        if is_owned && !is_channel_limit(error) {
+            self.abandoned.store(true, Ordering::Relaxed);
         }
     }
 
     /// Gives a channel back. Only one whose every publish was answered may come back.
-    pub(crate) fn give_back(&self, channel: Channel) {
+    pub(crate) fn release_channel(&self, channel: Channel) {
         if channel.status().connected() {
             self.idle.lock().unwrap_or_else(PoisonError::into_inner).push_back(channel);
         }
@@ -149,73 +150,75 @@ impl Session {
 
     /// Asks for the exchange on a channel that nobody else uses: a missing exchange closes it. `own` messages of whoever asks
     /// have not been sent.
-    pub(crate) async fn check_exchange(&self, config: &RabbitMqConfig, own: usize) -> Result<(), PublishError> {
-        let (until, excuse) = (deadline(config), self.excuse(own));
+    pub(crate) async fn check_exchange(&self, config: &RabbitMqConfig, own_unsent: usize) -> Result<(), PublishError> {
+        let (until, traffic) = (deadline(config), self.traffic(own_unsent));
         let (channel, was_idle) = match self.idle_channel() {
             Some(channel) => (channel, true),
-            None => (self.open_channel(until, excuse, config).await?, false),
+            None => (self.open_channel(until, traffic, config).await?, false),
         };
         if !config.exchange.is_empty() {
             let name = ShortString::try_new(config.exchange.as_str())
                 .map_err(|error| PublishError::new(ErrorKind::Misconfigured, error.to_string()))?;
             let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
-            let asked = async {
+            let declare = async {
                 match channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await {
                     // Some versions require more than write permission for a passive declare. A refusal proves that the broker is up.
                     Err(error) if matches!(Fault::of(&error), Fault::Closed(ACCESS_REFUSED, _)) => Ok(()),
                     result => result,
                 }
             };
-            let what = format!("the exchange `{}` can't be used", config.exchange);
-            self.bounded(asked, config, until, excuse, Stage::Checking, &what).await?;
+            let context = format!("the exchange `{}` can't be used", config.exchange);
+            self.with_deadline(declare, config, until, traffic, Stage::Checking, &context).await?;
         }
         // On a slow link a single idle channel would be taken and filled before the next one can be opened behind it.
         if was_idle {
-            self.give_back(channel);
+            self.release_channel(channel);
         }
         Ok(())
     }
 
     /// Bounds a request. One that a connection does not answer in time condemns the connection, unless it is blocked or
     /// has an excuse.
-    async fn bounded<T>(
+    async fn with_deadline<T>(
         &self,
         request: impl Future<Output = lapin::Result<T>>,
         config: &RabbitMqConfig,
         until: Instant,
-        excuse: Excuse,
+        traffic: TrafficSnapshot,
         stage: Stage,
-        what: &str,
+        context: &str,
     ) -> Result<T, PublishError> {
         match timeout_at(until, request).await {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) if is_limit(&error) => Err(PublishError::new(ErrorKind::Throttled, TOO_FEW_CHANNELS)),
+            Ok(Err(error)) if is_channel_limit(&error) => {
+                Err(PublishError::new(ErrorKind::Throttled, TOO_FEW_CHANNELS))
+            }
             Ok(Err(error)) => {
                 // The library may call a connection alive whose runtime has ended.
                 if error.is_io_error() {
-                    self.give_up();
+                    self.abandon();
                 }
                 let kind = classify(Fault::of(&error), stage, None).kind;
-                Err(PublishError::new(kind, what).with_source(error))
+                Err(PublishError::new(kind, context).with_source(error))
             }
             Err(_) if self.blocked() => Err(blocked()),
-            Err(_) if excuse.is_behind || self.confirms.load(Ordering::Relaxed) != excuse.confirms => {
-                let detail = format!("{what}: the connection is still busy with earlier messages");
+            Err(_) if traffic.has_backlog || self.confirms.load(Ordering::Relaxed) != traffic.confirms => {
+                let detail = format!("{context}: the connection is still busy with earlier messages");
                 Err(PublishError::new(ErrorKind::Throttled, detail))
             }
             Err(_) => {
-                self.give_up();
+                self.abandon();
                 let kind = classify(Fault::TimedOut, stage, None).kind;
                 let waited = config.connect_timeout;
-                Err(PublishError::new(kind, format!("{what} within connect_timeout ({waited:?})")))
+                Err(PublishError::new(kind, format!("{context} within connect_timeout ({waited:?})")))
             }
         }
     }
 
     /// A connection that the user opened is judged by the library alone: it may recover, and can't be opened again here.
-    fn give_up(&self) {
+    fn abandon(&self) {
         if self.socket.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
-            self.given_up.store(true, Ordering::Relaxed);
+            self.abandoned.store(true, Ordering::Relaxed);
         }
     }
 
@@ -223,7 +226,7 @@ impl Session {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).clear();
         // A failure or a time-out here means that the broker ends the connection by itself; all was flushed before.
         let _ = timeout(config.connect_timeout, self.connection.close(REPLY_SUCCESS, "OK".into())).await;
-        self.give_up();
+        self.abandon();
     }
 }
 
@@ -234,12 +237,12 @@ impl fmt::Debug for Session {
 }
 
 /// The way to the broker: the live session, or how to get one.
-pub(crate) struct Link {
-    state: Mutex<LinkState>,
+pub(crate) struct ConnectionManager {
+    state: Mutex<ManagerState>,
 }
 
 #[derive(Default)]
-struct LinkState {
+struct ManagerState {
     session: Option<Arc<Session>>,
     /// When the last attempt failed, and how: for those who waited for it meanwhile.
     failed: Option<(Instant, PublishError)>,
@@ -247,19 +250,19 @@ struct LinkState {
     nodes: Nodes,
 }
 
-impl Link {
-    pub(crate) fn to(uris: Vec<AMQPUri>) -> Self {
-        Self { state: Mutex::new(LinkState { nodes: Nodes::new(uris), ..LinkState::default() }) }
+impl ConnectionManager {
+    pub(crate) fn new(uris: Vec<AMQPUri>) -> Self {
+        Self { state: Mutex::new(ManagerState { nodes: Nodes::new(uris), ..ManagerState::default() }) }
     }
 
-    pub(crate) fn over(connection: Connection) -> Self {
+    pub(crate) fn from_connection(connection: Connection) -> Self {
         let session = Session::new(connection, None);
-        Self { state: Mutex::new(LinkState { session: Some(Arc::new(session)), ..LinkState::default() }) }
+        Self { state: Mutex::new(ManagerState { session: Some(Arc::new(session)), ..ManagerState::default() }) }
     }
 
     /// The live session, connecting if need be. One attempt at a time; the others share its outcome.
     pub(crate) async fn session(&self, config: &RabbitMqConfig) -> Result<Arc<Session>, PublishError> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await else {
             return Err(unavailable("another attempt to connect to rabbitmq is still in progress"));
         };
@@ -269,7 +272,7 @@ impl Link {
         if state.nodes.is_empty() {
             return Err(unavailable("the supplied connection is closed and cannot be reopened by the publisher"));
         }
-        if let Some((_, error)) = state.failed.as_ref().filter(|(at, _)| *at >= asked) {
+        if let Some((_, error)) = state.failed.as_ref().filter(|(at, _)| *at >= requested_at) {
             return Err(error.clone());
         }
         state.session = None;
@@ -298,14 +301,14 @@ impl Link {
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for ConnectionManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").finish_non_exhaustive()
+        f.debug_struct("ConnectionManager").finish_non_exhaustive()
     }
 }
 
 /// As many channels are open as the broker allows.
-fn is_limit(error: &lapin::Error) -> bool {
+fn is_channel_limit(error: &lapin::Error) -> bool {
     matches!(error.kind(), lapin::ErrorKind::ChannelsLimitReached)
 }
 

@@ -51,9 +51,9 @@ pub(crate) fn encode(
 ) -> Result<Message, PublishError> {
     // Asked before rendering, which may copy the payload: no format makes a body shorter than what it carries.
     let payload_bytes = event.payload.data().len();
-    let too_large = |what: &str, bytes: usize| {
+    let too_large = |label: &str, bytes: usize| {
         (bytes > max_message_bytes)
-            .then(|| rejected(format!("the {what} has {bytes} bytes, max_message_bytes allows {max_message_bytes}")))
+            .then(|| rejected(format!("the {label} has {bytes} bytes, max_message_bytes allows {max_message_bytes}")))
     };
     if let Some(error) = too_large("payload", payload_bytes) {
         return Err(error);
@@ -109,10 +109,10 @@ pub(crate) fn encode(
     Ok(Message { routing_key, message_id, properties, body, header_frame_bytes })
 }
 
-pub(crate) fn short(what: &str, text: &str) -> Result<ShortString, PublishError> {
+pub(crate) fn short(label: &str, text: &str) -> Result<ShortString, PublishError> {
     ShortString::try_new(text).map_err(|_| {
         let shown: String = text.chars().take(40).collect();
-        rejected(format!("the {what} `{shown}...` has {} bytes, AMQP allows {MAX_SHORT_STRING_BYTES}", text.len()))
+        rejected(format!("the {label} `{shown}...` has {} bytes, AMQP allows {MAX_SHORT_STRING_BYTES}", text.len()))
     })
 }
 

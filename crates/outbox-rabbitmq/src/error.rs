@@ -42,14 +42,14 @@ impl<'a> Fault<'a> {
 
 /// The event that a broken channel might be blamed on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Suspect<'a> {
+pub(crate) struct EventInfo<'a> {
     pub(crate) routing_key: &'a str,
     pub(crate) body_bytes: usize,
 }
 
 /// What the relay should act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
     /// Only this event's topic is at fault, not the whole destination.
     pub(crate) only_topic: bool,
@@ -65,33 +65,33 @@ const CONTENT_TOO_LARGE: ReplyCode = 311;
 /// A channel that the broker closes takes all its unconfirmed events with it, and the broker does not say which
 /// event it meant. So each event is judged for itself: the broker's text names the size limit or the topic, and
 /// events that it can't mean are merely unconfirmed.
-pub(crate) fn classify(fault: Fault<'_>, stage: Stage, suspect: Option<Suspect<'_>>) -> Verdict {
-    let verdict = |kind| Verdict { kind, only_topic: false };
-    let unanswered = match stage {
+pub(crate) fn classify(fault: Fault<'_>, stage: Stage, event: Option<EventInfo<'_>>) -> Classification {
+    let of_kind = |kind| Classification { kind, only_topic: false };
+    let no_response = match stage {
         Stage::Opening | Stage::Checking => ErrorKind::Unavailable,
         Stage::Sent => ErrorKind::Unconfirmed,
     };
     match fault {
-        Fault::Returned => Verdict { kind: ErrorKind::Misconfigured, only_topic: true },
-        Fault::Nacked => Verdict { kind: ErrorKind::Throttled, only_topic: true },
+        Fault::Returned => Classification { kind: ErrorKind::Misconfigured, only_topic: true },
+        Fault::Nacked => Classification { kind: ErrorKind::Throttled, only_topic: true },
         // What was sent before the broker said so may have been taken: a missing answer tells nothing.
-        Fault::Blocked if stage != Stage::Sent => verdict(ErrorKind::Throttled),
-        Fault::TimedOut | Fault::Lost | Fault::Blocked => verdict(unanswered),
+        Fault::Blocked if stage != Stage::Sent => of_kind(ErrorKind::Throttled),
+        Fault::TimedOut | Fault::Lost | Fault::Blocked => of_kind(no_response),
         // A login or virtual host that is refused: the destination is away until someone mends it.
-        Fault::Closed(..) if stage == Stage::Opening => verdict(ErrorKind::Unavailable),
-        Fault::Closed(NOT_FOUND, _) => verdict(ErrorKind::Misconfigured),
-        Fault::Closed(ACCESS_REFUSED, text) => match (refused_topic(text), suspect) {
-            (Some(topic), Some(suspect)) if topic == suspect.routing_key => {
-                Verdict { kind: ErrorKind::Misconfigured, only_topic: true }
+        Fault::Closed(..) if stage == Stage::Opening => of_kind(ErrorKind::Unavailable),
+        Fault::Closed(NOT_FOUND, _) => of_kind(ErrorKind::Misconfigured),
+        Fault::Closed(ACCESS_REFUSED, text) => match (refused_topic(text), event) {
+            (Some(topic), Some(event)) if topic == event.routing_key => {
+                Classification { kind: ErrorKind::Misconfigured, only_topic: true }
             }
-            (Some(_), Some(_)) => verdict(unanswered),
-            _ => verdict(ErrorKind::Misconfigured),
+            (Some(_), Some(_)) => of_kind(no_response),
+            _ => of_kind(ErrorKind::Misconfigured),
         },
-        Fault::Closed(PRECONDITION_FAILED | CONTENT_TOO_LARGE, text) => match (size_limit(text), suspect) {
-            (Some(limit), Some(suspect)) if suspect.body_bytes > limit => verdict(ErrorKind::Rejected),
-            _ => verdict(unanswered),
+        Fault::Closed(PRECONDITION_FAILED | CONTENT_TOO_LARGE, text) => match (size_limit(text), event) {
+            (Some(limit), Some(event)) if event.body_bytes > limit => of_kind(ErrorKind::Rejected),
+            _ => of_kind(no_response),
         },
-        Fault::Closed(..) => verdict(unanswered),
+        Fault::Closed(..) => of_kind(no_response),
     }
 }
 
@@ -118,9 +118,9 @@ mod tests {
     #[test]
     fn every_fault_has_its_kind() {
         let check = |fault, stage, kind, only_topic| {
-            let suspect = Suspect { routing_key: "order.placed", body_bytes: 400 };
-            let suspect = (stage == Sent).then_some(suspect);
-            assert_eq!(classify(fault, stage, suspect), Verdict { kind, only_topic }, "{fault:?} {stage:?}");
+            let event = EventInfo { routing_key: "order.placed", body_bytes: 400 };
+            let event = (stage == Sent).then_some(event);
+            assert_eq!(classify(fault, stage, event), Classification { kind, only_topic }, "{fault:?} {stage:?}");
         };
         check(Returned, Sent, Misconfigured, true);
         check(Nacked, Sent, Throttled, true);

@@ -15,7 +15,7 @@ const MAX_GROUP_EVENTS: usize = 1000;
 const MAX_GROUP_BYTES: usize = 8 * 1024 * 1024;
 
 /// Topics that are remembered as failing. With more of them they are forgotten, and noted anew when they fail again.
-const MAX_TOPICS_APART: usize = 1000;
+const MAX_ISOLATED_TOPICS: usize = 1000;
 
 /// A part of one call's events.
 #[derive(Debug)]
@@ -27,7 +27,7 @@ pub(crate) struct Job {
 
 /// The queue and the number of workers, under one lock: a job is never left without a worker.
 #[derive(Debug, Default)]
-pub(crate) struct Queue {
+pub(crate) struct JobQueue {
     state: Mutex<State>,
     idle: Notify,
 }
@@ -39,15 +39,15 @@ struct State {
     next_ticket: u64,
     closed: bool,
     /// Topics that failed by themselves, until something is sent to them again.
-    apart: HashSet<String>,
+    isolated: HashSet<String>,
 }
 
-impl Queue {
+impl JobQueue {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a job. `None` after [`Queue::close`]; otherwise its ticket and whether the caller must start a worker.
+    /// Adds a job. `None` after [`JobQueue::close`]; otherwise its ticket and whether the caller must start a worker.
     pub(crate) fn push(
         &self,
         messages: Vec<Message>,
@@ -71,8 +71,8 @@ impl Queue {
         let mut state = self.lock();
         let (mut group, mut events, mut bytes) = (Vec::new(), 0, 0);
         while let Some(job) = state.jobs.front() {
-            let is_apart = |message: &Message| state.apart.contains(message.routing_key.as_str());
-            let alone = !state.apart.is_empty() && job.messages.iter().any(is_apart);
+            let is_isolated = |message: &Message| state.isolated.contains(message.routing_key.as_str());
+            let alone = !state.isolated.is_empty() && job.messages.iter().any(is_isolated);
             let job_bytes: usize = job.messages.iter().map(|m| m.body.len() + m.header_frame_bytes).sum();
             let fits = events + job.messages.len() <= MAX_GROUP_EVENTS && bytes + job_bytes <= MAX_GROUP_BYTES;
             if !group.is_empty() && (alone || !fits) {
@@ -84,13 +84,13 @@ impl Queue {
             bytes += job_bytes;
             group.push(job);
             if alone {
-                let asked = group.iter().flat_map(|job| &job.messages);
-                asked.for_each(|message| _ = state.apart.remove(message.routing_key.as_str()));
+                let messages_sent = group.iter().flat_map(|job| &job.messages);
+                messages_sent.for_each(|message| _ = state.isolated.remove(message.routing_key.as_str()));
                 break;
             }
         }
         if group.is_empty() {
-            self.sign_off(&mut state);
+            self.deregister_worker(&mut state);
             return None;
         }
         Some(group)
@@ -98,12 +98,12 @@ impl Queue {
 
     /// Remembers that a topic failed by itself. What is sent to it next, to see whether it is well again, goes alone: a topic
     /// that is silent would keep a whole group waiting, and one that is refused closes the group's channel.
-    pub(crate) fn set_apart(&self, topic: &str) {
+    pub(crate) fn isolate(&self, topic: &str) {
         let mut state = self.lock();
-        if state.apart.len() >= MAX_TOPICS_APART {
-            state.apart.clear();
+        if state.isolated.len() >= MAX_ISOLATED_TOPICS {
+            state.isolated.clear();
         }
-        state.apart.insert(topic.to_owned());
+        state.isolated.insert(topic.to_owned());
     }
 
     /// Takes a job back that no worker has begun; `false` when one has.
@@ -117,13 +117,13 @@ impl Queue {
     /// A worker ended in the middle, by a panic or with its runtime. What it left behind is answered by its absence.
     pub(crate) fn worker_lost(&self) {
         let mut state = self.lock();
-        self.sign_off(&mut state);
+        self.deregister_worker(&mut state);
         if state.workers == 0 {
             state.jobs.clear();
         }
     }
 
-    fn sign_off(&self, state: &mut State) {
+    fn deregister_worker(&self, state: &mut State) {
         state.workers -= 1;
         if state.workers == 0 {
             self.idle.notify_waiters();
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn groups_are_cut_by_count_and_bytes_and_a_large_one_goes_alone() {
-        let queue = Queue::default();
+        let queue = JobQueue::default();
         let mut replies = Vec::new();
         let mut push = |messages: Vec<Message>| {
             let (reply, receiver) = oneshot::channel();
@@ -194,8 +194,8 @@ mod tests {
 
     #[test]
     fn what_goes_to_a_topic_that_failed_goes_alone_once() {
-        let queue = Queue::default();
-        queue.set_apart("failed");
+        let queue = JobQueue::default();
+        queue.isolate("failed");
         let mut replies = Vec::new();
         let mut push = |topic: &str| {
             let (reply, receiver) = oneshot::channel();
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn what_nobody_waits_for_is_not_sent_and_a_withdrawn_job_is_gone() {
-        let queue = Queue::default();
+        let queue = JobQueue::default();
         let (reply, dropped) = oneshot::channel();
         queue.push(vec![message(1)], reply, 1).unwrap();
         drop(dropped);

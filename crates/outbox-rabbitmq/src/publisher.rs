@@ -15,9 +15,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::RabbitMqConfig;
-use crate::connection::{Link, blocked, unavailable};
+use crate::connection::{ConnectionManager, blocked, unavailable};
 use crate::encode::{Message, encode, properties, rejected};
-use crate::job_queue::{Job, Queue};
+use crate::job_queue::{Job, JobQueue};
 use crate::transmit::transmit;
 
 /// A part of a batch that is worth a channel of its own; smaller ones only add round trips.
@@ -32,8 +32,8 @@ pub struct RabbitMqPublisher {
 struct Shared {
     config: RabbitMqConfig,
     exchange: ShortString,
-    link: Link,
-    queue: Queue,
+    connections: ConnectionManager,
+    queue: JobQueue,
 }
 
 impl RabbitMqPublisher {
@@ -44,7 +44,7 @@ impl RabbitMqPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: RabbitMqConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
-            (Ok(topic), Ok(uris)) => Self::new(config, topic, Link::to(uris)),
+            (Ok(topic), Ok(uris)) => Self::new(config, topic, ConnectionManager::new(uris)),
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
                 errors.extend(connecting.err().unwrap_or_default());
@@ -65,45 +65,49 @@ impl RabbitMqPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn from_client(connection: lapin::Connection, options: RabbitMqConfig) -> Result<Self, Errors<ConfigError>> {
         let topic = options.check_publishing()?;
-        Self::new(options, topic, Link::over(connection))
+        Self::new(options, topic, ConnectionManager::from_connection(connection))
     }
 
-    fn new(config: RabbitMqConfig, topic: TopicTemplate, link: Link) -> Result<Self, Errors<ConfigError>> {
+    fn new(
+        config: RabbitMqConfig,
+        topic: TopicTemplate,
+        connections: ConnectionManager,
+    ) -> Result<Self, Errors<ConfigError>> {
         let exchange = ShortString::try_new(config.exchange.as_str())
             .map_err(|error| vec![ConfigError::new("exchange", error.to_string())])?;
-        Ok(Self { shared: Arc::new(Shared { config, exchange, link, queue: Queue::default() }), topic })
+        Ok(Self { shared: Arc::new(Shared { config, exchange, connections, queue: JobQueue::default() }), topic })
     }
 
     /// The longest that a publish takes: waiting for a channel, opening it, waiting for the confirms.
-    fn patience(&self) -> Duration {
+    fn max_publish_time(&self) -> Duration {
         let config = &self.shared.config;
         config.confirm_timeout.saturating_add(config.connect_timeout.saturating_mul(3))
     }
 
     /// Hands a part of a batch to the workers.
     fn submit(&self, indices: Vec<usize>, messages: Vec<Message>) -> Option<Part> {
-        let (reply, answers) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let (ticket, start) = self.shared.queue.push(messages, reply, usize::from(self.shared.config.channels))?;
         if start {
             let shared = Arc::clone(&self.shared);
-            tokio::spawn(async move { Worker { shared: &shared, signed_off: false }.run().await });
+            tokio::spawn(async move { Worker { shared: &shared, deregistered: false }.run().await });
         }
-        Some(Part { indices, ticket, answers })
+        Some(Part { indices, ticket, receiver })
     }
 
     async fn collect(&self, mut part: Part, deadline: Instant, report: &mut PublishReport) {
-        let outcomes = match timeout_at(deadline, &mut part.answers).await {
+        let outcomes = match timeout_at(deadline, &mut part.receiver).await {
             Ok(Ok(outcomes)) => outcomes,
             Ok(Err(_)) => {
                 let detail = "the send task ended without a result";
                 vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); part.indices.len()]
             }
             Err(_) if self.shared.queue.withdraw(part.ticket) => {
-                let detail = format!("no channel was free within {:?}; nothing was sent", self.patience());
+                let detail = format!("no channel was free within {:?}; nothing was sent", self.max_publish_time());
                 vec![Err(PublishError::new(ErrorKind::Throttled, detail)); part.indices.len()]
             }
             Err(_) => {
-                let detail = format!("no response within {:?}", self.patience());
+                let detail = format!("no response within {:?}", self.max_publish_time());
                 vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); part.indices.len()]
             }
         };
@@ -117,7 +121,7 @@ impl RabbitMqPublisher {
 struct Part {
     indices: Vec<usize>,
     ticket: u64,
-    answers: oneshot::Receiver<Vec<Outcome>>,
+    receiver: oneshot::Receiver<Vec<Outcome>>,
 }
 
 #[async_trait]
@@ -151,7 +155,7 @@ impl Publisher for RabbitMqPublisher {
         }
         let channels = usize::from(config.channels);
         let per_channel = messages.len().div_ceil(channels).max(MIN_EVENTS_PER_CHANNEL);
-        let deadline = Instant::now() + self.patience();
+        let deadline = Instant::now() + self.max_publish_time();
         let mut parts = Vec::new();
         while !messages.is_empty() {
             let rest = messages.split_off(per_channel.min(messages.len()));
@@ -172,7 +176,7 @@ impl Publisher for RabbitMqPublisher {
         if self.shared.queue.is_closed() {
             return Err(closed());
         }
-        let session = self.shared.link.session(&self.shared.config).await?;
+        let session = self.shared.connections.session(&self.shared.config).await?;
         if session.blocked() {
             return Err(blocked());
         }
@@ -182,10 +186,10 @@ impl Publisher for RabbitMqPublisher {
     async fn close(&self) {
         self.shared.queue.close();
         // Each worker's steps are bounded, so this is a backstop for a runtime that is overloaded.
-        if timeout(self.patience(), self.shared.queue.drained()).await.is_err() {
+        if timeout(self.max_publish_time(), self.shared.queue.drained()).await.is_err() {
             tracing::warn!("closing the connection to rabbitmq while confirms are outstanding");
         }
-        self.shared.link.close(&self.shared.config).await;
+        self.shared.connections.close(&self.shared.config).await;
     }
 }
 
@@ -203,7 +207,7 @@ fn closed() -> PublishError {
 /// leaves no half-sent message and no confirm without an owner.
 struct Worker<'a> {
     shared: &'a Shared,
-    signed_off: bool,
+    deregistered: bool,
 }
 
 impl Worker<'_> {
@@ -211,7 +215,7 @@ impl Worker<'_> {
         while let Some(group) = self.shared.queue.next_group() {
             self.serve(group).await;
         }
-        self.signed_off = true;
+        self.deregistered = true;
     }
 
     async fn serve(&self, group: Vec<Job>) {
@@ -222,7 +226,7 @@ impl Worker<'_> {
         }
         let outcomes = self.shared.send(messages).await;
         let errors = outcomes.iter().filter_map(|outcome| outcome.as_ref().err());
-        errors.filter_map(PublishError::topic).for_each(|topic| self.shared.queue.set_apart(topic));
+        errors.filter_map(PublishError::topic).for_each(|topic| self.shared.queue.isolate(topic));
         let mut outcomes = outcomes.into_iter();
         for (count, reply) in replies {
             // A call that was dropped meanwhile wants no answer.
@@ -233,7 +237,7 @@ impl Worker<'_> {
 
 impl Drop for Worker<'_> {
     fn drop(&mut self) {
-        if !self.signed_off {
+        if !self.deregistered {
             self.shared.queue.worker_lost();
         }
     }
@@ -242,7 +246,7 @@ impl Drop for Worker<'_> {
 impl Shared {
     async fn send(&self, messages: Vec<Message>) -> Vec<Outcome> {
         let all = |error: PublishError| vec![Err(error); messages.len()];
-        let session = match self.link.session(&self.config).await {
+        let session = match self.connections.session(&self.config).await {
             Ok(session) => session,
             Err(error) => return all(error),
         };

@@ -21,22 +21,22 @@ use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 
 use crate::config::RabbitMqConfig;
 use crate::encode::Message;
-use crate::error::{Fault, Stage, Suspect, classify};
+use crate::error::{EventInfo, Fault, Stage, classify};
 
 /// Why the wait for answers ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum End {
+pub(crate) enum WaitEnd {
     /// There was nothing left to wait for.
-    Answered,
+    Complete,
     TimedOut,
     /// The same, but the broker answers what else it is asked.
-    Silent,
+    QueueUnresponsive,
     Blocked,
 }
 
 /// What came back for one message.
 #[derive(Debug)]
-pub(crate) enum Answer {
+pub(crate) enum Response {
     None,
     /// Acknowledged; the confirm may carry some returned message, not necessarily this one.
     Ack(Option<Returned>),
@@ -65,7 +65,7 @@ impl From<BasicReturnMessage> for Returned {
 
 /// The answers to a group so far.
 #[derive(Debug)]
-pub(crate) struct Answers {
+pub(crate) struct Responses {
     slots: Vec<Slot>,
 }
 
@@ -74,12 +74,12 @@ struct Slot {
     sent: bool,
     /// The answer came before all others were asked once more.
     trusted: bool,
-    answer: Answer,
+    response: Response,
 }
 
-impl Answers {
+impl Responses {
     pub(crate) fn new(messages: usize) -> Self {
-        Self { slots: (0..messages).map(|_| Slot { sent: false, trusted: false, answer: Answer::None }).collect() }
+        Self { slots: (0..messages).map(|_| Slot { sent: false, trusted: false, response: Response::None }).collect() }
     }
 
     /// The message at `index` is handed to the channel.
@@ -87,42 +87,42 @@ impl Answers {
         self.slots[index].sent = true;
     }
 
-    pub(crate) fn note(&mut self, index: usize, answer: impl Into<Answer>) {
-        self.slots[index].answer = answer.into();
+    pub(crate) fn record(&mut self, index: usize, response: impl Into<Response>) {
+        self.slots[index].response = response.into();
     }
 
     /// All that were without an answer have been asked once more since the answers noted so far came.
-    pub(crate) fn trust_what_came(&mut self) {
-        self.slots.iter_mut().for_each(|slot| slot.trusted = !matches!(slot.answer, Answer::None));
+    pub(crate) fn mark_trusted(&mut self) {
+        self.slots.iter_mut().for_each(|slot| slot.trusted = !matches!(slot.response, Response::None));
     }
 
     /// Whether each message was sent and has its confirm, good or bad: then no late answer is to come.
     pub(crate) fn complete(&self) -> bool {
-        self.slots.iter().all(|slot| matches!(slot.answer, Answer::Ack(_) | Answer::Nack(_)))
+        self.slots.iter().all(|slot| matches!(slot.response, Response::Ack(_) | Response::Nack(_)))
     }
 
     /// One outcome for each message.
-    pub(crate) fn outcomes(&self, messages: &[Message], end: End, config: &RabbitMqConfig) -> Vec<Outcome> {
+    pub(crate) fn outcomes(&self, messages: &[Message], end: WaitEnd, config: &RabbitMqConfig) -> Vec<Outcome> {
         let returns: Vec<&Returned> = self
             .slots
             .iter()
-            .filter_map(|slot| match &slot.answer {
-                Answer::Ack(returned) | Answer::Nack(returned) => returned.as_ref(),
+            .filter_map(|slot| match &slot.response {
+                Response::Ack(returned) | Response::Nack(returned) => returned.as_ref(),
                 _ => None,
             })
             .collect();
         let returned: HashSet<_> = returns.iter().map(|r| (r.message_id.as_str(), r.routing_key.as_str())).collect();
         let known: HashSet<_> = messages.iter().map(key).collect();
-        let judge = Judge {
+        let group = GroupContext {
             // A return of a message that is not of this group makes every confirm that carries a return doubtful.
-            all_told: self.complete() && returned.is_subset(&known),
+            all_returns_known: self.complete() && returned.is_subset(&known),
             cause: self.cause(),
             reason: returns.first().map_or("", |r| r.reason.as_str()),
             end,
             config,
         };
         let outcome = |(slot, message): (&Slot, &Message)| {
-            if returned.contains(&key(message)) { Err(judge.unroutable(message)) } else { judge.outcome(slot, message) }
+            if returned.contains(&key(message)) { Err(group.unroutable(message)) } else { group.outcome(slot, message) }
         };
         self.slots.iter().zip(messages).map(outcome).collect()
     }
@@ -130,8 +130,8 @@ impl Answers {
     /// The error that explains all others: what the broker said, else the first.
     fn cause(&self) -> Option<&lapin::Error> {
         let errors = || {
-            self.slots.iter().filter_map(|slot| match &slot.answer {
-                Answer::Error(error) => Some(error),
+            self.slots.iter().filter_map(|slot| match &slot.response {
+                Response::Error(error) => Some(error),
                 _ => None,
             })
         };
@@ -144,33 +144,33 @@ fn key(message: &Message) -> (&str, &str) {
 }
 
 /// What holds for the whole group.
-struct Judge<'a> {
-    all_told: bool,
+struct GroupContext<'a> {
+    all_returns_known: bool,
     cause: Option<&'a lapin::Error>,
     reason: &'a str,
-    end: End,
+    end: WaitEnd,
     config: &'a RabbitMqConfig,
 }
 
-impl Judge<'_> {
+impl GroupContext<'_> {
     /// The outcome of a message that is not among the returns.
     fn outcome(&self, slot: &Slot, message: &Message) -> Outcome {
         let stage = if slot.sent { Stage::Sent } else { Stage::Opening };
-        match &slot.answer {
-            Answer::Ack(_) if self.all_told => Ok(Receipt::confirmed()),
-            Answer::Ack(None) if slot.trusted => Ok(Receipt::confirmed()),
-            Answer::Ack(_) => {
+        match &slot.response {
+            Response::Ack(_) if self.all_returns_known => Ok(Receipt::confirmed()),
+            Response::Ack(None) if slot.trusted => Ok(Receipt::confirmed()),
+            Response::Ack(_) => {
                 let detail = "confirmed, but other confirms are missing, so the event may have been returned";
                 Err(PublishError::new(ErrorKind::Unconfirmed, detail))
             }
-            Answer::Nack(_) => {
+            Response::Nack(_) => {
                 Err(fault(message, Fault::Nacked, stage, "rabbitmq nacked the event: the queue is full or failed"))
             }
-            Answer::Error(_) | Answer::None => Err(self.unanswered(message, stage)),
+            Response::Error(_) | Response::None => Err(self.no_response(message, stage)),
         }
     }
 
-    fn unanswered(&self, message: &Message, stage: Stage) -> PublishError {
+    fn no_response(&self, message: &Message, stage: Stage) -> PublishError {
         if let Some(error) = self.cause {
             let cause = Fault::of(error);
             // Not sent, but meant for the channel that the broker closed: its words hold for this one as well.
@@ -181,13 +181,13 @@ impl Judge<'_> {
         if stage != Stage::Sent {
             return fault(message, Fault::Lost, stage, "the channel was closed before the event was sent");
         }
-        if self.end == End::Blocked {
+        if self.end == WaitEnd::Blocked {
             let detail = "sent, but not confirmed before rabbitmq blocked the connection (memory or disk alarm)";
             return fault(message, Fault::Blocked, stage, detail);
         }
         let (waited, topic) = (self.config.confirm_timeout, message.routing_key.as_str());
         let detail = format!("no confirm within confirm_timeout ({waited:?})");
-        if self.end != End::Silent {
+        if self.end != WaitEnd::QueueUnresponsive {
             return fault(message, Fault::TimedOut, stage, &detail);
         }
         // No event's fault, and no reason to keep what goes to other queues.
@@ -204,15 +204,15 @@ impl Judge<'_> {
 }
 
 fn fault(message: &Message, fault: Fault<'_>, stage: Stage, detail: &str) -> PublishError {
-    let suspect = Suspect { routing_key: message.routing_key.as_str(), body_bytes: message.body.len() };
-    let verdict = classify(fault, stage, Some(suspect));
-    let error = if verdict.kind == ErrorKind::Rejected {
+    let event = EventInfo { routing_key: message.routing_key.as_str(), body_bytes: message.body.len() };
+    let classification = classify(fault, stage, Some(event));
+    let error = if classification.kind == ErrorKind::Rejected {
         let bytes = message.body.len();
-        PublishError::new(verdict.kind, format!("the payload has {bytes} bytes, more than the broker accepts"))
+        PublishError::new(classification.kind, format!("the payload has {bytes} bytes, more than the broker accepts"))
     } else {
-        PublishError::new(verdict.kind, detail)
+        PublishError::new(classification.kind, detail)
     };
-    if verdict.only_topic { error.with_topic(message.routing_key.as_str()) } else { error }
+    if classification.only_topic { error.with_topic(message.routing_key.as_str()) } else { error }
 }
 
 #[cfg(test)]

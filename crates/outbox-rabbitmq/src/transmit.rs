@@ -15,7 +15,7 @@ use tokio::time::{Instant, interval, sleep_until};
 use crate::config::RabbitMqConfig;
 use crate::connection::Session;
 use crate::encode::Message;
-use crate::response::{Answer, Answers, End};
+use crate::response::{Response, Responses, WaitEnd};
 
 /// How often a wait looks whether the broker has blocked the connection; the library reports it only in a status.
 const BLOCKED_POLL: Duration = Duration::from_millis(100);
@@ -37,17 +37,17 @@ pub(crate) async fn transmit(
     messages: &[Message],
     config: &RabbitMqConfig,
 ) -> Vec<Outcome> {
-    let (mut answers, unsent) = (Answers::new(messages.len()), AtomicUsize::new(0));
+    let (mut responses, unsent) = (Responses::new(messages.len()), AtomicUsize::new(0));
     let mut waiting = FuturesUnordered::new();
     for (index, message) in messages.iter().enumerate() {
         if !channel.status().connected() {
             break;
         }
-        answers.sent(index);
+        responses.sent(index);
         let mut publish = Box::pin(publish(session, &unsent, &channel, exchange.clone(), index, message));
         // The first poll takes the delivery tag and queues the frames: all are on their way before any is awaited.
         match poll_once(publish.as_mut()).await {
-            Poll::Ready((index, result)) => answers.note(index, result),
+            Poll::Ready((index, result)) => responses.record(index, result),
             Poll::Pending => waiting.push(publish),
         }
     }
@@ -58,44 +58,44 @@ pub(crate) async fn transmit(
     let mut end = loop {
         tokio::select! {
             next = waiting.next() => match next {
-                Some((index, result)) => answers.note(index, result),
-                None => break End::Answered,
+                Some((index, result)) => responses.record(index, result),
+                None => break WaitEnd::Complete,
             },
-            () = sleep_until(deadline) => break End::TimedOut,
+            () = sleep_until(deadline) => break WaitEnd::TimedOut,
             _ = tick.tick() => {
                 let since = session.blocked().then(|| blocked_at.unwrap_or_else(Instant::now));
                 blocked_at = since;
                 if since.is_some_and(|since| since.elapsed() >= BLOCKED_GRACE) {
-                    break End::Blocked;
+                    break WaitEnd::Blocked;
                 }
             }
         }
     };
     // On a slow link the question waits behind this group's own messages, and their confirms may come meanwhile.
-    if end == End::TimedOut && session.check_exchange(config, unsent.load(Ordering::Relaxed)).await.is_ok() {
-        end = End::Silent;
+    if end == WaitEnd::TimedOut && session.check_exchange(config, unsent.load(Ordering::Relaxed)).await.is_ok() {
+        end = WaitEnd::QueueUnresponsive;
     }
-    let waiting = scan(waiting.into_iter().collect(), |index, result| answers.note(index, result));
-    answers.trust_what_came();
-    drop(scan(waiting, |index, result| answers.note(index, result)));
+    let waiting = scan(waiting.into_iter().collect(), |index, result| responses.record(index, result));
+    responses.mark_trusted();
+    drop(scan(waiting, |index, result| responses.record(index, result)));
 
-    if answers.complete() && end == End::Answered {
-        session.give_back(channel);
+    if responses.complete() && end == WaitEnd::Complete {
+        session.release_channel(channel);
     }
-    answers.outcomes(messages, end, config)
+    responses.outcomes(messages, end, config)
 }
 
 type Published = (usize, lapin::Result<Confirmation>);
 
 async fn publish(
     session: &Session,
-    of_group: &AtomicUsize,
+    group_unsent: &AtomicUsize,
     channel: &Channel,
     exchange: ShortString,
     index: usize,
     message: &Message,
 ) -> Published {
-    let unsent = session.unsent(of_group);
+    let unsent = session.unsent(group_unsent);
     let options = BasicPublishOptions { mandatory: true, immediate: false };
     let sent = channel.basic_publish(
         exchange,
@@ -107,7 +107,7 @@ async fn publish(
     let sent = sent.await;
     drop(unsent);
     match sent {
-        Ok(confirm) => (index, confirm.await.inspect(|_| session.note_confirm())),
+        Ok(confirm) => (index, confirm.await.inspect(|_| session.record_confirm())),
         Err(error) => (index, Err(error)),
     }
 }
@@ -119,21 +119,21 @@ async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
 /// Polls each future once, for the last or last but one time, and keeps those without an answer.
 ///
 /// Once is enough to move from "written" to "confirmed" when both have happened.
-fn scan<F>(futures: Vec<Pin<Box<F>>>, mut note: impl FnMut(usize, lapin::Result<Confirmation>)) -> Vec<Pin<Box<F>>>
+fn scan<F>(futures: Vec<Pin<Box<F>>>, mut record: impl FnMut(usize, lapin::Result<Confirmation>)) -> Vec<Pin<Box<F>>>
 where
     F: Future<Output = Published>,
 {
     let mut pending = Vec::new();
     for mut future in futures {
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready((index, result)) => note(index, result),
+            Poll::Ready((index, result)) => record(index, result),
             Poll::Pending => pending.push(future),
         }
     }
     pending
 }
 
-impl From<lapin::Result<Confirmation>> for Answer {
+impl From<lapin::Result<Confirmation>> for Response {
     fn from(result: lapin::Result<Confirmation>) -> Self {
         match result {
             Ok(Confirmation::Ack(returned)) => Self::Ack(returned.map(Into::into)),

@@ -7,7 +7,7 @@ use lapin::uri::AMQPUri;
 use outbox_core::{ErrorKind, PublishError, Redactor};
 use tokio::time::{Instant, timeout};
 
-use super::socket::{self, Failure, SocketGuard, Tried};
+use super::socket::{self, AddressHistory, Failure, SocketGuard};
 use crate::config::RabbitMqConfig;
 
 const AFTER_TLS: &str =
@@ -18,11 +18,11 @@ const EMPTY_VHOST: &str =
 
 /// The configured nodes, starting with the one that worked last.
 #[derive(Default)]
-pub(crate) struct Nodes(VecDeque<(AMQPUri, Tried)>);
+pub(crate) struct Nodes(VecDeque<(AMQPUri, AddressHistory)>);
 
 impl Nodes {
     pub(crate) fn new(uris: Vec<AMQPUri>) -> Self {
-        Self(uris.into_iter().map(|uri| (uri, Tried::default())).collect())
+        Self(uris.into_iter().map(|uri| (uri, AddressHistory::default())).collect())
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -34,10 +34,10 @@ impl Nodes {
         let (started, total) = (Instant::now(), config.connect_timeout);
         let mut failures = Vec::new();
         for remaining in (1..=u32::try_from(self.0.len()).unwrap_or(u32::MAX)).rev() {
-            let (uri, tried) = &mut self.0[0];
+            let (uri, history) = &mut self.0[0];
             let node = format!("{}:{}", uri.authority.host, uri.authority.port);
             let share = total.saturating_sub(started.elapsed()) / remaining;
-            failures.push(match timeout(share, socket::connect(uri, config, tried)).await {
+            failures.push(match timeout(share, socket::connect(uri, config, history)).await {
                 Ok(Ok(connected)) => {
                     tracing::info!(broker = %node, "connected to rabbitmq");
                     return Ok(connected);

@@ -53,7 +53,7 @@ impl<E: Into<lapin::Error>> From<E> for Failure {
 pub(crate) async fn connect(
     uri: &AMQPUri,
     config: &RabbitMqConfig,
-    tried: &mut Tried,
+    history: &mut AddressHistory,
 ) -> Result<(Connection, SocketGuard), Failure> {
     #[cfg(feature = "tls")]
     let tls = match uri.scheme {
@@ -62,8 +62,8 @@ pub(crate) async fn connect(
     };
     let runtime = lapin::runtime::default_runtime()?;
     let (host, timeout) = (&*uri.authority.host, config.connect_timeout);
-    let found = bounded(timeout, tokio::net::lookup_host((host, uri.authority.port))).await?;
-    let stream = tried.reach(found.collect(), timeout, |address| {
+    let found = with_timeout(timeout, tokio::net::lookup_host((host, uri.authority.port))).await?;
+    let stream = history.connect_first(found.collect(), timeout, |address| {
         let mut plain = AMQPUri { scheme: AMQPScheme::AMQP, ..uri.clone() };
         plain.authority.host = address.ip().to_string();
         let runtime = &runtime;
@@ -75,7 +75,7 @@ pub(crate) async fn connect(
     #[cfg(feature = "tls")]
     let (stream, secured) = match &tls {
         Some(tls) => {
-            (bounded(timeout, stream.into_rustls(tls, host)).await.map_err(crate::tls::explain_handshake)?, true)
+            (with_timeout(timeout, stream.into_rustls(tls, host)).await.map_err(crate::tls::explain_handshake)?, true)
         }
         None => (stream, false),
     };
@@ -83,16 +83,16 @@ pub(crate) async fn connect(
     let secured = false; // the config refuses `amqps://`
 
     let stream = Mutex::new(Some(stream));
-    let hand_over = async move |_, _| {
+    let supply_stream = async move |_, _| {
         mute_this_thread();
         let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
         // The library asks again only when it is told to.
         stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected).into())
     };
     let properties = ConnectionProperties::default().with_connection_name(CONNECTION_NAME.into());
-    match Connection::connector(uri.clone(), runtime, hand_over, properties).await {
+    match Connection::connector(uri.clone(), runtime, supply_stream, properties).await {
         Ok(connection) => {
-            tried.last_works();
+            history.record_success();
             Ok((connection, guard))
         }
         Err(error) => Err(Failure { after_tls: secured && !error.is_amqp_error(), error }),
@@ -104,28 +104,28 @@ pub(crate) async fn connect(
 /// A name may stand for several nodes. One that takes connections and does not serve them, since it hangs or its
 /// certificate has expired, must not keep us from the others.
 #[derive(Debug, Default)]
-pub(crate) struct Tried {
+pub(crate) struct AddressHistory {
     addresses: Vec<SocketAddr>,
     /// Where the last attempt has led.
     reached: Option<SocketAddr>,
 }
 
-impl Tried {
+impl AddressHistory {
     /// Connects to the first address that answers: those that were not tried come first, then the one that was tried
     /// longest ago. One that is gone must not take the time of the others.
-    async fn reach<T, F: Future<Output = io::Result<T>>>(
+    async fn connect_first<T, F: Future<Output = io::Result<T>>>(
         &mut self,
         mut addresses: Vec<SocketAddr>,
         timeout: Duration,
         connect: impl Fn(SocketAddr) -> F,
     ) -> io::Result<T> {
-        self.addresses.retain(|tried| addresses.contains(tried));
-        addresses.sort_by_key(|address| self.addresses.iter().position(|tried| tried == address));
+        self.addresses.retain(|known| addresses.contains(known));
+        addresses.sort_by_key(|address| self.addresses.iter().position(|known| known == address));
         let share = timeout / u32::try_from(addresses.len()).unwrap_or(u32::MAX).max(1);
         let mut reached = Err(io::Error::new(io::ErrorKind::NotFound, "the hostname resolved to no addresses"));
         for (failed, address) in addresses.into_iter().enumerate() {
-            self.addresses.retain(|tried| *tried != address);
-            reached = bounded(share, connect(address)).await;
+            self.addresses.retain(|known| *known != address);
+            reached = with_timeout(share, connect(address)).await;
             if reached.is_ok() {
                 // Before those that took the time of this attempt: it may serve where it has all of the next one.
                 self.addresses.insert(self.addresses.len().saturating_sub(failed), address);
@@ -137,13 +137,13 @@ impl Tried {
         reached
     }
 
-    fn last_works(&mut self) {
-        let works = self.reached.take();
-        self.addresses.retain(|tried| Some(*tried) != works);
+    fn record_success(&mut self) {
+        let working = self.reached.take();
+        self.addresses.retain(|known| Some(*known) != working);
     }
 }
 
-async fn bounded<T>(timeout: Duration, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+async fn with_timeout<T>(timeout: Duration, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(timeout, step).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
@@ -177,22 +177,23 @@ mod tests {
         let connect = |address: SocketAddr| async move {
             if address.ip().to_string().ends_with('3') { Ok(address) } else { std::future::pending().await }
         };
-        let mut tried = Tried::default();
-        let reached = tokio::time::timeout(LIMIT, tried.reach(addresses.clone(), LIMIT, connect)).await;
+        let mut history = AddressHistory::default();
+        let reached = tokio::time::timeout(LIMIT, history.connect_first(addresses.clone(), LIMIT, connect)).await;
         assert_eq!(reached.unwrap().unwrap(), addresses[2]);
-        assert!(tried.reach(addresses[..2].into(), LIMIT, connect).await.is_err());
-        assert!(tried.reach(vec![], LIMIT, connect).await.is_err());
+        assert!(history.connect_first(addresses[..2].into(), LIMIT, connect).await.is_err());
+        assert!(history.connect_first(vec![], LIMIT, connect).await.is_err());
     }
 
     /// In whatever order the name server tells them: many turn them round with each answer.
     #[tokio::test(start_paused = true)]
     async fn an_address_that_can_be_reached_and_does_not_serve_gives_way_to_the_next() {
         let [first, second, third] = addresses().try_into().unwrap();
-        let mut tried = Tried::default();
-        let mut next = async |told: &[SocketAddr], serves: bool| {
-            let reached = tried.reach(told.into(), LIMIT, |address| async move { Ok(address) }).await.unwrap();
-            if serves {
-                tried.last_works();
+        let mut history = AddressHistory::default();
+        let mut next = async |resolved: &[SocketAddr], handshake_succeeds: bool| {
+            let reached =
+                history.connect_first(resolved.into(), LIMIT, |address| async move { Ok(address) }).await.unwrap();
+            if handshake_succeeds {
+                history.record_success();
             }
             reached
         };
@@ -208,16 +209,16 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_slow_node_has_all_of_the_next_attempt() {
-        let [gone, slow, _] = addresses().try_into().unwrap();
-        let mut tried = Tried::default();
-        for first in [gone, slow, gone] {
-            let asked = RefCell::new(Vec::new());
-            let reached = tried.reach(vec![gone, slow], LIMIT, |address| {
-                asked.borrow_mut().push(address);
+        let [unreachable, slow, _] = addresses().try_into().unwrap();
+        let mut history = AddressHistory::default();
+        for first in [unreachable, slow, unreachable] {
+            let attempted = RefCell::new(Vec::new());
+            let reached = history.connect_first(vec![unreachable, slow], LIMIT, |address| {
+                attempted.borrow_mut().push(address);
                 async move { if address == slow { Ok(()) } else { std::future::pending().await } }
             });
             reached.await.unwrap();
-            assert_eq!(asked.borrow()[0], first);
+            assert_eq!(attempted.borrow()[0], first);
         }
     }
 }

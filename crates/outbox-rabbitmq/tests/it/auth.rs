@@ -12,8 +12,8 @@ use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url
 async fn a_refused_login_is_an_outage_and_shows_no_password() {
     let Some(url) = url() else { return };
     let (scheme, rest) = url.split_once("://").unwrap();
-    let place = rest.rsplit_once('@').map_or(rest, |(_, place)| place);
-    let wrong = RabbitMqConfig::new(format!("{scheme}://nobody:hunter2@{place}"), "x");
+    let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
+    let wrong = RabbitMqConfig::new(format!("{scheme}://nobody:hunter2@{address}"), "x");
     let mut no_vhost = RabbitMqConfig::new(&url, "x");
     no_vhost.url = format!("{}/no-such-vhost", url.rsplit_once('/').unwrap().0);
     for config in [wrong, no_vhost] {

@@ -78,9 +78,9 @@ async fn own_broker_a_queue_that_is_silent_is_told_by_its_topic() {
         assert!(error.report().contains("may have lost its quorum"), "{}", error.report());
     }
     // To see whether it is well again, the relay sends an event. Others of the same moment don't wait for its confirm.
-    let well = Broker::bare(&node.url()).await;
-    well.declare_queue(Kind::Classic, &[]).await;
-    well.bind_to(&broker.exchange, &format!("{AGGREGATE_TYPE}.well")).await;
+    let healthy = Broker::bare(&node.url()).await;
+    healthy.declare_queue(Kind::Classic, &[]).await;
+    healthy.bind_to(&broker.exchange, &format!("{AGGREGATE_TYPE}.well")).await;
     let mut others = events(1);
     others[0].event_type = "well".to_owned();
     tokio::select! {
@@ -112,11 +112,11 @@ async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked
     assert_eq!(check.kind(), ErrorKind::Throttled, "{}", check.report());
     // A publisher that is new to the broker learns it by its first batch, long before its confirm_timeout. Of that
     // batch nobody knows whether the broker has read it. (Of a larger one a part could come after the news.)
-    let newcomer = RabbitMqPublisher::connect(broker.config().with_confirm_timeout(HOUR)).unwrap();
-    for outcome in publish(&newcomer, &events(50)).await {
+    let new_publisher = RabbitMqPublisher::connect(broker.config().with_confirm_timeout(HOUR)).unwrap();
+    for outcome in publish(&new_publisher, &events(50)).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{outcome:?}");
     }
-    for outcome in publish(&newcomer, &events(100)).await {
+    for outcome in publish(&new_publisher, &events(100)).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Throttled, "{outcome:?}");
     }
 
@@ -127,7 +127,7 @@ async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     let arrived = arrived_ids(&broker.take().await);
     assert!(ids(first.iter().chain(&last)).iter().all(|id| arrived.contains(id)));
-    newcomer.close().await;
+    new_publisher.close().await;
 }
 
 /// What the broker had no room for is still with the client library when the group is given up. It must not cost the

@@ -7,23 +7,23 @@ use outbox_testkit::proxy::FaultProxy;
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
 
 /// A publisher through a proxy that counts its connections.
-async fn counted(broker: &Broker) -> (FaultProxy, RabbitMqPublisher) {
-    let place = broker.url.rsplit_once('@').unwrap().1.split('/').next().unwrap();
-    let proxy = FaultProxy::start(place).await.unwrap();
+async fn proxied_publisher(broker: &Broker) -> (FaultProxy, RabbitMqPublisher) {
+    let address = broker.url.rsplit_once('@').unwrap().1.split('/').next().unwrap();
+    let proxy = FaultProxy::start(address).await.unwrap();
     let mut config = broker.config();
     config.url = proxy.url_for(&broker.url);
     (proxy, RabbitMqPublisher::connect(config).unwrap())
 }
 
 /// What to do to an event, and what the report must begin with.
-type Spoiled = (fn(&mut Envelope), &'static str);
+type InvalidCase = (fn(&mut Envelope), &'static str);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_bad_event_of_each_kind_in_a_hundred_is_rejected_alone_over_one_connection() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Quorum).await;
-    let (proxy, publisher) = counted(&broker).await;
-    let kinds: [Spoiled; 6] = [
+    let (proxy, publisher) = proxied_publisher(&broker).await;
+    let kinds: [InvalidCase; 6] = [
         (
             |event| event.payload = Payload::bytes(vec![b'x'; (1 << 20) + 1], "text/plain"),
             "the payload has 1048577 bytes, max_message_bytes allows 1048576",
@@ -40,10 +40,10 @@ async fn one_bad_event_of_each_kind_in_a_hundred_is_rejected_alone_over_one_conn
             "the content type `ttttttttttttttttttttttttttttttt",
         ),
     ];
-    for (number, (spoil, report)) in kinds.into_iter().enumerate() {
+    for (number, (invalidate, report)) in kinds.into_iter().enumerate() {
         let mut batch = events(100);
         let at = 13 * (number + 1);
-        spoil(&mut batch[at]);
+        invalidate(&mut batch[at]);
         let outcomes = publish(&publisher, &batch).await;
         let failed: Vec<_> = (0..100).filter(|index| outcomes[*index].is_err()).collect();
         assert_eq!(failed, [at], "{report}");
@@ -61,7 +61,7 @@ async fn one_bad_event_of_each_kind_in_a_hundred_is_rejected_alone_over_one_conn
 async fn odd_headers_arrive_as_they_are_and_add_nothing() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
-    let (proxy, publisher) = counted(&broker).await;
+    let (proxy, publisher) = proxied_publisher(&broker).await;
     let long = "v".repeat(70_000);
     let odd: [(&str, &str); 13] = [
         ("injection", "a\r\nevent-id: other"),
@@ -99,7 +99,7 @@ async fn odd_headers_arrive_as_they_are_and_add_nothing() {
 async fn a_header_named_as_the_systems_never_replaces_it() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
-    let (proxy, publisher) = counted(&broker).await;
+    let (proxy, publisher) = proxied_publisher(&broker).await;
     let names = ["message-id", "message_id", "Event-ID", "event-id", "CONTENT-TYPE", "x-death", "Nats-Msg-Id", "type"];
     let batch: Vec<_> = names
         .into_iter()

@@ -25,33 +25,33 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// Long enough for a healthy broker on a busy machine, short enough for the suite.
 const SHORT: Duration = Duration::from_millis(1500);
 
-async fn classic_queue() -> Option<Proxied> {
-    proxied(Kind::Classic).await
+async fn classic_queue() -> Option<Harness> {
+    harness(Kind::Classic).await
 }
 
-async fn quorum_queue() -> Option<Proxied> {
-    proxied(Kind::Quorum).await
+async fn quorum_queue() -> Option<Harness> {
+    harness(Kind::Quorum).await
 }
 
-async fn proxied(kind: Kind) -> Option<Proxied> {
+async fn harness(kind: Kind) -> Option<Harness> {
     let url = url()?;
     let (_, authority) = url.split_once("://")?;
     let host = authority.split('/').next()?.rsplit('@').next()?;
     let proxy = FaultProxy::start(host).await.unwrap();
     let broker = Broker::bound(&url, kind).await;
     let config = RabbitMqConfig::new(proxy.url_for(&url), &broker.exchange).with_max_message_bytes(MAX_MESSAGE_BYTES);
-    Some(Proxied { broker, proxy, config, arrived: Mutex::default() })
+    Some(Harness { broker, proxy, config, arrived: Mutex::default() })
 }
 
-struct Proxied {
+struct Harness {
     broker: Broker,
     proxy: FaultProxy,
     config: RabbitMqConfig,
     arrived: Mutex<Vec<Arrived>>,
 }
 
-impl Proxied {
-    fn impatient(&self) -> RabbitMqConfig {
+impl Harness {
+    fn short_timeouts(&self) -> RabbitMqConfig {
         self.config.clone().with_confirm_timeout(SHORT).with_connect_timeout(SHORT)
     }
 }
@@ -61,7 +61,7 @@ fn connect(config: RabbitMqConfig) -> Arc<dyn Publisher> {
 }
 
 #[async_trait]
-impl PublisherHarness for Proxied {
+impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
         Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES)
     }
@@ -71,7 +71,7 @@ impl PublisherHarness for Proxied {
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
-        connect(Self::impatient(self))
+        connect(self.short_timeouts())
     }
 
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
@@ -104,7 +104,7 @@ impl PublisherHarness for Proxied {
             Fault::Refuse => self.proxy.set_mode(Mode::Refuse),
             Fault::Blackhole => self.proxy.set_mode(Mode::Blackhole),
             Fault::CutReplies => self.proxy.set_mode(Mode::CutReplies),
-            Fault::Latency(way) => self.proxy.set_mode(Mode::Latency(way)),
+            Fault::Latency(delay) => self.proxy.set_mode(Mode::Latency(delay)),
         }
         true
     }

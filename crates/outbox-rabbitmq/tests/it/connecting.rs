@@ -15,7 +15,7 @@ const ATTEMPTS: usize = 50;
 const SHORT: Duration = Duration::from_millis(100);
 
 /// Asks many times and waits until no task is left of it.
-async fn leaves_nothing_behind(case: &str, config: RabbitMqConfig, attempts: usize) {
+async fn assert_no_task_leak(case: &str, config: RabbitMqConfig, attempts: usize) {
     let publisher = RabbitMqPublisher::connect(config).unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
     let before = tasks();
@@ -31,17 +31,17 @@ async fn leaves_nothing_behind(case: &str, config: RabbitMqConfig, attempts: usi
 async fn attempts_that_fail_leave_no_task_behind() {
     let Some(url) = url() else { return };
     let no_vhost = RabbitMqConfig::new(format!("{}/no-such-vhost", url.rsplit_once('/').unwrap().0), "x");
-    leaves_nothing_behind("a login that is refused", no_vhost, 5).await;
+    assert_no_task_leak("a login that is refused", no_vhost, 5).await;
 
-    let place = url.rsplit_once('@').unwrap().1.split('/').next().unwrap();
-    let proxy = FaultProxy::start(place).await.unwrap();
+    let address = url.rsplit_once('@').unwrap().1.split('/').next().unwrap();
+    let proxy = FaultProxy::start(address).await.unwrap();
     let config = RabbitMqConfig::new(proxy.url_for(&url), "x");
     proxy.apply(Mode::Refuse).await;
-    leaves_nothing_behind("reset", config.clone(), ATTEMPTS).await;
+    assert_no_task_leak("reset", config.clone(), ATTEMPTS).await;
     proxy.apply(Mode::Closed).await;
-    leaves_nothing_behind("nobody listens", config, ATTEMPTS).await;
+    assert_no_task_leak("nobody listens", config, ATTEMPTS).await;
     let no_name = RabbitMqConfig::new("amqp://no-such-host.invalid:5672/%2f", "x");
-    leaves_nothing_behind("no address", no_name, 5).await;
+    assert_no_task_leak("no address", no_name, 5).await;
 }
 
 /// A process that is frozen takes connections and says nothing.
@@ -50,7 +50,7 @@ async fn attempts_that_time_out_leave_no_task_behind() {
     // Nobody takes a connection out of the listener's queue.
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("amqp://{}/%2f", frozen.local_addr().unwrap());
-    leaves_nothing_behind("silent", RabbitMqConfig::new(url, "x").with_connect_timeout(SHORT), 10).await;
+    assert_no_task_leak("silent", RabbitMqConfig::new(url, "x").with_connect_timeout(SHORT), 10).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

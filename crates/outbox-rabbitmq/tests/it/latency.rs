@@ -30,7 +30,7 @@ const WINDOW: usize = 2000;
 const ROUNDS: usize = 3;
 const CHANNELS: [u16; 3] = [1, 4, 16];
 /// From here to the broker, and back: a broker in the same room, and one farther away or slower to write.
-const WAYS: [Duration; 2] = [Duration::ZERO, Duration::from_millis(25)];
+const DELAYS: [Duration; 2] = [Duration::ZERO, Duration::from_millis(25)];
 /// Events a second that no broker takes.
 const FLOOD: u32 = 1_000_000;
 
@@ -42,7 +42,7 @@ async fn latency_and_throughput_by_the_number_of_channels() {
     // The launcher's nodes are small; here the memory alarm would be what is measured.
     tokio::task::block_in_place(|| node.unblock_memory()).unwrap();
     println!("queue   way, ms  channels  p50/p95/p99 ms at 100/s  500/s                 2000/s                unpaced");
-    for (kind, way) in Kind::ALL.into_iter().flat_map(|kind| WAYS.map(|way| (kind, way))) {
+    for (kind, delay) in Kind::ALL.into_iter().flat_map(|kind| DELAYS.map(|delay| (kind, delay))) {
         let mut measured: [[Vec<Vec<Duration>>; 3]; CHANNELS.len()] = Default::default();
         let mut unpaced: [Vec<f64>; CHANNELS.len()] = Default::default();
         // The rounds take turns, so that a busy minute of the machine meets all.
@@ -50,7 +50,7 @@ async fn latency_and_throughput_by_the_number_of_channels() {
             for (at, channels) in CHANNELS.into_iter().enumerate() {
                 let broker = Broker::bound(&node.url(), kind).await;
                 let proxy = FaultProxy::start(format!("127.0.0.1:{}", node.port())).await.unwrap();
-                proxy.set_mode(Mode::Latency(way));
+                proxy.set_mode(Mode::Latency(delay));
                 let mut config = broker.config().with_channels(channels);
                 config.url = proxy.url_for(&broker.url);
                 let publisher = Arc::new(RabbitMqPublisher::connect(config).unwrap());
@@ -59,9 +59,9 @@ async fn latency_and_throughput_by_the_number_of_channels() {
                 for (slot, (rate, count)) in [(100, 300), (500, 1500), (2000, 6000)].into_iter().enumerate() {
                     measured[at][slot].push(drive(&publisher, count, rate).await);
                 }
-                let begun = Instant::now();
+                let started = Instant::now();
                 drive(&publisher, 20_000, FLOOD).await;
-                unpaced[at].push(20_000.0 / begun.elapsed().as_secs_f64());
+                unpaced[at].push(20_000.0 / started.elapsed().as_secs_f64());
                 publisher.close().await;
                 consumer.abort();
                 broker.close().await;
@@ -76,8 +76,8 @@ async fn latency_and_throughput_by_the_number_of_channels() {
                 format!("{:6.1}/{:6.1}/{:6.1}", share(50), share(95), share(99))
             });
             let rate = median(unpaced[at].clone());
-            let (kind, way) = (format!("{kind:?}"), way.as_millis());
-            println!("{kind:7} {way:>7} {channels:>9}  {}  {rate:>8.0}/s", waits.join("  "));
+            let (kind, delay) = (format!("{kind:?}"), delay.as_millis());
+            println!("{kind:7} {delay:>7} {channels:>9}  {}  {rate:>8.0}/s", waits.join("  "));
         }
     }
 }
@@ -96,16 +96,16 @@ async fn consume(channel: Channel, queue: String) {
 /// Lets `count` events arrive at `rate` a second and publishes them as the relay does: what waits goes out in one
 /// call, with at most [`MAX_CALLS`] calls and [`WINDOW`] events under way. Gives the waits from arrival to confirm, sorted.
 async fn drive(publisher: &Arc<RabbitMqPublisher>, count: u32, rate: u32) -> Vec<Duration> {
-    let mut coming: VecDeque<Envelope> = events(i64::from(count)).into();
-    let begun = Instant::now();
-    let due = |number: u32| begun + Duration::from_secs_f64(f64::from(number) / f64::from(rate));
+    let mut upcoming: VecDeque<Envelope> = events(i64::from(count)).into();
+    let started = Instant::now();
+    let due = |number: u32| started + Duration::from_secs_f64(f64::from(number) / f64::from(rate));
     let (mut arrived, mut out, mut waiting, mut waits) = (0, 0, VecDeque::new(), Vec::new());
     let mut calls = JoinSet::new();
     let mut pace = interval(Duration::from_millis(1));
-    while !coming.is_empty() || !waiting.is_empty() || !calls.is_empty() {
+    while !upcoming.is_empty() || !waiting.is_empty() || !calls.is_empty() {
         let now = Instant::now();
-        while !coming.is_empty() && due(arrived) <= now {
-            waiting.push_back((due(arrived), coming.pop_front().unwrap()));
+        while !upcoming.is_empty() && due(arrived) <= now {
+            waiting.push_back((due(arrived), upcoming.pop_front().unwrap()));
             arrived += 1;
         }
         while calls.len() < MAX_CALLS && !waiting.is_empty() && out < WINDOW {
@@ -125,7 +125,7 @@ async fn drive(publisher: &Arc<RabbitMqPublisher>, count: u32, rate: u32) -> Vec
                 out -= done.len();
                 waits.extend(done);
             }
-            () = sleep_until(due(arrived)), if !coming.is_empty() && calls.len() < MAX_CALLS => {}
+            () = sleep_until(due(arrived)), if !upcoming.is_empty() && calls.len() < MAX_CALLS => {}
             _ = pace.tick() => {}
         }
     }

@@ -55,12 +55,12 @@ async fn what_a_durable_queue_confirmed_outlives_the_broker_and_a_transient_one_
     assert!(publish_parts(&publisher, before).await.is_empty());
     kill_and_restart(&mut node);
     for (broker, publisher) in bound.iter().zip(&publishers) {
-        outlived(broker, publisher, &node, &all).await;
+        assert_events_survived(broker, publisher, &node, &all).await;
     }
-    waits_for_a_new_queue(&transient, &publisher, &node, after).await;
+    assert_fails_until_redeclared(&transient, &publisher, &node, after).await;
 }
 
-async fn outlived(broker: &Broker, publisher: &RabbitMqPublisher, node: &RabbitMq, all: &[Envelope]) {
+async fn assert_events_survived(broker: &Broker, publisher: &RabbitMqPublisher, node: &RabbitMq, all: &[Envelope]) {
     // Nobody tells it to connect again.
     let after = events(1);
     until(|| async { publish(publisher, &after).await[0].is_ok() }).await;
@@ -73,7 +73,12 @@ async fn outlived(broker: &Broker, publisher: &RabbitMqPublisher, node: &RabbitM
 }
 
 /// Nothing counts as published while there is nowhere to put it, and the rest goes out once there is.
-async fn waits_for_a_new_queue(broker: &Broker, publisher: &RabbitMqPublisher, node: &RabbitMq, after: &[Envelope]) {
+async fn assert_fails_until_redeclared(
+    broker: &Broker,
+    publisher: &RabbitMqPublisher,
+    node: &RabbitMq,
+    after: &[Envelope],
+) {
     let again = Broker::existing(broker, &node.url()).await;
     // RabbitMQ 4.2 drops the transient queue on restart but keeps the transient exchange; 3.10 drops both.
     again.delete_exchange().await;

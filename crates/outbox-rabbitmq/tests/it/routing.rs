@@ -14,18 +14,22 @@ async fn one_unroutable_of_a_hundred_is_the_only_one_not_published() {
     for kind in Kind::ALL {
         let broker = Broker::bound(&url, kind).await;
         let publisher = broker.publisher();
-        for astray in (0..100).step_by(7) {
+        for unroutable in (0..100).step_by(7) {
             let mut batch = events(100);
-            batch[astray].event_type = "chnaged".to_owned();
+            batch[unroutable].event_type = "chnaged".to_owned();
             let outcomes = publish(&publisher, &batch).await;
             for (index, outcome) in outcomes.iter().enumerate() {
-                assert_eq!(outcome.is_ok(), index != astray, "{kind:?}: event {index}, astray {astray}: {outcome:?}");
+                assert_eq!(
+                    outcome.is_ok(),
+                    index != unroutable,
+                    "{kind:?}: event {index}, astray {unroutable}: {outcome:?}"
+                );
             }
-            let error = error(&outcomes[astray]);
+            let error = error(&outcomes[unroutable]);
             assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some("suite.chnaged")));
-            assert_eq!(error.topic(), Some(&*publisher.topic(&batch[astray])));
+            assert_eq!(error.topic(), Some(&*publisher.topic(&batch[unroutable])));
             assert!(error.report().contains("NO_ROUTE (312)"), "{}", error.report());
-            batch.remove(astray);
+            batch.remove(unroutable);
             assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
         }
     }
@@ -37,11 +41,11 @@ async fn many_unroutable_among_many_calls_at_once() {
     let broker = Broker::bound(&url, Kind::Quorum).await;
     let publisher = std::sync::Arc::new(broker.publisher());
     let mut calls = tokio::task::JoinSet::new();
-    for (call, astray) in (0..30).zip([0, 1, 2].into_iter().cycle()) {
+    for (call, unroutable) in (0..30).zip([0, 1, 2].into_iter().cycle()) {
         let publisher = std::sync::Arc::clone(&publisher);
         calls.spawn(async move {
             let mut batch = events(20 + call);
-            batch.iter_mut().skip(astray).step_by(3).for_each(|event| event.event_type = "astray".into());
+            batch.iter_mut().skip(unroutable).step_by(3).for_each(|event| event.event_type = "astray".into());
             let outcomes = publish(&*publisher, &batch).await;
             for (event, outcome) in batch.iter().zip(&outcomes) {
                 assert_eq!(outcome.is_ok(), event.event_type == EVENT_TYPE, "{outcome:?}");

@@ -21,14 +21,14 @@ const HOUR: Duration = Duration::from_secs(3600);
 const REFUSED: &str = "the client certificate (cert_file) may be missing or rejected";
 
 /// A node with a certificate for `localhost`, and files for clients.
-struct Secured {
+struct TlsFixture {
     node: RabbitMq,
     broker: Broker,
     authority: Authority,
     files: TempDir,
 }
 
-impl Secured {
+impl TlsFixture {
     async fn start(clients: ClientCertificates) -> Option<Self> {
         let authority = Authority::new();
         let Identity { cert_pem, key_pem } = authority.issue("localhost", Validity::Valid);
@@ -62,7 +62,7 @@ impl Secured {
     }
 
     /// Publishes one event and takes it out again.
-    async fn is_let_in(&self, config: RabbitMqConfig) {
+    async fn assert_accepted(&self, config: RabbitMqConfig) {
         let publisher = RabbitMqPublisher::connect(config).unwrap();
         let batch = events(1);
         let outcomes = publish(&publisher, &batch).await;
@@ -73,7 +73,7 @@ impl Secured {
 }
 
 /// Refused in time, as an outage: nothing was sent, and it is mended outside of the event.
-async fn is_refused(case: &str, config: RabbitMqConfig, cause: &str) {
+async fn assert_refused(case: &str, config: RabbitMqConfig, cause: &str) {
     let publisher = RabbitMqPublisher::connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR)).unwrap();
     let outcomes = publish(&publisher, &events(1)).await;
     let error = error(&outcomes[0]);
@@ -86,55 +86,56 @@ async fn is_refused(case: &str, config: RabbitMqConfig, cause: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_brokers_certificate_must_be_good() {
-    let Some(secured) = Secured::start(ClientCertificates::Ignored).await else { return };
-    secured.is_let_in(secured.config()).await;
-    assert_invalid_files_are_named(&secured).await;
+    let Some(fixture) = TlsFixture::start(ClientCertificates::Ignored).await else { return };
+    fixture.assert_accepted(fixture.config()).await;
+    assert_invalid_files_are_named(&fixture).await;
 
-    let unknown = secured.config_to("localhost");
-    is_refused("no authority but the system's", unknown.clone(), "UnknownIssuer").await;
-    let other = secured.file("other.pem", &Authority::new().pem());
-    is_refused("another authority", unknown.with_ca_file(other), "UnknownIssuer").await;
-    let by_address = secured.config_to("127.0.0.1").with_ca_file(secured.file("ca.pem", &secured.authority.pem()));
-    is_refused("another host", by_address, "not valid for name").await;
+    let unknown = fixture.config_to("localhost");
+    assert_refused("no authority but the system's", unknown.clone(), "UnknownIssuer").await;
+    let other = fixture.file("other.pem", &Authority::new().pem());
+    assert_refused("another authority", unknown.with_ca_file(other), "UnknownIssuer").await;
+    let by_address = fixture.config_to("127.0.0.1").with_ca_file(fixture.file("ca.pem", &fixture.authority.pem()));
+    assert_refused("another host", by_address, "not valid for name").await;
 
-    let expired = secured.authority.issue("localhost", Validity::Expired);
-    tokio::task::block_in_place(|| secured.node.renew_certificate(&expired.cert_pem, &expired.key_pem)).unwrap();
-    is_refused("expired", secured.config(), "expired").await;
-    let good = secured.authority.issue("localhost", Validity::Valid);
-    tokio::task::block_in_place(|| secured.node.renew_certificate(&good.cert_pem, &good.key_pem)).unwrap();
-    secured.is_let_in(secured.config()).await;
+    let expired = fixture.authority.issue("localhost", Validity::Expired);
+    tokio::task::block_in_place(|| fixture.node.renew_certificate(&expired.cert_pem, &expired.key_pem)).unwrap();
+    assert_refused("expired", fixture.config(), "expired").await;
+    let good = fixture.authority.issue("localhost", Validity::Valid);
+    tokio::task::block_in_place(|| fixture.node.renew_certificate(&good.cert_pem, &good.key_pem)).unwrap();
+    fixture.assert_accepted(fixture.config()).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_clients_certificate_must_be_good_where_the_broker_asks_for_it() {
-    let Some(secured) = Secured::start(ClientCertificates::Required).await else { return };
+    let Some(fixture) = TlsFixture::start(ClientCertificates::Required).await else { return };
     let client =
-        |authority: &Authority, validity| secured.with_client(secured.config(), &authority.issue("relay", validity));
-    secured.is_let_in(client(&secured.authority, Validity::Valid)).await;
+        |authority: &Authority, validity| fixture.with_client(fixture.config(), &authority.issue("relay", validity));
+    fixture.assert_accepted(client(&fixture.authority, Validity::Valid)).await;
 
-    is_refused("none", secured.config(), REFUSED).await;
-    is_refused("expired", client(&secured.authority, Validity::Expired), REFUSED).await;
-    is_refused("another authority's", client(&Authority::new(), Validity::Valid), REFUSED).await;
-    secured.is_let_in(client(&secured.authority, Validity::Valid)).await;
+    assert_refused("none", fixture.config(), REFUSED).await;
+    assert_refused("expired", client(&fixture.authority, Validity::Expired), REFUSED).await;
+    assert_refused("another authority's", client(&Authority::new(), Validity::Valid), REFUSED).await;
+    fixture.assert_accepted(client(&fixture.authority, Validity::Valid)).await;
 }
 
-async fn assert_invalid_files_are_named(secured: &Secured) {
-    let absent = secured.files.path().join("absent.pem");
-    is_refused("absent", secured.config_to("localhost").with_ca_file(&absent), "absent.pem").await;
-    let garbage = secured.file("garbage.pem", "no certificate");
-    is_refused("garbage", secured.config_to("localhost").with_ca_file(garbage), "garbage.pem: no certificate").await;
-    let mut identity = secured.authority.issue("relay", Validity::Valid);
+async fn assert_invalid_files_are_named(fixture: &TlsFixture) {
+    let absent = fixture.files.path().join("absent.pem");
+    assert_refused("absent", fixture.config_to("localhost").with_ca_file(&absent), "absent.pem").await;
+    let garbage = fixture.file("garbage.pem", "no certificate");
+    assert_refused("garbage", fixture.config_to("localhost").with_ca_file(garbage), "garbage.pem: no certificate")
+        .await;
+    let mut identity = fixture.authority.issue("relay", Validity::Valid);
     std::mem::swap(&mut identity.cert_pem, &mut identity.key_pem);
-    is_refused("mixed up", secured.with_client(secured.config(), &identity), "client.pem: no certificate").await;
+    assert_refused("mixed up", fixture.with_client(fixture.config(), &identity), "client.pem: no certificate").await;
 }
 
 /// The choice of a crypto provider is the application's, before our first connection and after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
 async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it() {
-    let Some(secured) = Secured::start(ClientCertificates::Ignored).await else { return };
-    secured.is_let_in(secured.config()).await;
+    let Some(fixture) = TlsFixture::start(ClientCertificates::Ignored).await else { return };
+    fixture.assert_accepted(fixture.config()).await;
     let provider = InstalledProvider::install();
-    secured.is_let_in(secured.config()).await;
+    fixture.assert_accepted(fixture.config()).await;
     assert!(provider.was_used());
 }

@@ -43,11 +43,11 @@ async fn an_exchange_that_was_missing_for_long_is_found_once_it_is_declared() {
     let broker = Broker::bare(&url).await;
     let config = RabbitMqConfig::new(format!("{url}?channel_max=10"), &broker.exchange);
     let publisher = RabbitMqPublisher::connect(config.with_channels(4)).unwrap();
-    let mut told = 0;
+    let mut misconfigured = 0;
     for _ in 0..55 {
-        told += usize::from(publisher.check().await.unwrap_err().kind() == ErrorKind::Misconfigured);
+        misconfigured += usize::from(publisher.check().await.unwrap_err().kind() == ErrorKind::Misconfigured);
     }
-    assert_eq!(told, 50, "each eleventh time a new connection is needed");
+    assert_eq!(misconfigured, 50, "each eleventh time a new connection is needed");
     broker.declare_exchange(&[]).await;
     publisher.check().await.unwrap();
 }
