@@ -8,7 +8,7 @@ pub(crate) const MAX_ENTRIES: usize = 10;
 
 /// Consecutive ranges that cover `sizes`: of at most [`MAX_ENTRIES`], and at most `max_bytes` in sum. A single size
 /// above `max_bytes` stands alone.
-pub(crate) fn cut(sizes: &[usize], max_bytes: usize) -> Vec<Range<usize>> {
+pub(crate) fn split_into_batches(sizes: &[usize], max_bytes: usize) -> Vec<Range<usize>> {
     let mut ranges = Vec::with_capacity(sizes.len().div_ceil(MAX_ENTRIES));
     let (mut start, mut sum) = (0, 0_usize);
     for (index, size) in sizes.iter().enumerate() {
@@ -32,7 +32,7 @@ mod tests {
     #[test]
     fn batches_are_cut_by_count_and_by_bytes() {
         let check = |sizes: &[usize], max_bytes: usize, lengths: &[usize]| {
-            let ranges = cut(sizes, max_bytes);
+            let ranges = split_into_batches(sizes, max_bytes);
             assert_eq!(ranges.iter().map(ExactSizeIterator::len).collect::<Vec<_>>(), lengths, "{sizes:?}");
             let covered: Vec<_> = ranges.into_iter().flatten().collect();
             assert_eq!(covered, (0..sizes.len()).collect::<Vec<_>>(), "each once and in order");

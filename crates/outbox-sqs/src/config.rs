@@ -214,27 +214,27 @@ impl SqsConfig {
     /// Checks what concerns publishing and leaves out how to connect.
     pub(crate) fn check_publishing(&self) -> Vec<ConfigError> {
         let mut errors = Vec::new();
-        let mut need = |ok: bool, field: &'static str, problem: String| {
+        let mut require = |ok: bool, field: &'static str, problem: String| {
             if !ok {
                 errors.push(ConfigError::new(field, problem));
             }
         };
         if self.queue_url.contains(['{', '}']) {
-            need(false, "queue_url", "must be one URL: use a route for each queue instead of a template".to_owned());
+            require(false, "queue_url", "must be one URL: use a route for each queue instead of a template".to_owned());
         } else if self.queue_url.len() > MAX_URL_BYTES {
             let problem = format!("must be at most {MAX_URL_BYTES} bytes, got {}", self.queue_url.len());
-            need(false, "queue_url", problem);
+            require(false, "queue_url", problem);
         } else {
             let queue = Url::parse(&self.queue_url).filter(|url| !url.last_segment.is_empty());
             let example = "https://sqs.eu-west-1.amazonaws.com/123456789012/orders";
-            need(queue.is_some(), "queue_url", format!("must be the URL of a queue such as {example}"));
+            require(queue.is_some(), "queue_url", format!("must be the URL of a queue such as {example}"));
         }
         for (field, value) in [("request_timeout", self.request_timeout), ("connect_timeout", self.connect_timeout)] {
             let ok = (MIN_TIMEOUT..=MAX_TIMEOUT).contains(&value);
-            need(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+            require(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
         }
         let (connect, request) = (self.connect_timeout, self.request_timeout);
-        need(
+        require(
             connect <= request,
             "connect_timeout",
             format!(
@@ -243,17 +243,17 @@ impl SqsConfig {
                 units::format_duration(connect)
             ),
         );
-        need(
+        require(
             (1..=MAX_IN_FLIGHT).contains(&self.max_in_flight),
             "max_in_flight",
             format!("must be 1 to {MAX_IN_FLIGHT}, got {}", self.max_in_flight),
         );
-        need(
+        require(
             (MIN_MESSAGE_BYTES..=DEFAULT_MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
             "max_message_bytes",
             format!("must be 1KiB to 1MiB, got {} bytes", self.max_message_bytes),
         );
-        need(
+        require(
             self.tenant_header.is_none() || !self.is_fifo(),
             "tenant_header",
             "requires a standard queue; FIFO queues group messages by aggregate ID".to_owned(),
@@ -264,22 +264,22 @@ impl SqsConfig {
     /// Checks how to connect. No error text shows a key.
     pub(crate) fn check_connecting(&self) -> Result<Destination, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut refuse = |field: &'static str, problem: String| errors.push(ConfigError::new(field, problem));
+        let mut reject = |field: &'static str, problem: String| errors.push(ConfigError::new(field, problem));
         let queue = Url::parse(&self.queue_url);
         let found = queue.as_ref().and_then(Url::aws_region);
         let region = match (self.region.as_deref(), found) {
             (Some(""), _) => {
-                refuse("region", "must not be empty".to_owned());
+                reject("region", "must not be empty".to_owned());
                 None
             }
             (Some(given), Some(found)) if given != found => {
-                refuse("region", format!("must match the region in queue_url, `{found}`, got `{given}`"));
+                reject("region", format!("must match the region in queue_url, `{found}`, got `{given}`"));
                 None
             }
             // A URL that can't be read is told by `check_publishing`.
             (None, None) if queue.as_ref().is_none_or(|url| url.last_segment.is_empty()) => None,
             (None, None) => {
-                refuse("region", "must be set because queue_url contains no region".to_owned());
+                reject("region", "must be set because queue_url contains no region".to_owned());
                 None
             }
             _ => self.signing_region().map(str::to_owned),
@@ -287,7 +287,7 @@ impl SqsConfig {
         let endpoint = match &self.endpoint_url {
             Some(url) if Url::parse(url).is_none() => {
                 let problem = "must look like https://host:port, without user, password or spaces";
-                refuse("endpoint_url", problem.to_owned());
+                reject("endpoint_url", problem.to_owned());
                 None
             }
             Some(url) => Some(url.clone()),
@@ -295,13 +295,13 @@ impl SqsConfig {
         };
         let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
         if plain && self.ca_file.is_some() {
-            refuse("ca_file", "must not be set for an http:// endpoint".to_owned());
+            reject("ca_file", "must not be set for an http:// endpoint".to_owned());
         }
         if self.access_key_id.is_some() != self.secret_access_key.is_some() {
-            refuse("access_key_id", "must be set together with secret_access_key".to_owned());
+            reject("access_key_id", "must be set together with secret_access_key".to_owned());
         }
         if self.session_token.is_some() && self.access_key_id.is_none() {
-            refuse("session_token", "requires access_key_id and secret_access_key".to_owned());
+            reject("session_token", "requires access_key_id and secret_access_key".to_owned());
         }
         match region {
             Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain }),
@@ -333,9 +333,9 @@ impl<'a> Url<'a> {
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         let blank = |c: char| c.is_whitespace() || c.is_control();
         // An `@` far behind the host ends a login, too, whose password holds a `/`.
-        let strange = authority.is_empty() || url.contains(blank) || url.contains(['@', '?', '#']);
+        let invalid = authority.is_empty() || url.contains(blank) || url.contains(['@', '?', '#']);
         let last_segment = path.rsplit('/').next().unwrap_or_default();
-        (!strange && ["http", "https"].contains(&scheme)).then_some(Self { scheme, authority, last_segment })
+        (!invalid && ["http", "https"].contains(&scheme)).then_some(Self { scheme, authority, last_segment })
     }
 
     /// The endpoint that the host selects, such as a FIPS, dual-stack or VPC endpoint. `None` for the regional one.

@@ -44,7 +44,7 @@ pub(crate) fn connect(
 ///
 /// The SDK must not send again by itself: after a lost answer that makes copies which nobody counts, and waits which
 /// nobody bounds. The relay does it, with the same id.
-pub(crate) fn each_request(config: &SqsConfig) -> Builder {
+pub(crate) fn request_overrides(config: &SqsConfig) -> Builder {
     let timeouts = TimeoutConfig::builder().connect_timeout(config.connect_timeout).build();
     Config::builder().retry_config(RetryConfig::disabled()).timeout_config(timeouts)
 }

@@ -28,7 +28,7 @@ pub(crate) enum Fault<'a> {
     /// The connection or its TLS handshake failed; nothing was sent.
     NotConnected,
     /// No answer in time, a connection that broke, an answer that could not be read.
-    NoAnswer,
+    NoResponse,
     /// SQS answered the request as a whole with a refusal.
     Refused {
         status: u16,
@@ -42,7 +42,7 @@ pub(crate) enum Fault<'a> {
 
 /// What the relay should act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
     /// The event itself is refused. When that was said of several at once, each must be tried alone.
     pub(crate) blames_event: bool,
@@ -68,7 +68,7 @@ const FORBIDDEN: [&str; 12] = [
     "NotFound",
 ];
 /// The login is not known, or no longer: nothing of the destination can be told before it is.
-const UNKNOWN_LOGIN: [&str; 14] = [
+const UNAUTHENTICATED: [&str; 14] = [
     "InvalidClientTokenId",
     "UnrecognizedClient",
     "SignatureDoesNotMatch",
@@ -103,58 +103,58 @@ const INTERNAL: [&str; 4] = ["InternalError", "InternalFailure", "InternalServer
 const UNACCEPTABLE: [&str; 3] = ["InvalidMessageContents", "BatchRequestTooLong", "RequestEntityTooLarge"];
 
 /// The one place where faults become kinds.
-pub(crate) fn classify(fault: Fault<'_>, stage: Stage) -> Verdict {
+pub(crate) fn classify(fault: Fault<'_>, stage: Stage) -> Classification {
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
-    let verdict = |kind| Verdict { kind, blames_event: false };
-    let blame = |kind| match stage {
-        Stage::Sending => Verdict { kind, blames_event: true },
+    let of_kind = |kind| Classification { kind, blames_event: false };
+    let event_fault = |kind| match stage {
+        Stage::Sending => Classification { kind, blames_event: true },
         // A check carries no event that could be at fault.
-        Stage::Checking => verdict(Misconfigured),
+        Stage::Checking => of_kind(Misconfigured),
     };
-    let unanswered = match stage {
+    let no_response = match stage {
         Stage::Sending => Unconfirmed,
         Stage::Checking => Unavailable,
     };
     let (code, message) = match fault {
-        Fault::Unbuildable => return verdict(Misconfigured),
-        Fault::NoCredentials | Fault::NotConnected => return verdict(Unavailable),
-        Fault::NoAnswer => return verdict(unanswered),
-        Fault::Refused { code, message, .. } => (code.map(bare), message),
-        Fault::Entry { code, message, .. } => (Some(bare(code)), message),
+        Fault::Unbuildable => return of_kind(Misconfigured),
+        Fault::NoCredentials | Fault::NotConnected => return of_kind(Unavailable),
+        Fault::NoResponse => return of_kind(no_response),
+        Fault::Refused { code, message, .. } => (code.map(normalize_code), message),
+        Fault::Entry { code, message, .. } => (Some(normalize_code(code)), message),
     };
     let is = |codes: &[&str]| code.is_some_and(|code| codes.contains(&code));
     if is(&THROTTLED) {
-        return verdict(Throttled);
+        return of_kind(Throttled);
     }
     if is(&MISSING) || is(&FORBIDDEN) {
-        return verdict(Misconfigured);
+        return of_kind(Misconfigured);
     }
-    if is(&UNKNOWN_LOGIN) {
-        return verdict(Unavailable);
+    if is(&UNAUTHENTICATED) {
+        return of_kind(Unavailable);
     }
     if is(&UNACCEPTABLE) || (code.is_some() && is_about_size(message)) {
-        return blame(Rejected);
+        return event_fault(Rejected);
     }
     match fault {
         // SQS reports a server fault, so the event is not to blame, whatever the code.
-        Fault::Entry { sender_fault: false, .. } => verdict(Throttled),
-        Fault::Entry { .. } => blame(Failed),
-        _ if is(&INTERNAL) => verdict(unanswered),
+        Fault::Entry { sender_fault: false, .. } => of_kind(Throttled),
+        Fault::Entry { .. } => event_fault(Failed),
+        _ if is(&INTERNAL) => of_kind(no_response),
         Fault::Refused { status, .. } => match status {
-            429 | 503 => verdict(Throttled),
-            413 => blame(Rejected),
+            429 | 503 => of_kind(Throttled),
+            413 => event_fault(Rejected),
             // A refusal without a code is not from SQS: a proxy, a wrong address. No event is to pay for it.
-            300..=499 if code.is_none() => verdict(Misconfigured),
-            401 | 403 | 404 => verdict(Misconfigured),
-            400..=499 => blame(Failed),
-            _ => verdict(unanswered),
+            300..=499 if code.is_none() => of_kind(Misconfigured),
+            401 | 403 | 404 => of_kind(Misconfigured),
+            400..=499 => event_fault(Failed),
+            _ => of_kind(no_response),
         },
-        _ => verdict(unanswered),
+        _ => of_kind(no_response),
     }
 }
 
 /// The code without what differs between protocols and servers.
-fn bare(code: &str) -> &str {
+fn normalize_code(code: &str) -> &str {
     let code = code.rsplit_once('#').map_or(code, |(_, code)| code);
     let code = PREFIXES.iter().find_map(|prefix| code.strip_prefix(prefix)).unwrap_or(code);
     code.strip_suffix("Exception").unwrap_or(code)
@@ -167,14 +167,14 @@ fn is_about_size(message: &str) -> bool {
 }
 
 /// The longest part of a server's own words that is kept, in characters; it should not, but might, repeat data.
-const MAX_SAID: usize = 300;
+const MAX_SERVER_MESSAGE_CHARS: usize = 300;
 
 /// What SQS said, for the operator.
-pub(crate) fn said(code: &str, message: &str) -> String {
-    let code: String = code.chars().take(MAX_SAID).collect();
+pub(crate) fn server_message(code: &str, message: &str) -> String {
+    let code: String = code.chars().take(MAX_SERVER_MESSAGE_CHARS).collect();
     match message {
         "" => code,
-        message => format!("{code}: {}", message.chars().take(MAX_SAID).collect::<String>()),
+        message => format!("{code}: {}", message.chars().take(MAX_SERVER_MESSAGE_CHARS).collect::<String>()),
     }
 }
 
@@ -185,17 +185,17 @@ pub(crate) fn fault_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse
         SdkError::DispatchFailure(failure) => match failure.as_connector_error() {
             Some(source) if never_connected(source) => Fault::NotConnected,
             Some(source) if lacks_credentials(source) => Fault::NoCredentials,
-            _ => Fault::NoAnswer,
+            _ => Fault::NoResponse,
         },
         // A success that could not be read.
-        SdkError::ServiceError(strange) if strange.raw().status().is_success() => Fault::NoAnswer,
-        SdkError::ServiceError(refusal) => Fault::Refused {
-            status: refusal.raw().status().as_u16(),
-            code: refusal.err().code(),
-            message: refusal.err().message().unwrap_or_default(),
+        SdkError::ServiceError(unparsed) if unparsed.raw().status().is_success() => Fault::NoResponse,
+        SdkError::ServiceError(service) => Fault::Refused {
+            status: service.raw().status().as_u16(),
+            code: service.err().code(),
+            message: service.err().message().unwrap_or_default(),
         },
         // A time-out of the caller's own client, an answer that broke off or makes no sense, and what is yet to come.
-        _ => Fault::NoAnswer,
+        _ => Fault::NoResponse,
     }
 }
 
@@ -219,25 +219,28 @@ fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (d
 pub(crate) struct Cause(BoxError);
 
 /// The error of an event, or of a check, for a request that failed as a whole.
-pub(crate) fn refusal<E>(error: SdkError<E, HttpResponse>, kind: ErrorKind, what: &str) -> PublishError
+pub(crate) fn request_error<E>(error: SdkError<E, HttpResponse>, kind: ErrorKind, context: &str) -> PublishError
 where
     E: StdError + ProvideErrorMetadata + Send + Sync + 'static,
 {
     let detail = match fault_of(&error) {
         Fault::Refused { status, code, message } => {
-            format!("{what}: sqs returned {}", said(code.unwrap_or(&format!("HTTP status {status}")), message))
+            format!(
+                "{context}: sqs returned {}",
+                server_message(code.unwrap_or(&format!("HTTP status {status}")), message)
+            )
         }
-        Fault::NoCredentials => format!("{what}: no credentials"),
-        Fault::NotConnected => format!("{what}: no connection to sqs"),
-        Fault::NoAnswer => format!("{what}: no conclusive response from sqs"),
-        Fault::Unbuildable | Fault::Entry { .. } => format!("{what}: the client could not build the request"),
+        Fault::NoCredentials => format!("{context}: no credentials"),
+        Fault::NotConnected => format!("{context}: no connection to sqs"),
+        Fault::NoResponse => format!("{context}: no conclusive response from sqs"),
+        Fault::Unbuildable | Fault::Entry { .. } => format!("{context}: the client could not build the request"),
     };
     let refused = matches!(fault_of(&error), Fault::Refused { .. });
-    let error_out = PublishError::new(kind, detail);
+    let publish_error = PublishError::new(kind, detail);
     match error.into_source() {
         // A refusal's own words are in the sentence already.
-        Ok(source) if !refused => error_out.with_source(Cause(source)),
-        _ => error_out,
+        Ok(source) if !refused => publish_error.with_source(Cause(source)),
+        _ => publish_error,
     }
 }
 

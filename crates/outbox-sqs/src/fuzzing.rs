@@ -12,7 +12,7 @@ use crate::response::{entry_id, outcomes};
 pub fn answer(text: &str) {
     const SENT: usize = 10;
     let lines = |sign: char| text.lines().filter_map(move |line| line.strip_prefix(sign));
-    let taken = lines('+').filter_map(|id| {
+    let succeeded = lines('+').filter_map(|id| {
         let entry = SendMessageBatchResultEntry::builder().id(id).message_id("m").md5_of_message_body("0");
         entry.build().ok()
     });
@@ -23,14 +23,14 @@ pub fn answer(text: &str) {
         entry.sender_fault(line.len() % 2 == 0).build().ok()
     });
     let answer = SendMessageBatchOutput::builder()
-        .set_successful(Some(taken.collect()))
+        .set_successful(Some(succeeded.collect()))
         .set_failed(Some(refused.collect()))
         .build();
     let Ok(answer) = answer else { return };
-    for (place, outcome) in outcomes(SENT, &answer).iter().enumerate() {
-        let id = entry_id(place);
-        let is_taken = lines('+').any(|taken| taken == id);
+    for (index, outcome) in outcomes(SENT, &answer).iter().enumerate() {
+        let id = entry_id(index);
+        let is_success = lines('+').any(|succeeded| succeeded == id);
         let is_refused = lines('-').any(|line| line.split(' ').next() == Some(id.as_str()));
-        assert_eq!(outcome.is_ok(), is_taken && !is_refused, "entry {id}");
+        assert_eq!(outcome.is_ok(), is_success && !is_refused, "entry {id}");
     }
 }

@@ -9,48 +9,48 @@ use outbox_core::PublishError;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::SqsConfig;
-use crate::connection::each_request;
-use crate::error::{Fault, Stage, classify, fault_of, refusal};
+use crate::connection::request_overrides;
+use crate::error::{Fault, Stage, classify, fault_of, request_error};
 
 /// Checks the queue with `GetQueueAttributes`.
 pub(crate) struct Probe {
     client: Client,
-    settings: Builder,
+    overrides: Builder,
     /// Whether the warning about the queue's lower size limit has been logged.
     warned: AtomicBool,
 }
 
 impl Probe {
     pub(crate) fn new(client: Client, config: &SqsConfig) -> Self {
-        Self { client, settings: each_request(config), warned: AtomicBool::new(false) }
+        Self { client, overrides: request_overrides(config), warned: AtomicBool::new(false) }
     }
 
     /// Asks whether the queue is there.
     pub(crate) async fn check(&self, config: &SqsConfig) -> Result<(), PublishError> {
-        let what = "the queue could not be checked";
+        let context = "the queue could not be checked";
         let wanted = QueueAttributeName::MaximumMessageSize;
         let request = self.client.get_queue_attributes().queue_url(&config.queue_url).attribute_names(wanted.clone());
-        let sent = Box::pin(request.customize().config_override(self.settings.clone()).send());
+        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
         match timeout_at(Instant::now() + config.request_timeout, sent).await {
-            Ok(Ok(answer)) => {
-                let limit = answer.attributes().and_then(|attributes| attributes.get(&wanted)?.parse().ok());
-                self.compare(limit, config);
+            Ok(Ok(response)) => {
+                let limit = response.attributes().and_then(|attributes| attributes.get(&wanted)?.parse().ok());
+                self.warn_if_limit_is_lower(limit, config);
                 Ok(())
             }
             Ok(Err(error)) => {
-                let verdict = classify(fault_of(&error), Stage::Checking);
-                Err(refusal(error, verdict.kind, what))
+                let classification = classify(fault_of(&error), Stage::Checking);
+                Err(request_error(error, classification.kind, context))
             }
             Err(_) => {
-                let verdict = classify(Fault::NoAnswer, Stage::Checking);
+                let classification = classify(Fault::NoResponse, Stage::Checking);
                 let waited = config.request_timeout;
-                Err(PublishError::new(verdict.kind, format!("{what} within request_timeout ({waited:?})")))
+                Err(PublishError::new(classification.kind, format!("{context} within request_timeout ({waited:?})")))
             }
         }
     }
 
     /// Says once that the queue takes less than we would send.
-    fn compare(&self, limit: Option<usize>, config: &SqsConfig) {
+    fn warn_if_limit_is_lower(&self, limit: Option<usize>, config: &SqsConfig) {
         let allowed = config.max_message_bytes;
         if let Some(limit) = limit.filter(|limit| *limit < allowed)
             && !self.warned.swap(true, Ordering::Relaxed)

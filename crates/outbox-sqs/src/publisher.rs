@@ -17,17 +17,17 @@ use outbox_core::{
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::batch::cut;
+use crate::batch::split_into_batches;
 use crate::config::SqsConfig;
 use crate::connection;
 use crate::encode::{Message, encode};
 use crate::probe::Probe;
-use crate::transmit::Queue;
+use crate::transmit::Transmitter;
 
 /// Publishes to one SQS queue. See the [crate's documentation](crate) for its guarantees.
 pub struct SqsPublisher {
     config: SqsConfig,
-    queue: Queue,
+    transmitter: Transmitter,
     probe: Probe,
     /// A permit for each request under way.
     slots: Semaphore,
@@ -42,7 +42,7 @@ impl SqsPublisher {
     /// Returns all validation errors, each naming its field. A missing access key is an error.
     pub fn connect(config: SqsConfig) -> Result<Self, Errors<ConfigError>> {
         let credentials = connection::credentials(&config);
-        Self::over(config, credentials)
+        Self::with_credentials(config, credentials)
     }
 
     /// Like [`connect`](Self::connect), with a credentials provider such as a role, a profile or instance credentials.
@@ -58,7 +58,7 @@ impl SqsPublisher {
             let problem = "must not be set when a credentials provider is used".to_owned();
             return Err(vec![ConfigError::new("access_key_id", problem)].into());
         }
-        Self::over(config, Some(SharedCredentialsProvider::new(credentials)))
+        Self::with_credentials(config, Some(SharedCredentialsProvider::new(credentials)))
     }
 
     /// Uses an existing client with its own TLS, credentials, proxy or endpoint.
@@ -73,7 +73,10 @@ impl SqsPublisher {
         if errors.is_empty() { Ok(Self::new(client, options)) } else { Err(errors.into()) }
     }
 
-    fn over(config: SqsConfig, credentials: Option<SharedCredentialsProvider>) -> Result<Self, Errors<ConfigError>> {
+    fn with_credentials(
+        config: SqsConfig,
+        credentials: Option<SharedCredentialsProvider>,
+    ) -> Result<Self, Errors<ConfigError>> {
         let mut errors = config.check_publishing();
         match (config.check_connecting(), credentials) {
             (Ok(destination), Some(credentials)) if errors.is_empty() => {
@@ -94,12 +97,12 @@ impl SqsPublisher {
 
     fn new(client: Client, config: SqsConfig) -> Self {
         let probe = Probe::new(client.clone(), &config);
-        let queue = Queue::new(client, &config);
-        Self { queue, probe, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
+        let transmitter = Transmitter::new(client, &config);
+        Self { transmitter, probe, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
     }
 
     /// The longest that a publish takes: waiting for a slot, then for the answer.
-    fn patience(&self) -> Duration {
+    fn max_publish_time(&self) -> Duration {
         self.config.request_timeout.saturating_mul(2)
     }
 
@@ -115,7 +118,7 @@ impl SqsPublisher {
                 return all(PublishError::new(ErrorKind::Throttled, detail));
             }
         };
-        let outcomes = self.queue.send(messages, &self.config).await;
+        let outcomes = self.transmitter.send(messages, &self.config).await;
         drop(slot);
         // `Failed` stands for an unknown error code, which SQS may return for every event.
         let mark = |error: PublishError| if error.kind() == ErrorKind::Failed { error.ambiguous() } else { error };
@@ -158,7 +161,7 @@ impl Publisher for SqsPublisher {
         };
         // All at once: the slots are the bound, and they are given out in this order.
         let mut batches: FuturesUnordered<_> =
-            cut(&sizes, self.config.max_message_bytes).into_iter().map(send).collect();
+            split_into_batches(&sizes, self.config.max_message_bytes).into_iter().map(send).collect();
         while let Some((range, outcomes)) = batches.next().await {
             for (index, outcome) in indices[range].iter().zip(outcomes) {
                 report.set(*index, outcome);
@@ -180,7 +183,7 @@ impl Publisher for SqsPublisher {
         // Whoever waits for a slot gets it, sees that the publisher is closed, and gives it back; then all are free.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
         // Each request is bounded, so this is a backstop for a runtime that is overloaded.
-        if timeout(self.patience(), self.slots.acquire_many(all)).await.is_err() {
+        if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the sqs publisher with requests still in flight");
         }
     }

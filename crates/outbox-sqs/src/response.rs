@@ -6,7 +6,7 @@
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchOutput;
 use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 
-use crate::error::{Fault, Stage, classify, said};
+use crate::error::{Fault, Stage, classify, server_message};
 
 /// The id of an entry within its batch.
 pub(crate) fn entry_id(index: usize) -> String {
@@ -14,20 +14,23 @@ pub(crate) fn entry_id(index: usize) -> String {
 }
 
 /// One outcome for each of the `count` entries that were sent.
-pub(crate) fn outcomes(count: usize, answer: &SendMessageBatchOutput) -> Vec<Outcome> {
+pub(crate) fn outcomes(count: usize, response: &SendMessageBatchOutput) -> Vec<Outcome> {
     let outcome = |index: usize| {
         let id = entry_id(index);
-        let taken = answer.successful().iter().any(|entry| entry.id() == id);
-        let refusal = answer.failed().iter().find(|entry| entry.id() == id);
-        match (taken, refusal) {
+        let succeeded = response.successful().iter().any(|entry| entry.id() == id);
+        let failure = response.failed().iter().find(|entry| entry.id() == id);
+        match (succeeded, failure) {
             (true, None) => Ok(Receipt::confirmed()),
             (true, Some(_)) => Err(unconfirmed("sqs reported the event as both successful and failed")),
             (false, None) => Err(unconfirmed("sqs reported the event as neither successful nor failed")),
             (false, Some(entry)) => {
                 let (code, message) = (entry.code(), entry.message().unwrap_or_default());
-                let verdict =
+                let classification =
                     classify(Fault::Entry { sender_fault: entry.sender_fault(), code, message }, Stage::Sending);
-                Err(PublishError::new(verdict.kind, format!("sqs refused the event with {}", said(code, message))))
+                Err(PublishError::new(
+                    classification.kind,
+                    format!("sqs refused the event with {}", server_message(code, message)),
+                ))
             }
         }
     };
@@ -44,7 +47,7 @@ mod tests {
 
     use super::*;
 
-    fn taken(id: &str) -> SendMessageBatchResultEntry {
+    fn succeeded(id: &str) -> SendMessageBatchResultEntry {
         let entry = SendMessageBatchResultEntry::builder().id(id).message_id("m").md5_of_message_body("0");
         entry.build().unwrap()
     }
@@ -55,11 +58,11 @@ mod tests {
 
     #[test]
     fn only_an_id_among_the_successful_is_a_success() {
-        let mut answer = SendMessageBatchOutput::builder();
+        let mut response = SendMessageBatchOutput::builder();
         for id in ["0", "1", "4", "5", "7", "99", ""] {
-            answer = answer.successful(taken(id));
+            response = response.successful(succeeded(id));
         }
-        let answer = answer
+        let response = response
             .failed(refused("2", "InvalidMessageContents", true))
             .failed(refused("3", "InternalError", false))
             .failed(refused("7", "InternalError", false))
@@ -67,7 +70,7 @@ mod tests {
             .failed(refused("-1", "InternalError", false))
             .build()
             .unwrap();
-        let found = outcomes(9, &answer);
+        let found = outcomes(9, &response);
         let kinds: Vec<_> = found.iter().map(|outcome| outcome.as_ref().map_err(PublishError::kind).cloned()).collect();
         let ok = || Ok(Receipt::confirmed());
         let expected = [
@@ -88,7 +91,7 @@ mod tests {
 
     #[test]
     fn an_empty_answer_confirms_nothing() {
-        let answer = SendMessageBatchOutput::builder().set_successful(Some(vec![])).set_failed(Some(vec![]));
-        assert!(outcomes(3, &answer.build().unwrap()).iter().all(Result::is_err));
+        let response = SendMessageBatchOutput::builder().set_successful(Some(vec![])).set_failed(Some(vec![]));
+        assert!(outcomes(3, &response.build().unwrap()).iter().all(Result::is_err));
     }
 }

@@ -10,28 +10,28 @@ use outbox_core::{ErrorKind, Outcome, PublishError};
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::SqsConfig;
-use crate::connection::each_request;
+use crate::connection::request_overrides;
 use crate::encode::Message;
 use crate::encode::attributes::STRING;
-use crate::error::{Fault, Stage, Verdict, classify, fault_of, refusal};
+use crate::error::{Classification, Fault, Stage, classify, fault_of, request_error};
 use crate::response::{entry_id, outcomes};
 
 /// The way to the queue.
-pub(crate) struct Queue {
+pub(crate) struct Transmitter {
     client: Client,
-    settings: Builder,
+    overrides: Builder,
 }
 
 /// What became of a request.
 enum Reply {
-    Each(Vec<Outcome>),
+    PerEntry(Vec<Outcome>),
     /// All its events have one fate.
-    Whole(Verdict, PublishError),
+    BatchFailed(Classification, PublishError),
 }
 
-impl Queue {
+impl Transmitter {
     pub(crate) fn new(client: Client, config: &SqsConfig) -> Self {
-        Self { client, settings: each_request(config) }
+        Self { client, overrides: request_overrides(config) }
     }
 
     /// Sends a batch that fits and returns one outcome for each message.
@@ -41,15 +41,15 @@ impl Queue {
     pub(crate) async fn send(&self, messages: &[Message], config: &SqsConfig) -> Vec<Outcome> {
         let deadline = Instant::now() + config.request_timeout;
         match self.request(messages, config, deadline).await {
-            Reply::Each(outcomes) => outcomes,
-            Reply::Whole(verdict, _) if verdict.blames_event && messages.len() > 1 => {
-                self.send_alone(messages, config, deadline).await
+            Reply::PerEntry(outcomes) => outcomes,
+            Reply::BatchFailed(classification, _) if classification.blames_event && messages.len() > 1 => {
+                self.send_individually(messages, config, deadline).await
             }
-            Reply::Whole(_, error) => vec![Err(error); messages.len()],
+            Reply::BatchFailed(_, error) => vec![Err(error); messages.len()],
         }
     }
 
-    async fn send_alone(&self, messages: &[Message], config: &SqsConfig, deadline: Instant) -> Vec<Outcome> {
+    async fn send_individually(&self, messages: &[Message], config: &SqsConfig, deadline: Instant) -> Vec<Outcome> {
         let mut all = Vec::with_capacity(messages.len());
         for message in messages {
             if Instant::now() >= deadline {
@@ -58,40 +58,41 @@ impl Queue {
                 continue;
             }
             match self.request(std::slice::from_ref(message), config, deadline).await {
-                Reply::Each(outcomes) => all.extend(outcomes),
-                Reply::Whole(_, error) => all.push(Err(error)),
+                Reply::PerEntry(outcomes) => all.extend(outcomes),
+                Reply::BatchFailed(_, error) => all.push(Err(error)),
             }
         }
         all
     }
 
     async fn request(&self, messages: &[Message], config: &SqsConfig, deadline: Instant) -> Reply {
-        let what = "the event is not confirmed";
+        let context = "the event is not confirmed";
         let entries: Result<Vec<_>, BuildError> =
             messages.iter().enumerate().map(|(index, message)| entry(index, message)).collect();
         let entries = match entries {
             Ok(entries) => entries,
             Err(error) => {
-                let verdict = classify(Fault::Unbuildable, Stage::Sending);
-                return Reply::Whole(
-                    verdict,
-                    PublishError::new(verdict.kind, format!("{what}: cannot build the request")).with_source(error),
+                let classification = classify(Fault::Unbuildable, Stage::Sending);
+                return Reply::BatchFailed(
+                    classification,
+                    PublishError::new(classification.kind, format!("{context}: cannot build the request"))
+                        .with_source(error),
                 );
             }
         };
         let request = self.client.send_message_batch().queue_url(&config.queue_url).set_entries(Some(entries));
-        let sent = Box::pin(request.customize().config_override(self.settings.clone()).send());
+        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
         match timeout_at(deadline, sent).await {
-            Ok(Ok(answer)) => Reply::Each(outcomes(messages.len(), &answer)),
+            Ok(Ok(response)) => Reply::PerEntry(outcomes(messages.len(), &response)),
             Ok(Err(error)) => {
-                let verdict = classify(fault_of(&error), Stage::Sending);
-                Reply::Whole(verdict, refusal(error, verdict.kind, what))
+                let classification = classify(fault_of(&error), Stage::Sending);
+                Reply::BatchFailed(classification, request_error(error, classification.kind, context))
             }
             Err(_) => {
-                let verdict = classify(Fault::NoAnswer, Stage::Sending);
+                let classification = classify(Fault::NoResponse, Stage::Sending);
                 let waited = config.request_timeout;
                 let detail = format!("sqs did not respond within request_timeout ({waited:?})");
-                Reply::Whole(verdict, PublishError::new(verdict.kind, detail))
+                Reply::BatchFailed(classification, PublishError::new(classification.kind, detail))
             }
         }
     }

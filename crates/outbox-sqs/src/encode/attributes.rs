@@ -48,8 +48,8 @@ pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attr
     let fits = |name: &str, value: &str| {
         // What would tell a consumer to decode a body that we have not encoded stays out of its sight too.
         let is_coding = name.eq_ignore_ascii_case(CONTENT_ENCODING) && (base64 || value.eq_ignore_ascii_case(BASE64));
-        let taken = name.eq_ignore_ascii_case(HEADERS) || is_coding;
-        !taken && !value.is_empty() && is_legal_name(name)
+        let reserved = name.eq_ignore_ascii_case(HEADERS) || is_coding;
+        !reserved && !value.is_empty() && is_legal_name(name)
     };
     let all_fit = message.own.iter().all(|(name, value)| fits(name, value));
     if all_fit && system.len() + body.len() + message.own.len() <= MAX_ATTRIBUTES {

@@ -26,7 +26,7 @@ fn fifo() -> SqsConfig {
 }
 
 /// What only SQS treats in its own way, beside [`golden::events`].
-fn events_of_sqs() -> [(&'static str, Envelope); 2] {
+fn sqs_specific_events() -> [(&'static str, Envelope); 2] {
     let mut few = event();
     few.headers = Headers::from([("tenant".into(), "100% \u{fc}".into()), ("Event-Id".into(), "forged".into())]);
     let mut escaped = event();
@@ -40,7 +40,7 @@ fn each_format_is_as_its_golden_file_says() {
     for name in FORMATS {
         let config = fifo().with_format(name.parse().unwrap());
         let mut text = String::new();
-        for (title, event) in golden::events().into_iter().chain(events_of_sqs()) {
+        for (title, event) in golden::events().into_iter().chain(sqs_specific_events()) {
             let message = match encode(&event, &config) {
                 Ok(message) => message,
                 Err(error) => {
@@ -104,23 +104,23 @@ fn body_and_attributes_count_together_and_the_figures_are_told() {
     let max = 1024;
     let config = standard().with_max_message_bytes(max);
     let filled = |payload: Vec<u8>| event().with_payload(Payload::bytes(payload, "text/plain"));
-    let beside = encode(&filled(vec![b'x']), &config).unwrap().bytes - 1;
+    let overhead = encode(&filled(vec![b'x']), &config).unwrap().bytes - 1;
     let names = "event-idevent-typeaggregate-typeaggregate-idcreated-atcontent-type".len() + 6 * "String".len();
     let values = ID.len() + "placed".len() + "order".len() + "42".len() + "2024-02-29T23:59:59.999999Z".len();
-    assert_eq!(beside, names + values + "text/plain".len());
+    assert_eq!(overhead, names + values + "text/plain".len());
 
-    assert_eq!(encode(&filled(vec![b'x'; max - beside]), &config).unwrap().bytes, max);
-    let check = |payload: Vec<u8>, body: usize, beside: usize| {
+    assert_eq!(encode(&filled(vec![b'x'; max - overhead]), &config).unwrap().bytes, max);
+    let check = |payload: Vec<u8>, body: usize, overhead: usize| {
         let error = encode(&filled(payload), &config).unwrap_err();
-        let sum = body + beside;
+        let sum = body + overhead;
         let expected = format!(
-            "rejected: the message has {sum} bytes ({body} of body, {beside} of attributes), max_message_bytes allows \
+            "rejected: the message has {sum} bytes ({body} of body, {overhead} of attributes), max_message_bytes allows \
              1024"
         );
         assert_eq!(error.to_string(), expected);
     };
-    check(vec![b'x'; max - beside + 1], max - beside + 1, beside);
-    check(vec![b'x'; 5000], 5000, beside);
+    check(vec![b'x'; max - overhead + 1], max - overhead + 1, overhead);
+    check(vec![b'x'; 5000], 5000, overhead);
     // Base64 grows by a third, and its marker counts as well.
-    check(vec![0xff; 612], 816, beside + "content-encodingStringbase64".len());
+    check(vec![0xff; 612], 816, overhead + "content-encodingStringbase64".len());
 }

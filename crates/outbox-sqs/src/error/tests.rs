@@ -9,15 +9,15 @@ fn refused<'a>(status: u16, code: impl Into<Option<&'a str>>) -> Fault<'a> {
 #[test]
 fn every_fault_has_its_kind() {
     let check = |fault, stage, kind, blames_event| {
-        assert_eq!(classify(fault, stage), Verdict { kind, blames_event }, "{fault:?} {stage:?}");
+        assert_eq!(classify(fault, stage), Classification { kind, blames_event }, "{fault:?} {stage:?}");
     };
     for stage in [Sending, Checking] {
         check(Fault::Unbuildable, stage, Misconfigured, false);
         check(Fault::NoCredentials, stage, Unavailable, false);
         check(Fault::NotConnected, stage, Unavailable, false);
     }
-    check(Fault::NoAnswer, Sending, Unconfirmed, false);
-    check(Fault::NoAnswer, Checking, Unavailable, false);
+    check(Fault::NoResponse, Sending, Unconfirmed, false);
+    check(Fault::NoResponse, Checking, Unavailable, false);
 
     // Codes of a whole request, as the SDK hands them over: the query protocol's names win over the modelled ones.
     let whole = |code, kind, blames| check(refused(400, code), Sending, kind, blames);
@@ -100,16 +100,16 @@ fn every_fault_has_its_kind() {
 
 #[test]
 fn unknown_server_faults_do_not_blame_the_event() {
-    let verdict = |sender_fault, code| classify(Fault::Entry { sender_fault, code, message: "why" }, Sending);
+    let classify_entry = |sender_fault, code| classify(Fault::Entry { sender_fault, code, message: "why" }, Sending);
     for code in ["Strange", "KMS.KMSInternalException", ""] {
-        assert_eq!(verdict(false, code), Verdict { kind: Throttled, blames_event: false }, "{code}");
-        assert_eq!(verdict(true, code), Verdict { kind: Failed, blames_event: true }, "{code}");
+        assert_eq!(classify_entry(false, code), Classification { kind: Throttled, blames_event: false }, "{code}");
+        assert_eq!(classify_entry(true, code), Classification { kind: Failed, blames_event: true }, "{code}");
     }
 }
 
 #[test]
 fn what_a_server_says_is_cut() {
-    assert_eq!(said("Code", ""), "Code");
-    assert_eq!(said("Code", "why"), "Code: why");
-    assert_eq!(said("Code", &"\u{fc}".repeat(1000)).chars().count(), "Code: ".len() + 300);
+    assert_eq!(server_message("Code", ""), "Code");
+    assert_eq!(server_message("Code", "why"), "Code: why");
+    assert_eq!(server_message("Code", &"\u{fc}".repeat(1000)).chars().count(), "Code: ".len() + 300);
 }

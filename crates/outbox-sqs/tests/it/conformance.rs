@@ -10,7 +10,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::{Mutex, OnceCell};
 
-use crate::fixture::stub::{Answer, Stub};
+use crate::fixture::stub::{Response, Stub};
 use crate::fixture::{KEY, Kind, Queue, SECRET, url};
 
 mod standard {
@@ -25,24 +25,24 @@ const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// Long enough for a healthy server on a busy machine, short enough for the suite.
 const SHORT: Duration = Duration::from_millis(1500);
 
-async fn standard_queue() -> Option<Proxied> {
-    proxied(Kind::Standard).await
+async fn standard_queue() -> Option<Harness> {
+    harness(Kind::Standard).await
 }
 
-async fn fifo_queue() -> Option<Proxied> {
-    proxied(Kind::Fifo).await
+async fn fifo_queue() -> Option<Harness> {
+    harness(Kind::Fifo).await
 }
 
-async fn proxied(kind: Kind) -> Option<Proxied> {
+async fn harness(kind: Kind) -> Option<Harness> {
     let url = url()?;
     let (_, authority) = url.split_once("://")?;
     let proxy = FaultProxy::start(authority.trim_end_matches('/')).await.unwrap();
     let queue = Queue::create(&url, kind).await;
     let config = queue.config().with_endpoint_url(proxy.url_for(&url));
-    Some(Proxied { kind, queue, proxy, config, arrived: Mutex::default(), stub: OnceCell::new() })
+    Some(Harness { kind, queue, proxy, config, arrived: Mutex::default(), stub: OnceCell::new() })
 }
 
-struct Proxied {
+struct Harness {
     kind: Kind,
     queue: Queue,
     proxy: FaultProxy,
@@ -51,8 +51,8 @@ struct Proxied {
     stub: OnceCell<Stub>,
 }
 
-impl Proxied {
-    fn impatient(&self) -> SqsConfig {
+impl Harness {
+    fn short_timeouts(&self) -> SqsConfig {
         self.config.clone().with_request_timeout(SHORT).with_connect_timeout(SHORT)
     }
 }
@@ -62,7 +62,7 @@ fn connect(config: SqsConfig) -> Arc<dyn Publisher> {
 }
 
 #[async_trait]
-impl PublisherHarness for Proxied {
+impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
         let claims = Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES);
         if self.kind == Kind::Fifo { claims.deduplicating_silently() } else { claims }
@@ -81,20 +81,22 @@ impl PublisherHarness for Proxied {
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
-        connect(Self::impatient(self))
+        connect(self.short_timeouts())
     }
 
     /// The emulators never throttle, so a stub does.
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
-        Some(connect(self.stub.get_or_init(|| Stub::start(|_| Answer::error(400, "RequestThrottled"))).await.config()))
+        Some(connect(
+            self.stub.get_or_init(|| Stub::start(|_| Response::error(400, "RequestThrottled"))).await.config(),
+        ))
     }
 
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
-        let answer = |request: &serde_json::Value| match request.get("Entries") {
-            Some(_) => Answer::error(400, "UnknownToTheClient"),
-            None => Answer::json(&serde_json::json!({ "Attributes": {} })),
+        let response = |request: &serde_json::Value| match request.get("Entries") {
+            Some(_) => Response::error(400, "UnknownToTheClient"),
+            None => Response::json(&serde_json::json!({ "Attributes": {} })),
         };
-        Some(connect(self.stub.get_or_init(|| Stub::start(answer)).await.config()))
+        Some(connect(self.stub.get_or_init(|| Stub::start(response)).await.config()))
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
@@ -119,7 +121,7 @@ impl PublisherHarness for Proxied {
             Fault::Refuse => self.proxy.apply(Mode::Closed).await,
             Fault::Blackhole => self.proxy.apply(Mode::Blackhole).await,
             Fault::CutReplies => self.proxy.apply(Mode::CutReplies).await,
-            Fault::Latency(way) => self.proxy.apply(Mode::Latency(way)).await,
+            Fault::Latency(delay) => self.proxy.apply(Mode::Latency(delay)).await,
         }
         true
     }

@@ -23,15 +23,15 @@ async fn a_client_of_the_users_own_is_used() {
 /// The SDK would send three times by default, and wait as long as it likes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_of_the_users_own_does_not_retry_either() {
-    let nobody = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
-    let endpoint = format!("http://{}", nobody.local_addr().unwrap());
+    let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let options = SqsConfig::new(format!("{endpoint}/1/q")).with_request_timeout(Duration::from_secs(2));
     let options = options.with_connect_timeout(Duration::from_secs(2));
     let publisher = SqsPublisher::from_client(client(&endpoint), options).unwrap();
     assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unconfirmed);
-    nobody.set_nonblocking(true).unwrap();
-    assert!(nobody.accept().is_ok());
-    assert!(nobody.accept().is_err(), "one connection: it was sent once");
+    listener.set_nonblocking(true).unwrap();
+    assert!(listener.accept().is_ok());
+    assert!(listener.accept().is_err(), "one connection: it was sent once");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -2,7 +2,7 @@
 
 use outbox_sqs::SqsPublisher;
 
-use crate::fixture::stub::{Answer, Stub, entry_ids};
+use crate::fixture::stub::{Response, Stub, entry_ids};
 use crate::fixture::{events, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -10,7 +10,7 @@ async fn tenant_header_sets_the_message_group_on_standard_queues_only() {
     let (sender, requests) = std::sync::mpsc::channel();
     let stub = Stub::start(move |request| {
         sender.send(request.clone()).unwrap();
-        Answer::json(&Answer::taken(entry_ids(request)))
+        Response::json(&Response::success(entry_ids(request)))
     })
     .await;
     let mut config = stub.config().with_tenant_header("tenant");

@@ -19,7 +19,7 @@ use uuid::Uuid;
 pub(crate) const REGION: &str = "us-east-1";
 pub(crate) const KEY: &str = "AKIDOUTBOXTESTS";
 pub(crate) const SECRET: &str = "a-secret-that-must-not-be-shown";
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The kinds of queue that every promise must hold for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -122,13 +122,13 @@ impl Queue {
     /// Takes messages until there are `count` of them in `arrived`, and whatever else is there.
     pub(crate) async fn take_until(&self, arrived: &mut Vec<Arrived>, count: usize) {
         let deadline = tokio::time::Instant::now() + PATIENCE;
-        let mut look = tokio::time::interval(LOOK_AGAIN);
+        let mut ticker = tokio::time::interval(POLL_INTERVAL);
         loop {
             arrived.extend(self.take().await);
             if arrived.len() >= count || tokio::time::Instant::now() >= deadline {
                 return;
             }
-            look.tick().await;
+            ticker.tick().await;
         }
     }
 
@@ -200,14 +200,14 @@ pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> V
 }
 
 /// Asks again and again until it is so; panics after [`PATIENCE`].
-pub(crate) async fn until<F: Future<Output = bool>>(so: impl Fn() -> F) {
-    let mut look = tokio::time::interval(LOOK_AGAIN);
-    let asked = async {
-        while !so().await {
-            look.tick().await;
+pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
+    let mut ticker = tokio::time::interval(POLL_INTERVAL);
+    let wait = async {
+        while !condition().await {
+            ticker.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, asked).await.expect("it never came to be so");
+    tokio::time::timeout(PATIENCE, wait).await.expect("it never came to be so");
 }
 
 pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {

@@ -7,7 +7,7 @@ use aws_sdk_sqs::types::QueueAttributeName;
 use outbox_core::{ErrorKind, Payload};
 use outbox_sqs::SqsPublisher;
 
-use crate::fixture::stub::{Answer, Stub};
+use crate::fixture::stub::{Response, Stub};
 use crate::fixture::{Kind, Queue, error, events, ids, publish, unique_name, until, url};
 
 /// The queue's own limit is lower than ours: SQS refuses that one with its figure.
@@ -29,7 +29,7 @@ async fn an_event_over_the_queues_own_limit_is_rejected_alone() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_in_flight_are_bounded_over_all_calls() {
-    let stub = Stub::start(|_| Answer::Held).await;
+    let stub = Stub::start(|_| Response::Held).await;
     let publisher = Arc::new(SqsPublisher::connect(stub.config().with_max_in_flight(3)).unwrap());
     let calls: Vec<_> = (0..4)
         .map(|_| {
@@ -42,12 +42,12 @@ async fn requests_in_flight_are_bounded_over_all_calls() {
     for call in calls {
         assert!(call.await.unwrap().iter().all(Result::is_ok));
     }
-    assert_eq!((stub.requests(), stub.most_at_once()), (20, 3));
+    assert_eq!((stub.requests(), stub.max_concurrent_requests()), (20, 3));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_that_gets_no_slot_in_time_is_throttled() {
-    let stub = Stub::start(|_| Answer::Silence).await;
+    let stub = Stub::start(|_| Response::Hang).await;
     let timeout = Duration::from_secs(3);
     let config = stub.config().with_max_in_flight(1).with_request_timeout(timeout).with_connect_timeout(timeout);
     let publisher = SqsPublisher::connect(config).unwrap();

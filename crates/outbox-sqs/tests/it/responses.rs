@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_core::{ErrorKind, Payload, PublishError, Publisher};
 use outbox_sqs::SqsPublisher;
 
-use crate::fixture::stub::{Answer, Stub, entry_ids};
+use crate::fixture::stub::{Response, Stub, entry_ids};
 use crate::fixture::{error, events, publish};
 
 const SHORT: Duration = Duration::from_millis(800);
@@ -16,15 +16,15 @@ async fn a_partial_failure_is_told_entry_by_entry() {
     let stub = Stub::start(|request| {
         let ids = entry_ids(request);
         if ids.len() == 3 {
-            return Answer::Silence;
+            return Response::Hang;
         }
-        let mut answer = Answer::taken(ids.iter().copied().filter(|id| !["1", "4", "7"].contains(id)));
-        answer["Successful"].as_array_mut().unwrap().push(Answer::taken(["4711"])["Successful"][0].clone());
-        answer["Failed"] = serde_json::json!([
+        let mut response = Response::success(ids.iter().copied().filter(|id| !["1", "4", "7"].contains(id)));
+        response["Successful"].as_array_mut().unwrap().push(Response::success(["4711"])["Successful"][0].clone());
+        response["Failed"] = serde_json::json!([
             { "Id": "1", "Code": "InvalidMessageContents", "SenderFault": true, "Message": "not these characters" },
             { "Id": "4", "Code": "InternalError", "SenderFault": false },
         ]);
-        Answer::json(&answer)
+        Response::json(&response)
     })
     .await;
     let config = stub.config().with_request_timeout(Duration::from_secs(3));
@@ -46,16 +46,16 @@ async fn a_partial_failure_is_told_entry_by_entry() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_request_is_called_by_its_code_and_never_sent_again() {
-    let check = async |answer: Answer, kind: ErrorKind, at_check: ErrorKind, told: &str| {
-        let shown = format!("{answer:?}");
-        let is_silent = matches!(answer, Answer::Silence);
-        let stub = Stub::start(move |_| answer.clone()).await;
-        let impatient = || stub.config().with_request_timeout(SHORT).with_connect_timeout(SHORT);
-        let config = if is_silent { impatient() } else { stub.config() };
+    let check = async |response: Response, kind: ErrorKind, at_check: ErrorKind, expected_text: &str| {
+        let shown = format!("{response:?}");
+        let is_silent = matches!(response, Response::Hang);
+        let stub = Stub::start(move |_| response.clone()).await;
+        let short_timeouts = || stub.config().with_request_timeout(SHORT).with_connect_timeout(SHORT);
+        let config = if is_silent { short_timeouts() } else { stub.config() };
         let publisher = SqsPublisher::connect(config).unwrap();
         for outcome in publish(&publisher, &events(10)).await {
             assert_eq!(error(&outcome).kind(), kind, "{shown}: {}", error(&outcome).report());
-            assert!(error(&outcome).report().contains(told), "{shown}: {}", error(&outcome).report());
+            assert!(error(&outcome).report().contains(expected_text), "{shown}: {}", error(&outcome).report());
             assert_eq!(error(&outcome).topic(), None);
         }
         assert_eq!(stub.requests(), 1, "{shown}");
@@ -65,23 +65,23 @@ async fn a_refused_request_is_called_by_its_code_and_never_sent_again() {
     };
     use ErrorKind::{Misconfigured, Throttled, Unavailable, Unconfirmed};
     let both = |kind| (kind, kind);
-    for (answer, (kind, at_check), told) in [
-        (Answer::error(400, "com.amazonaws.sqs#QueueDoesNotExist"), both(Misconfigured), "QueueDoesNotExist"),
-        (Answer::error(403, "AccessDeniedException"), both(Misconfigured), "AccessDenied"),
-        (Answer::error(403, "InvalidClientTokenId"), both(Unavailable), "InvalidClientTokenId"),
-        (Answer::error(403, "ExpiredTokenException"), both(Unavailable), "ExpiredToken"),
-        (Answer::error(400, "ThrottlingException"), both(Throttled), "as the test says"),
-        (Answer::error(400, "com.amazonaws.sqs#RequestThrottled"), both(Throttled), "RequestThrottled"),
-        (Answer::error(503, "ServiceUnavailable"), both(Throttled), "ServiceUnavailable"),
-        (Answer::Status(503, "<html>".into()), both(Throttled), "503"),
-        (Answer::Status(404, "<html>".into()), both(Misconfigured), "404"),
-        (Answer::error(500, "InternalFailure"), (Unconfirmed, Unavailable), "InternalFailure"),
-        (Answer::Status(502, String::new()), (Unconfirmed, Unavailable), "502"),
-        (Answer::Status(200, "<html>".into()), (Unconfirmed, Unavailable), "no conclusive response"),
-        (Answer::Broken, (Unconfirmed, Unavailable), "no conclusive response"),
-        (Answer::Silence, (Unconfirmed, Unavailable), "did not respond within request_timeout (800ms)"),
+    for (response, (kind, at_check), expected_text) in [
+        (Response::error(400, "com.amazonaws.sqs#QueueDoesNotExist"), both(Misconfigured), "QueueDoesNotExist"),
+        (Response::error(403, "AccessDeniedException"), both(Misconfigured), "AccessDenied"),
+        (Response::error(403, "InvalidClientTokenId"), both(Unavailable), "InvalidClientTokenId"),
+        (Response::error(403, "ExpiredTokenException"), both(Unavailable), "ExpiredToken"),
+        (Response::error(400, "ThrottlingException"), both(Throttled), "as the test says"),
+        (Response::error(400, "com.amazonaws.sqs#RequestThrottled"), both(Throttled), "RequestThrottled"),
+        (Response::error(503, "ServiceUnavailable"), both(Throttled), "ServiceUnavailable"),
+        (Response::Status(503, "<html>".into()), both(Throttled), "503"),
+        (Response::Status(404, "<html>".into()), both(Misconfigured), "404"),
+        (Response::error(500, "InternalFailure"), (Unconfirmed, Unavailable), "InternalFailure"),
+        (Response::Status(502, String::new()), (Unconfirmed, Unavailable), "502"),
+        (Response::Status(200, "<html>".into()), (Unconfirmed, Unavailable), "no conclusive response"),
+        (Response::Truncated, (Unconfirmed, Unavailable), "no conclusive response"),
+        (Response::Hang, (Unconfirmed, Unavailable), "did not respond within request_timeout (800ms)"),
     ] {
-        check(answer, kind, at_check, told).await;
+        check(response, kind, at_check, expected_text).await;
     }
 }
 
@@ -91,9 +91,9 @@ async fn a_batch_that_is_refused_for_one_event_is_sent_one_by_one() {
     let stub = Stub::start(|request| {
         let entries = request["Entries"].as_array().unwrap();
         if entries.iter().any(|entry| entry["MessageBody"] == "poison") {
-            return Answer::error(400, "InvalidMessageContents");
+            return Response::error(400, "InvalidMessageContents");
         }
-        Answer::json(&Answer::taken(entry_ids(request)))
+        Response::json(&Response::success(entry_ids(request)))
     })
     .await;
     let publisher = SqsPublisher::connect(stub.config()).unwrap();

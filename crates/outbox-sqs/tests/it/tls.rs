@@ -107,7 +107,7 @@ async fn a_wrong_certificate_is_refused_in_time_with_its_cause() {
     let Some(endpoint) = url() else { return };
     let (authority, other) = (Authority::new("ours"), Authority::new("other"));
     let queue = Queue::create(&endpoint, Kind::Standard).await;
-    for (server, told) in [
+    for (server, expected_text) in [
         (other.server("localhost", 2100), "UnknownIssuer"),
         (authority.server("elsewhere.example", 2100), "not valid for name"),
         (authority.server("localhost", 2001), "expired"),
@@ -117,11 +117,11 @@ async fn a_wrong_certificate_is_refused_in_time_with_its_cause() {
         let publisher = SqsPublisher::connect(config.with_request_timeout(HOUR).with_connect_timeout(HOUR)).unwrap();
         let check = publisher.check().await.unwrap_err();
         assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
-        assert!(check.report().contains(told), "{}", check.report());
+        assert!(check.report().contains(expected_text), "{}", check.report());
         for outcome in publish(&publisher, &events(12)).await {
             let error = error(&outcome);
             assert_eq!(error.kind(), ErrorKind::Unavailable, "{}", error.report());
-            assert!(error.report().contains(told), "{}", error.report());
+            assert!(error.report().contains(expected_text), "{}", error.report());
         }
     }
     assert_eq!(queue.take().await, []);
@@ -130,8 +130,8 @@ async fn a_wrong_certificate_is_refused_in_time_with_its_cause() {
 /// A listener that accepts and never shakes hands: nothing was sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handshake_that_hangs_is_given_up_at_connect_timeout() {
-    let nobody = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let endpoint = format!("https://localhost:{}", nobody.local_addr().unwrap().port());
+    let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
+    let endpoint = format!("https://localhost:{}", listener.local_addr().unwrap().port());
     let authority = Authority::new("ours");
     let config = outbox_sqs::SqsConfig::new(format!("{endpoint}/1/q")).with_region("us-east-1");
     let config = config.with_access_key("id", "secret").with_ca_file(authority.file());
