@@ -14,7 +14,7 @@ use serde::Deserialize;
 
 use crate::auth::Tokens;
 use crate::auth::grant::Grant;
-use crate::connection::address_policy::{self, Reach};
+use crate::connection::address_policy::{self, AddressPolicy};
 use crate::connection::proxy::Proxy;
 use crate::connection::{Connector, Network};
 use crate::encode::{Rules, fixed_headers, is_control};
@@ -162,7 +162,7 @@ impl Default for WebhookConfig {
 /// Shows no secret: neither keys nor values of headers, nor the URL's path, which is a secret with some services.
 impl fmt::Debug for WebhookConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let url = Endpoint::parse(&self.url).map_or_else(|_| "not valid".to_owned(), |endpoint| endpoint.shown());
+        let url = Endpoint::parse(&self.url).map_or_else(|_| "not valid".to_owned(), |endpoint| endpoint.redacted());
         f.debug_struct("WebhookConfig")
             .field("url", &url)
             .field("signing", &self.signing)
@@ -300,22 +300,22 @@ impl WebhookConfig {
     /// Checks what concerns requests. No error text shows a secret.
     pub(crate) fn check_requests(&self) -> Result<(Rules, Option<Keys>), Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let endpoint = Endpoint::parse(&self.url).map_err(|problem| refuse(&mut errors, "url", problem));
-        let keys = self.keys().map_err(|problem| refuse(&mut errors, "secret", problem));
+        let endpoint = Endpoint::parse(&self.url).map_err(|problem| reject(&mut errors, "url", problem));
+        let keys = self.keys().map_err(|problem| reject(&mut errors, "secret", problem));
         let authorization = self.authorization.as_ref().map(|text| header_value(text)).transpose();
-        let authorization = authorization.map_err(|problem| refuse(&mut errors, "authorization", problem.to_owned()));
-        let own = self.own_headers().map_err(|problem| refuse(&mut errors, "headers", problem));
+        let authorization = authorization.map_err(|problem| reject(&mut errors, "authorization", problem.to_owned()));
+        let own = self.custom_headers().map_err(|problem| reject(&mut errors, "headers", problem));
         for (field, value) in [("request_timeout", self.request_timeout), ("connect_timeout", self.connect_timeout)] {
             if !(Duration::from_millis(100)..=MAX_TIMEOUT).contains(&value) {
-                refuse(&mut errors, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+                reject(&mut errors, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
             }
         }
         if !(1..=MAX_IN_FLIGHT).contains(&self.max_in_flight) {
-            refuse(&mut errors, "max_in_flight", format!("must be 1 to {MAX_IN_FLIGHT}, got {}", self.max_in_flight));
+            reject(&mut errors, "max_in_flight", format!("must be 1 to {MAX_IN_FLIGHT}, got {}", self.max_in_flight));
         }
         if !(1..=MAX_MESSAGE_BYTES).contains(&self.max_message_bytes) {
             let problem = format!("must be 1B to 512MiB, got {} bytes", self.max_message_bytes);
-            refuse(&mut errors, "max_message_bytes", problem);
+            reject(&mut errors, "max_message_bytes", problem);
         }
         match (endpoint, keys, authorization, own) {
             (Ok(endpoint), Ok(keys), Ok(authorization), Ok(own)) if errors.is_empty() => {
@@ -328,10 +328,10 @@ impl WebhookConfig {
     }
 
     /// Validates the connection settings, including the proxy and the token endpoint.
-    pub(crate) fn check_connecting(&self) -> Result<(Reach, Network, Option<Tokens>), Vec<ConfigError>> {
+    pub(crate) fn check_connecting(&self) -> Result<(AddressPolicy, Network, Option<Tokens>), Vec<ConfigError>> {
         let mut errors = Vec::new();
         let (proxy, grant) = (self.proxy(&mut errors), self.grant(&mut errors));
-        let mut reach = Reach::Anywhere;
+        let mut policy = AddressPolicy::Anywhere;
         // `check_requests` reports an invalid URL.
         if let Ok(endpoint) = Endpoint::parse(&self.url) {
             let has_files = [&self.ca_file, &self.cert_file, &self.key_file].iter().any(|file| file.is_some());
@@ -340,26 +340,26 @@ impl WebhookConfig {
                 || (self.cert_file.is_none() && proxy.as_ref().is_some_and(|proxy| proxy.endpoint.is_https()));
             if has_files && !uses_files {
                 let problem = "must be https:// when ca_file, cert_file or key_file is set";
-                refuse(&mut errors, "url", problem.to_owned());
+                reject(&mut errors, "url", problem.to_owned());
             }
-            reach = self.reach("url", &endpoint, &mut errors);
+            policy = self.policy("url", &endpoint, &mut errors);
         }
         let identity = match (&self.cert_file, &self.key_file) {
             (Some(cert), Some(key)) => Some((cert.clone(), key.clone())),
             (None, None) => None,
             _ => {
-                refuse(&mut errors, "cert_file", "must be set together with key_file".to_owned());
+                reject(&mut errors, "cert_file", "must be set together with key_file".to_owned());
                 None
             }
         };
         let files = Files { ca: self.ca_file.clone(), identity };
         let network = Network { files, proxy, timeout: self.connect_timeout };
         let tokens = grant.map(|grant| {
-            let reach = self.reach("oauth_token_url", &grant.endpoint, &mut errors);
-            let connector = Connector::new(&grant.endpoint, reach, &network);
+            let policy = self.policy("oauth_token_url", &grant.endpoint, &mut errors);
+            let connector = Connector::new(&grant.endpoint, policy, &network);
             Tokens::new(grant, connector, self.request_timeout)
         });
-        if errors.is_empty() { Ok((reach, network, tokens)) } else { Err(errors) }
+        if errors.is_empty() { Ok((policy, network, tokens)) } else { Err(errors) }
     }
 
     /// Reports the settings that need the publisher's own connector.
@@ -367,7 +367,7 @@ impl WebhookConfig {
         let mut errors = Vec::new();
         if self.private_addresses == PrivateAddresses::Refuse {
             let problem = "cannot be enforced for a supplied client; filter addresses in its connector";
-            refuse(&mut errors, "private_addresses", problem.to_owned());
+            reject(&mut errors, "private_addresses", problem.to_owned());
         }
         for (field, value) in [
             ("proxy_url", &self.proxy_url),
@@ -377,17 +377,17 @@ impl WebhookConfig {
             ("oauth_scope", &self.oauth_scope),
         ] {
             if value.is_some() {
-                refuse(&mut errors, field, "is not supported with a supplied client".to_owned());
+                reject(&mut errors, field, "is not supported with a supplied client".to_owned());
             }
         }
         errors
     }
 
     /// Applies `private_addresses` and `plain_http` to the URL in `field`, and returns the addresses it may resolve to.
-    fn reach(&self, field: &'static str, endpoint: &Endpoint, errors: &mut Vec<ConfigError>) -> Reach {
-        let reach = match self.private_addresses {
-            PrivateAddresses::Refuse => Reach::Public,
-            PrivateAddresses::Allow => Reach::Anywhere,
+    fn policy(&self, field: &'static str, endpoint: &Endpoint, errors: &mut Vec<ConfigError>) -> AddressPolicy {
+        let policy = match self.private_addresses {
+            PrivateAddresses::Refuse => AddressPolicy::Public,
+            PrivateAddresses::Allow => AddressPolicy::Anywhere,
         };
         let needs_loopback = !endpoint.is_https() && self.plain_http == PlainHttp::Loopback;
         let is_local = endpoint.host().eq_ignore_ascii_case("localhost")
@@ -396,12 +396,12 @@ impl WebhookConfig {
         if needs_loopback && (self.proxy_url.is_some() || !is_local) {
             let condition = if self.proxy_url.is_some() { "with proxy_url" } else { "unless the host is localhost" };
             let problem = format!("must be https:// {condition}; plain_http = \"anywhere\" allows it, unencrypted");
-            refuse(errors, field, problem);
+            reject(errors, field, problem);
         }
-        if let Some(what) = endpoint.address().and_then(|address| reach.refuses(address)) {
-            refuse(errors, field, format!("points to {what}, which private_addresses = \"refuse\" excludes"));
+        if let Some(description) = endpoint.address().and_then(|address| policy.rejection_reason(address)) {
+            reject(errors, field, format!("points to {description}, which private_addresses = \"refuse\" excludes"));
         }
-        if needs_loopback && reach == Reach::Anywhere { Reach::Loopback } else { reach }
+        if needs_loopback && policy == AddressPolicy::Anywhere { AddressPolicy::Loopback } else { policy }
     }
 
     fn proxy(&self, errors: &mut Vec<ConfigError>) -> Option<Proxy> {
@@ -409,9 +409,9 @@ impl WebhookConfig {
         if self.private_addresses == PrivateAddresses::Refuse {
             let problem = "cannot be enforced with proxy_url, because the proxy resolves the host; block private \
                            addresses in the proxy and set \"allow\"";
-            refuse(errors, "private_addresses", problem.to_owned());
+            reject(errors, "private_addresses", problem.to_owned());
         }
-        Proxy::parse(url).map_err(|problem| refuse(errors, "proxy_url", problem)).ok()
+        Proxy::parse(url).map_err(|problem| reject(errors, "proxy_url", problem)).ok()
     }
 
     fn grant(&self, errors: &mut Vec<ConfigError>) -> Option<Grant> {
@@ -421,19 +421,19 @@ impl WebhookConfig {
             ("oauth_scope", &self.oauth_scope, false),
         ] {
             if self.oauth_token_url.is_none() && value.is_some() {
-                refuse(errors, field, "is not used without oauth_token_url".to_owned());
+                reject(errors, field, "is not used without oauth_token_url".to_owned());
             } else if self.oauth_token_url.is_some() && is_required && value.as_deref().is_none_or(str::is_empty) {
-                refuse(errors, field, "is required with oauth_token_url".to_owned());
+                reject(errors, field, "is required with oauth_token_url".to_owned());
             }
         }
         let url = self.oauth_token_url.as_ref()?;
         if self.authorization.is_some() {
-            refuse(errors, "authorization", "cannot be combined with oauth_token_url".to_owned());
+            reject(errors, "authorization", "cannot be combined with oauth_token_url".to_owned());
         }
         let id = self.oauth_client_id.as_deref().unwrap_or_default();
         let secret = self.oauth_client_secret.as_deref().unwrap_or_default();
         let grant = Grant::new(url, id, secret, self.oauth_scope.as_deref());
-        grant.map_err(|problem| refuse(errors, "oauth_token_url", problem)).ok()
+        grant.map_err(|problem| reject(errors, "oauth_token_url", problem)).ok()
     }
 
     fn keys(&self) -> Result<Option<Keys>, String> {
@@ -447,7 +447,7 @@ impl WebhookConfig {
         }
     }
 
-    fn own_headers(&self) -> Result<HeaderMap, String> {
+    fn custom_headers(&self) -> Result<HeaderMap, String> {
         let mut headers = HeaderMap::new();
         for (name, text) in &self.headers {
             let parsed =
@@ -455,12 +455,12 @@ impl WebhookConfig {
             if parsed == hyper::header::AUTHORIZATION {
                 return Err(format!("`{name}` must be set with the key `authorization`"));
             }
-            if is_set_here(parsed.as_str()) {
+            if is_set_by_publisher(parsed.as_str()) {
                 return Err(format!("`{name}` is set by the publisher"));
             }
             // Gateways (CGI, WSGI) give both forms to an application under one name.
             let dashed = parsed.as_str().replace('_', "-");
-            if dashed == "authorization" || is_set_here(&dashed) {
+            if dashed == "authorization" || is_set_by_publisher(&dashed) {
                 return Err(format!("many receivers treat `{name}` as `{dashed}`, which the publisher sets"));
             }
             if headers.contains_key(&parsed) {
@@ -472,7 +472,7 @@ impl WebhookConfig {
     }
 }
 
-fn is_set_here(name: &str) -> bool {
+fn is_set_by_publisher(name: &str) -> bool {
     let is_own = [CONTENT_TYPE, CONTENT_LENGTH].iter().any(|own| own == name) || PLAIN_HEADERS.contains(&name);
     is_own || (is_control(name) && name != USER_AGENT.as_str())
 }
@@ -485,7 +485,7 @@ fn header_value(text: &str) -> Result<HeaderValue, &'static str> {
     value.ok_or("must be printable ASCII, and not empty")
 }
 
-fn refuse(errors: &mut Vec<ConfigError>, field: &'static str, problem: String) {
+fn reject(errors: &mut Vec<ConfigError>, field: &'static str, problem: String) {
     errors.push(ConfigError::new(field, problem));
 }
 

@@ -26,7 +26,7 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ProtocolVersion;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use self::address_policy::Reach;
+use self::address_policy::AddressPolicy;
 use self::proxy::Proxy;
 use crate::tls::{Tls, TlsSource};
 use crate::topic::Endpoint;
@@ -37,7 +37,7 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 const MAX_ADDRESSES: usize = 8;
 /// TLS 1.3 tells a client that its certificate was refused only after the handshake has ended for the client. A server
 /// that takes it sends session tickets, mostly; one that sends none costs this much for each connection.
-const VERDICT_ON_CERTIFICATE: Duration = Duration::from_millis(500);
+const CLIENT_CERT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) type Lookup = Arc<dyn Fn(String, u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
@@ -48,8 +48,8 @@ pub(crate) enum ConnectError {
     Lookup { host: String, source: io::Error },
     #[error("{host} has no address")]
     NoAddress { host: String },
-    #[error("{host} resolves to {address}, {what}, which {option} does not allow")]
-    Forbidden { host: String, address: SocketAddr, what: &'static str, option: &'static str },
+    #[error("{host} resolves to {address}, {description}, which {option} does not allow")]
+    Forbidden { host: String, address: SocketAddr, description: &'static str, option: &'static str },
     #[error("can't connect to {address}")]
     Tcp { address: SocketAddr, source: io::Error },
     #[error("can't set up TLS")]
@@ -87,20 +87,20 @@ struct Hop {
     port: u16,
     /// `None` for `http://`.
     tls: Option<TlsSource>,
-    reach: Reach,
+    policy: AddressPolicy,
     lookup: Lookup,
 }
 
 impl Connector {
     /// `reach` applies to direct connections only. The configuration rejects a proxy together with a restriction.
-    pub(crate) fn new(endpoint: &Endpoint, reach: Reach, network: &Network) -> Self {
+    pub(crate) fn new(endpoint: &Endpoint, policy: AddressPolicy, network: &Network) -> Self {
         let proxy = network.proxy.clone().map(|proxy| {
             // The client certificate is not meant for the proxy.
             let files = Files { ca: network.files.ca.clone(), identity: None };
-            let hop = Hop::new(&proxy.endpoint, Reach::Anywhere, files);
+            let hop = Hop::new(&proxy.endpoint, AddressPolicy::Anywhere, files);
             (proxy, hop)
         });
-        let target = Hop::new(endpoint, reach, network.files.clone());
+        let target = Hop::new(endpoint, policy, network.files.clone());
         Self(Arc::new(Setup { target, proxy, timeout: network.timeout }))
     }
 
@@ -136,11 +136,11 @@ impl Setup {
 }
 
 impl Hop {
-    fn new(endpoint: &Endpoint, reach: Reach, files: Files) -> Self {
+    fn new(endpoint: &Endpoint, policy: AddressPolicy, files: Files) -> Self {
         let lookup: Lookup =
             Arc::new(|host, port| Box::pin(async move { Ok(tokio::net::lookup_host((host, port)).await?.collect()) }));
         let tls = endpoint.is_https().then(|| TlsSource::new(files));
-        Self { host: endpoint.host().to_owned(), port: endpoint.port(), tls, reach, lookup }
+        Self { host: endpoint.host().to_owned(), port: endpoint.port(), tls, policy, lookup }
     }
 
     /// `host:port`, with an IPv6 address in brackets.
@@ -160,32 +160,32 @@ impl Hop {
         let tls = self.load_tls().await?;
         let found = (self.lookup)(self.host.clone(), self.port).await;
         let found = found.map_err(|source| ConnectError::Lookup { host: self.host.clone(), source })?;
-        let tcp = race(self.judge(found)?).await?;
+        let tcp = connect_first(self.allowed_addresses(found)?).await?;
         // When a request takes several writes, the later ones must not wait for an acknowledgement.
         tcp.set_nodelay(true).map_err(|source| ConnectError::Setup { source })?;
         self.encrypt(Socket::Plain(tcp), tls).await
     }
 
     /// The addresses that may be connected to.
-    fn judge(&self, found: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, ConnectError> {
+    fn allowed_addresses(&self, found: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, ConnectError> {
         let mut refused = None;
         let mut allowed = Vec::new();
         for address in found {
-            match self.reach.refuses(address.ip()) {
+            match self.policy.rejection_reason(address.ip()) {
                 None => allowed.push(address),
-                Some(what) => refused = Some((address, what)),
+                Some(description) => refused = Some((address, description)),
             }
         }
         allowed.truncate(MAX_ADDRESSES);
         match (allowed.is_empty(), refused) {
             (false, _) => Ok(allowed),
             (true, None) => Err(ConnectError::NoAddress { host: self.host.clone() }),
-            (true, Some((address, what))) => {
-                let option = match self.reach {
-                    Reach::Loopback => "plain_http = \"loopback\"",
+            (true, Some((address, description))) => {
+                let option = match self.policy {
+                    AddressPolicy::Loopback => "plain_http = \"loopback\"",
                     _ => "private_addresses = \"refuse\"",
                 };
-                Err(ConnectError::Forbidden { host: self.host.clone(), address, what, option })
+                Err(ConnectError::Forbidden { host: self.host.clone(), address, description, option })
             }
         }
     }
@@ -196,15 +196,15 @@ impl Hop {
         let name = ServerName::try_from(self.host.clone()).map_err(|error| failed(io::Error::other(error)))?;
         let mut stream = TlsConnector::from(tls.config).connect(name, socket).await.map_err(failed)?;
         let is_13 = stream.get_ref().1.protocol_version() == Some(ProtocolVersion::TLSv1_3);
-        if is_13 && tls.asked.load(Ordering::Relaxed) {
-            wait_for_verdict(&mut stream).await.map_err(failed)?;
+        if is_13 && tls.client_cert_requested.load(Ordering::Relaxed) {
+            await_client_cert_result(&mut stream).await.map_err(failed)?;
         }
         Ok(Socket::Tls(Box::new(stream)))
     }
 }
 
 /// Connects to the first address that answers; the next one is tried when one fails or is slow.
-async fn race(addresses: Vec<SocketAddr>) -> Result<TcpStream, ConnectError> {
+async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, ConnectError> {
     let mut rest = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
     let mut last = None;
@@ -230,22 +230,22 @@ async fn race(addresses: Vec<SocketAddr>) -> Result<TcpStream, ConnectError> {
 }
 
 /// Waits until a server that asked for a certificate has said what it thinks of it.
-async fn wait_for_verdict(stream: &mut TlsStream<Socket>) -> io::Result<()> {
-    let mut verdict = pin!(std::future::poll_fn(|context| {
+async fn await_client_cert_result(stream: &mut TlsStream<Socket>) -> io::Result<()> {
+    let mut result = pin!(std::future::poll_fn(|context| {
         let mut byte = [0];
         let mut buffer = ReadBuf::new(&mut byte);
         match Pin::new(&mut *stream).poll_read(context, &mut buffer) {
             Poll::Ready(Err(error)) => Poll::Ready(Err(error)),
             Poll::Ready(Ok(())) => {
-                let what = if buffer.filled().is_empty() { "closed" } else { "sent unsolicited data" };
-                Poll::Ready(Err(io::Error::other(format!("{what} after the certificates were exchanged"))))
+                let description = if buffer.filled().is_empty() { "closed" } else { "sent unsolicited data" };
+                Poll::Ready(Err(io::Error::other(format!("{description} after the certificates were exchanged"))))
             }
             Poll::Pending if stream.get_ref().1.tls13_tickets_received() > 0 => Poll::Ready(Ok(())),
             Poll::Pending => Poll::Pending,
         }
     }));
     // No word within the time is no refusal.
-    timeout(VERDICT_ON_CERTIFICATE, verdict.as_mut()).await.unwrap_or(Ok(()))
+    timeout(CLIENT_CERT_TIMEOUT, result.as_mut()).await.unwrap_or(Ok(()))
 }
 
 impl tower_service::Service<Uri> for Connector {
@@ -265,7 +265,7 @@ impl tower_service::Service<Uri> for Connector {
 
 /// Goes with a connection: whether it has had a request.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Served(pub(crate) Arc<AtomicBool>);
+pub(crate) struct Used(pub(crate) Arc<AtomicBool>);
 
 /// A connection, encrypted or not.
 #[derive(Debug)]
@@ -277,7 +277,7 @@ pub(crate) enum Socket {
 
 impl Connection for Socket {
     fn connected(&self) -> Connected {
-        Connected::new().extra(Served::default())
+        Connected::new().extra(Used::default())
     }
 }
 

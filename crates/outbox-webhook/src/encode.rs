@@ -128,11 +128,11 @@ pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, Publis
         }
     }
     headers.extend(own_headers);
-    bounded(&uri, &headers)?;
+    check_limits(&uri, &headers)?;
     Ok(Outgoing { uri, id, headers, body: message.body })
 }
 
-fn bounded(uri: &Uri, headers: &HeaderMap) -> Result<(), PublishError> {
+fn check_limits(uri: &Uri, headers: &HeaderMap) -> Result<(), PublishError> {
     let count = headers.len() + ADDED_HEADERS;
     if count > MAX_HEADERS {
         return Err(rejected(format!("the request has {count} headers, {MAX_HEADERS} are allowed")));

@@ -5,7 +5,7 @@ use std::time::SystemTime;
 use hyper::HeaderMap;
 use hyper::header::{DATE, HeaderValue, RETRY_AFTER};
 
-use crate::response::{MAX_EXCERPT_BYTES, MIN_SECRET_BYTES, excerpt, on_one_line, retry_after};
+use crate::response::{MAX_EXCERPT_BYTES, MIN_SECRET_BYTES, collapse_whitespace, excerpt, retry_after};
 
 /// Reads the headers `Retry-After` and `Date`, and what may be shown of the body.
 ///
@@ -23,7 +23,7 @@ pub fn answer(headers: [&[u8]; 2], secret: &str, event: &[u8], body: &[u8]) {
     assert!(shown.len() <= MAX_EXCERPT_BYTES + 2, "{} bytes", shown.len());
     // Between its quotation marks. What stands in place of a secret may look like another one.
     let quoted = shown.strip_prefix('"').and_then(|shown| shown.strip_suffix('"')).unwrap_or_default();
-    let secret = on_one_line(secret);
+    let secret = collapse_whitespace(secret);
     let is_secret = secret.len() >= MIN_SECRET_BYTES && !secret.contains('*');
     assert!(!is_secret || !quoted.contains(&secret), "{quoted:?} shows {secret:?}");
 }

@@ -14,11 +14,11 @@ use tokio::time::timeout;
 use crate::connection::Socket;
 
 /// A server answers this question by itself, without the application behind it.
-const PATIENCE: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Asks `OPTIONS *` (RFC 9110, section 9.3.7: a "ping" of the server). Any answer of HTTP will do, a refusal as well.
-pub(crate) async fn speaks_http(socket: Socket, authority: &str, origin: &str) -> Result<(), PublishError> {
-    let asking = async {
+pub(crate) async fn verify_http(socket: Socket, authority: &str, origin: &str) -> Result<(), PublishError> {
+    let round_trip = async {
         let (mut sender, connection) = handshake(TokioIo::new(socket)).await?;
         let mut request = Request::new(Empty::<Bytes>::new());
         *request.method_mut() = Method::OPTIONS;
@@ -26,25 +26,25 @@ pub(crate) async fn speaks_http(socket: Socket, authority: &str, origin: &str) -
         if let Ok(host) = HeaderValue::from_str(authority) {
             request.headers_mut().insert(HOST, host);
         }
-        let answer = sender.send_request(request);
-        tokio::pin!(answer);
+        let response = sender.send_request(request);
+        tokio::pin!(response);
         tokio::select! {
             biased;
-            answer = &mut answer => answer.map(drop),
+            response = &mut response => response.map(drop),
             ended = connection => match ended {
-                Ok(()) => answer.await.map(drop),
+                Ok(()) => response.await.map(drop),
                 Err(error) => Err(error),
             },
         }
     };
-    match timeout(PATIENCE, asking).await {
+    match timeout(TIMEOUT, round_trip).await {
         Ok(Ok(())) => Ok(()),
         Ok(Err(error)) => {
             let detail = format!("{origin} is not an HTTP server: invalid response to `OPTIONS *`");
             Err(PublishError::new(ErrorKind::Misconfigured, detail).with_source(error))
         }
         Err(_) => {
-            let detail = format!("{origin} did not respond to `OPTIONS *` within {PATIENCE:?}");
+            let detail = format!("{origin} did not respond to `OPTIONS *` within {TIMEOUT:?}");
             Err(PublishError::new(ErrorKind::Unconfirmed, detail))
         }
     }

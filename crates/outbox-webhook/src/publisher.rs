@@ -22,11 +22,11 @@ use crate::auth::{Token, Tokens};
 use crate::config::WebhookConfig;
 use crate::connection::Connector;
 use crate::encode::{Rules, encode};
-use crate::error::{End, Verdict, classify};
-use crate::probe::speaks_http;
+use crate::error::{Classification, RequestEnd, classify};
+use crate::probe::verify_http;
 use crate::retry_after::Delays;
 use crate::sign::Keys;
-use crate::transmit::{Exchange, Exchanged};
+use crate::transmit::{RequestResult, Transmitter};
 
 /// How long an event waits for a request slot. This plus both timeouts bounds a publish. It fits the relay's 30 s
 /// publish timeout and lets a typical receiver process a full window.
@@ -46,8 +46,8 @@ pub struct WebhookPublisher {
     /// `None` over a client that makes connections by itself.
     connector: Option<Connector>,
     /// `None` once closed.
-    exchange: Mutex<Option<Exchange>>,
-    turns: Semaphore,
+    transmitter: Mutex<Option<Transmitter>>,
+    slots: Semaphore,
     delays: Mutex<Delays>,
 }
 
@@ -59,8 +59,8 @@ impl WebhookPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: WebhookConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_requests(), config.check_connecting()) {
-            (Ok((rules, keys)), Ok((reach, network, tokens))) => {
-                let connector = Connector::new(&rules.endpoint, reach, &network);
+            (Ok((rules, keys)), Ok((policy, network, tokens))) => {
+                let connector = Connector::new(&rules.endpoint, policy, &network);
                 let client = Client::builder(TokioExecutor::new())
                     .pool_timer(TokioTimer::new())
                     .pool_idle_timeout(IDLE_TIMEOUT)
@@ -110,14 +110,14 @@ impl WebhookPublisher {
     where
         C: Connect + Clone + Send + Sync + 'static,
     {
-        let topic = rules.endpoint.is_static().then(|| rules.endpoint.shown());
-        let turns = Semaphore::new(config.max_in_flight);
+        let topic = rules.endpoint.is_static().then(|| rules.endpoint.redacted());
+        let slots = Semaphore::new(config.max_in_flight);
         let mut secrets = rules.endpoint.secrets();
         secrets.extend(config.secret.split_whitespace().map(str::to_owned));
         let values = config.authorization.iter().chain(config.headers.values());
         secrets.extend(values.flat_map(|value| value.split_whitespace()).map(str::to_owned));
         let (connect_timeout, request_timeout) = (config.connect_timeout, config.request_timeout);
-        let exchange = Exchange::new(client, connect_timeout, request_timeout, secrets);
+        let transmitter = Transmitter::new(client, connect_timeout, request_timeout, secrets);
         Self {
             config,
             rules,
@@ -125,8 +125,8 @@ impl WebhookPublisher {
             tokens: None,
             topic,
             connector,
-            exchange: Mutex::new(Some(exchange)),
-            turns,
+            transmitter: Mutex::new(Some(transmitter)),
+            slots,
             delays: Mutex::default(),
         }
     }
@@ -141,15 +141,17 @@ impl WebhookPublisher {
         let (Some(connector), endpoint) = (&self.connector, &self.rules.endpoint) else { return Ok(()) };
         match connector.connect().await {
             Ok(socket) => {
-                speaks_http(socket, &format!("{}:{}", endpoint.host(), endpoint.port()), &endpoint.origin()).await
+                verify_http(socket, &format!("{}:{}", endpoint.host(), endpoint.port()), &endpoint.origin()).await
             }
             // The check has just connected, so this is one that comes and goes.
-            Err(error) => Err(Exchanged::unreached(error).into_error(ErrorKind::Unavailable, &endpoint.origin(), None)),
+            Err(error) => {
+                Err(RequestResult::connect_error(error).into_error(ErrorKind::Unavailable, &endpoint.origin(), None))
+            }
         }
     }
 
     /// The longest that a publish takes: waiting for a turn, for a connection, for the answer.
-    fn patience(&self) -> Duration {
+    fn max_publish_time(&self) -> Duration {
         let timeouts = self.config.connect_timeout.saturating_add(self.config.request_timeout);
         timeouts.saturating_add(TURN_PATIENCE)
     }
@@ -158,24 +160,24 @@ impl WebhookPublisher {
         self.delays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn open(&self) -> Result<Exchange, PublishError> {
-        let exchange = self.exchange.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        exchange.ok_or_else(|| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))
+    fn ensure_open(&self) -> Result<Transmitter, PublishError> {
+        let transmitter = self.transmitter.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        transmitter.ok_or_else(|| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))
     }
 
     /// Returns the OAuth token, if OAuth is configured.
     async fn token(&self) -> Result<Option<Arc<Token>>, PublishError> {
         let Some(tokens) = &self.tokens else { return Ok(None) };
-        self.open()?;
+        self.ensure_open()?;
         tokens.get().await.map(Some)
     }
 
     async fn send(&self, event: &Envelope, batch: &Batch) -> Outcome {
-        self.open()?;
+        self.ensure_open()?;
         let outgoing = encode(event, &self.rules)?;
-        let turn = timeout_at(batch.begin_by, self.turns.acquire()).await;
+        let slot = timeout_at(batch.start_by, self.slots.acquire()).await;
         // A turn that is free at once is given however late it is.
-        let (Ok(turn), true) = (turn, Instant::now() < batch.begin_by) else {
+        let (Ok(slot), true) = (slot, Instant::now() < batch.start_by) else {
             let detail = format!(
                 "max_in_flight ({}) was reached for {TURN_PATIENCE:?}; nothing was sent",
                 self.config.max_in_flight
@@ -183,27 +185,28 @@ impl WebhookPublisher {
             return Err(PublishError::new(ErrorKind::Throttled, detail));
         };
         // The semaphore is never closed; without a turn there is no bound on what is under way.
-        let _turn = turn.map_err(|_| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))?;
-        let exchange = self.open()?;
-        if let Some(unreached) = batch.unreached() {
-            return Err(unreached);
+        let _slot = slot.map_err(|_| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))?;
+        let transmitter = self.ensure_open()?;
+        if let Some(connect_error) = batch.connect_error() {
+            return Err(connect_error);
         }
         let (url, is_template) = (self.topic(event), self.topic.is_none());
         let delayed = self.delays().check(&url, Instant::now());
         delayed.map_err(|error| if is_template { error.with_topic(&*url) } else { error })?;
-        let exchanged =
-            exchange.post(outgoing, self.keys.as_ref(), batch.token.as_deref(), &event.headers, batch.is_alone).await;
-        if let Some(delay) = exchanged.wait() {
+        let result = transmitter
+            .post(outgoing, self.keys.as_ref(), batch.token.as_deref(), &event.headers, batch.is_isolated)
+            .await;
+        if let Some(delay) = result.delay() {
             self.delays().request(&url, delay, Instant::now());
         }
-        let end = exchanged.end;
-        let Some(Verdict { kind, only_url, is_ambiguous }) = classify(end, is_template) else {
+        let end = result.end;
+        let Some(Classification { kind, only_url, is_ambiguous }) = classify(end, is_template) else {
             return Ok(Receipt::confirmed());
         };
         let sizes = (kind == ErrorKind::Rejected).then(|| self.sizes(event)).flatten();
-        let error = exchanged.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
-        if matches!(end, End::Unreached | End::Forbidden) {
-            batch.set_unreached(&error);
+        let error = result.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
+        if matches!(end, RequestEnd::NotConnected | RequestEnd::Forbidden) {
+            batch.set_connect_error(&error);
         }
         let error = if only_url { error.with_topic(url) } else { error };
         Err(if is_ambiguous { error.ambiguous() } else { error })
@@ -219,26 +222,26 @@ impl WebhookPublisher {
 
 /// What the events of one call share.
 struct Batch {
-    begin_by: Instant,
+    start_by: Instant,
     /// What comes of an event that is sent alone may be held against it.
-    is_alone: bool,
+    is_isolated: bool,
     token: Option<Arc<Token>>,
-    unreached: Mutex<Option<PublishError>>,
+    connect_error: Mutex<Option<PublishError>>,
 }
 
 impl Batch {
     fn of(events: &[Envelope]) -> Self {
-        let begin_by = Instant::now() + TURN_PATIENCE;
-        Self { begin_by, is_alone: events.len() == 1, token: None, unreached: Mutex::default() }
+        let start_by = Instant::now() + TURN_PATIENCE;
+        Self { start_by, is_isolated: events.len() == 1, token: None, connect_error: Mutex::default() }
     }
 
     /// Why no connection could be made. The events after it need not wait for the same each.
-    fn unreached(&self) -> Option<PublishError> {
-        self.unreached.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    fn connect_error(&self) -> Option<PublishError> {
+        self.connect_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_unreached(&self, error: &PublishError) {
-        self.unreached.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| error.clone());
+    fn set_connect_error(&self, error: &PublishError) {
+        self.connect_error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| error.clone());
     }
 }
 
@@ -284,13 +287,13 @@ impl Publisher for WebhookPublisher {
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        self.open()?;
+        self.ensure_open()?;
         if let Some(connector) = &self.connector
             && let Err(error) = connector.connect().await
         {
-            let exchanged = Exchanged::unreached(error);
-            if let Some(Verdict { kind, .. }) = classify(exchanged.end, false) {
-                return Err(exchanged.into_error(kind, &self.rules.endpoint.origin(), None));
+            let result = RequestResult::connect_error(error);
+            if let Some(Classification { kind, .. }) = classify(result.end, false) {
+                return Err(result.into_error(kind, &self.rules.endpoint.origin(), None));
             }
         }
         self.token().await?;
@@ -298,11 +301,11 @@ impl Publisher for WebhookPublisher {
     }
 
     async fn close(&self) {
-        self.exchange.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.transmitter.lock().unwrap_or_else(PoisonError::into_inner).take();
         // Whoever waits for a turn is ahead in the queue and finds the publisher closed; whoever sends gives its turn
         // back within the time-outs.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
-        if timeout(self.patience(), self.turns.acquire_many(all)).await.is_err() {
+        if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the webhook publisher with requests still in flight");
         }
     }

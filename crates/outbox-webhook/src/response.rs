@@ -33,11 +33,13 @@ pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<
     let text = String::from_utf8_lossy(body);
     let text = text.replace(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER, " ");
     // As it will be shown: more blanks than were sent would hide a secret from the search, and not from readers.
-    let mut line = on_one_line(&text);
-    if repeats(text.as_bytes(), event) || repeats(line.as_bytes(), event) {
+    let mut line = collapse_whitespace(&text);
+    if contains_event_data(text.as_bytes(), event) || contains_event_data(line.as_bytes(), event) {
         return Some("response body omitted because it contains event data".to_owned());
     }
-    for secret in secrets.into_iter().map(|secret| on_one_line(secret)).filter(|text| text.len() >= MIN_SECRET_BYTES) {
+    for secret in
+        secrets.into_iter().map(|secret| collapse_whitespace(secret)).filter(|text| text.len() >= MIN_SECRET_BYTES)
+    {
         line = line.replace(&secret, "***");
         // The body was read up to a limit, which may lie within the secret.
         let begins = |end: &usize| secret.get(..*end).is_some_and(|start| line.ends_with(start));
@@ -51,11 +53,11 @@ pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<
     (!line.is_empty()).then(|| format!("\"{line}\""))
 }
 
-pub(crate) fn on_one_line(text: &str) -> String {
+pub(crate) fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn repeats(text: &[u8], event: &[u8]) -> bool {
+fn contains_event_data(text: &[u8], event: &[u8]) -> bool {
     let pieces: HashSet<&[u8]> = text.windows(ECHO_BYTES).collect();
     let all = !event.is_empty() && event.len() < ECHO_BYTES && event.len() > 3;
     (all && text.windows(event.len()).any(|piece| piece == event))

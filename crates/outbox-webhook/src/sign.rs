@@ -80,8 +80,8 @@ mod tests {
             webhook.verify(b"body", &headers).unwrap();
             assert!(webhook.verify(b"Body", &headers).is_err());
         }
-        let stranger = standardwebhooks::Webhook::new("whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA").unwrap();
-        assert!(stranger.verify(b"body", &headers).is_err());
+        let unrelated = standardwebhooks::Webhook::new("whsec_AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA").unwrap();
+        assert!(unrelated.verify(b"body", &headers).is_err());
     }
 
     #[test]

@@ -14,25 +14,25 @@ use tokio_rustls::rustls::{ClientConfig, SignatureScheme};
 
 /// How long files that were read are used for new connections: renewed certificates are taken up within a minute, and
 /// a burst of connections reads them once.
-const FILES_FRESH_FOR: Duration = Duration::from_secs(60);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// What a handshake needs.
 #[derive(Clone)]
 pub(crate) struct Tls {
     pub(crate) config: Arc<ClientConfig>,
     /// Whether the server has asked for a client certificate, in any handshake so far.
-    pub(crate) asked: Arc<AtomicBool>,
+    pub(crate) client_cert_requested: Arc<AtomicBool>,
 }
 
 /// Reads the files when they are needed, so that a publisher is made without I/O.
 pub(crate) struct TlsSource {
     files: Files,
-    read: Mutex<Option<(Instant, Tls)>>,
+    cached: Mutex<Option<(Instant, Tls)>>,
 }
 
 impl TlsSource {
     pub(crate) fn new(files: Files) -> Self {
-        Self { files, read: Mutex::default() }
+        Self { files, cached: Mutex::default() }
     }
 
     /// What was read, at most a minute ago.
@@ -40,37 +40,39 @@ impl TlsSource {
     /// # Errors
     /// A file that can't be read or used, with its name; no CA certificates at all.
     pub(crate) async fn get(&self) -> io::Result<Tls> {
-        let mut read = self.read.lock().await;
-        if let Some((at, tls)) = &*read
-            && at.elapsed() < FILES_FRESH_FOR
+        let mut cached = self.cached.lock().await;
+        if let Some((at, tls)) = &*cached
+            && at.elapsed() < RELOAD_INTERVAL
         {
             return Ok(tls.clone());
         }
         let files = self.files.clone();
         let tls = tokio::task::spawn_blocking(move || load(&files)).await.map_err(io::Error::other)??;
-        *read = Some((Instant::now(), tls.clone()));
+        *cached = Some((Instant::now(), tls.clone()));
         Ok(tls)
     }
 }
 
 fn load(files: &Files) -> io::Result<Tls> {
     let mut config = files.load(outbox_tls::ring())?;
-    let asked = Arc::default();
-    config.client_auth_cert_resolver =
-        Arc::new(Identity { inner: config.client_auth_cert_resolver, asked: Arc::clone(&asked) });
-    Ok(Tls { config: Arc::new(config), asked })
+    let client_cert_requested = Arc::default();
+    config.client_auth_cert_resolver = Arc::new(RecordingResolver {
+        inner: config.client_auth_cert_resolver,
+        client_cert_requested: Arc::clone(&client_cert_requested),
+    });
+    Ok(Tls { config: Arc::new(config), client_cert_requested })
 }
 
 /// Records that the server requested a client certificate.
 #[derive(Debug)]
-struct Identity {
+struct RecordingResolver {
     inner: Arc<dyn ResolvesClientCert>,
-    asked: Arc<AtomicBool>,
+    client_cert_requested: Arc<AtomicBool>,
 }
 
-impl ResolvesClientCert for Identity {
+impl ResolvesClientCert for RecordingResolver {
     fn resolve(&self, issuers: &[&[u8]], schemes: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
-        self.asked.store(true, Ordering::Relaxed);
+        self.client_cert_requested.store(true, Ordering::Relaxed);
         self.inner.resolve(issuers, schemes)
     }
 

@@ -14,7 +14,7 @@ const MAX_PATH_BYTES: usize = 8000;
 
 /// For one placeholder: every ASCII character is encoded that is not `unreserved` by RFC 3986. White space, control
 /// characters and `%` are encoded by the template itself, other characters by [`percent_encode`].
-const IN_A_SEGMENT: TopicSyntax = TopicSyntax::new(MAX_PATH_BYTES).with_separator('/').with_wildcards(&[
+const SEGMENT_SYNTAX: TopicSyntax = TopicSyntax::new(MAX_PATH_BYTES).with_separator('/').with_wildcards(&[
     '!', '"', '#', '$', '&', '\'', '(', ')', '*', '+', ',', ':', ';', '<', '=', '>', '?', '@', '[', '\\', ']', '^',
     '`', '{', '|', '}',
 ]);
@@ -80,11 +80,11 @@ impl Endpoint {
             }
         }
         let endpoint = Self { path, query: query.to_owned(), ..endpoint };
-        let template = endpoint.joined(|field| Ok::<_, &str>(Cow::Borrowed(field.as_str())))?;
+        let template = endpoint.join_path(|field| Ok::<_, &str>(Cow::Borrowed(field.as_str())))?;
         if template.len() > MAX_PATH_BYTES {
             return Err(format!("must have at most {MAX_PATH_BYTES} bytes after the host, got {}", template.len()));
         }
-        if climbs(&template) {
+        if has_dot_segment(&template) {
             return Err("must not have `.` or `..` as a segment of its path".to_owned());
         }
         Ok(endpoint)
@@ -134,13 +134,13 @@ impl Endpoint {
     /// # Errors
     /// Why this event can't have one.
     pub(crate) fn uri(&self, event: &Envelope) -> Result<Uri, String> {
-        let path = self.joined(|field| {
-            field.render(event).map(|value| Cow::Owned(encode_rest(&value))).map_err(|error| error.to_string())
+        let path = self.join_path(|field| {
+            field.render(event).map(|value| Cow::Owned(encode_non_ascii(&value))).map_err(|error| error.to_string())
         })?;
         if path.len() > MAX_PATH_BYTES {
             return Err(format!("its path has {} bytes, {MAX_PATH_BYTES} are allowed", path.len()));
         }
-        if climbs(&path) {
+        if has_dot_segment(&path) {
             return Err("the path would contain a `.` or `..` segment, which allows path traversal".to_owned());
         }
         let path: PathAndQuery = path.parse().map_err(|_| "its path is not valid in a URL".to_owned())?;
@@ -152,11 +152,11 @@ impl Endpoint {
     /// operator's own, since some services put a secret there. Events with the same URL have the same topic, others
     /// another.
     pub(crate) fn topic(&self, event: &Envelope) -> String {
-        self.masked(|field| field.render(event).map_or_else(|_| "*".to_owned(), |value| encode_rest(&value)))
+        self.masked(|field| field.render(event).map_or_else(|_| "*".to_owned(), |value| encode_non_ascii(&value)))
     }
 
     /// The topic of a template: placeholders as they were written.
-    pub(crate) fn shown(&self) -> String {
+    pub(crate) fn redacted(&self) -> String {
         self.masked(|field| field.as_str().to_owned())
     }
 
@@ -176,7 +176,7 @@ impl Endpoint {
         shown
     }
 
-    fn joined<'a, E>(&'a self, field: impl Fn(&'a TopicTemplate) -> Result<Cow<'a, str>, E>) -> Result<String, E> {
+    fn join_path<'a, E>(&'a self, field: impl Fn(&'a TopicTemplate) -> Result<Cow<'a, str>, E>) -> Result<String, E> {
         let mut path = String::new();
         for part in &self.path {
             match part {
@@ -204,7 +204,7 @@ fn parts(path: &str) -> Result<Vec<Part>, String> {
         let (part, after) = rest.split_at(end);
         rest = after;
         parts.push(if part.starts_with('{') {
-            Part::Field(TopicTemplate::parse(part, IN_A_SEGMENT).map_err(|error| error.to_string())?)
+            Part::Field(TopicTemplate::parse(part, SEGMENT_SYNTAX).map_err(|error| error.to_string())?)
         } else {
             Part::Literal(part.to_owned())
         });
@@ -213,7 +213,7 @@ fn parts(path: &str) -> Result<Vec<Part>, String> {
 }
 
 /// Encodes what the template left: characters beyond ASCII. `%` is there already, as the sign of what is encoded.
-fn encode_rest(value: &str) -> String {
+fn encode_non_ascii(value: &str) -> String {
     value.split('%').map(|piece| percent_encode(piece, |c| c.is_ascii())).collect::<Vec<_>>().join("%")
 }
 
@@ -227,7 +227,7 @@ fn is_encoded(text: &str) -> bool {
 }
 
 /// Whether a segment of the path is a step to itself or up, also when encoded.
-fn climbs(path: &str) -> bool {
+fn has_dot_segment(path: &str) -> bool {
     let path = path.split('?').next().unwrap_or(path);
     path.split('/').any(|segment| {
         let plain = segment.replace("%2e", ".").replace("%2E", ".");

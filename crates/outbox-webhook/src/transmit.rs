@@ -17,20 +17,20 @@ use outbox_core::{ErrorKind, Headers, PublishError};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::auth::Token;
-use crate::connection::{ConnectError, Served};
+use crate::connection::{ConnectError, Used};
 use crate::encode::{Outgoing, WEBHOOK_SIGNATURE, WEBHOOK_TIMESTAMP};
-use crate::error::End;
+use crate::error::RequestEnd;
 use crate::response::{MAX_EXCERPT_BYTES, excerpt, retry_after};
 use crate::sign::Keys;
 
 /// An answer that is read to its end leaves its connection open for the next request; a longer one costs it.
-const MAX_ANSWER_BYTES: usize = 16 * 1024;
+const MAX_RESPONSE_BYTES: usize = 16 * 1024;
 /// Enough that a secret at the excerpt's end is recognised before it is cut.
 const READ_FOR_EXCERPT_BYTES: usize = 2 * MAX_EXCERPT_BYTES;
 /// The status is the answer. Its body is waited for only this long, since a turn is taken meanwhile.
-const BODY_PATIENCE: Duration = Duration::from_secs(1);
+const BODY_TIMEOUT: Duration = Duration::from_secs(1);
 /// A close that crossed a request is seen after the way to the endpoint and back. One that comes later answers it.
-const CROSSED_WITHIN: Duration = Duration::from_secs(1);
+const STALE_CONNECTION_WINDOW: Duration = Duration::from_secs(1);
 /// The connector keeps its own time-out; a client that has none is given up a little later.
 const CONNECT_MARGIN: Duration = Duration::from_millis(500);
 
@@ -38,7 +38,7 @@ type Send = dyn Fn(Request<Full<Bytes>>) -> ResponseFuture + std::marker::Send +
 
 /// Sends requests over a client.
 #[derive(Clone)]
-pub(crate) struct Exchange {
+pub(crate) struct Transmitter {
     send: Arc<Send>,
     connect_timeout: Duration,
     request_timeout: Duration,
@@ -46,19 +46,19 @@ pub(crate) struct Exchange {
 }
 
 /// What came of a request.
-pub(crate) struct Exchanged {
-    pub(crate) end: End,
-    wait: Option<Duration>,
+pub(crate) struct RequestResult {
+    pub(crate) end: RequestEnd,
+    delay: Option<Duration>,
     detail: Detail,
 }
 
 enum Detail {
     Cause(Box<dyn Error + std::marker::Send + Sync>),
     TimedOut(Duration),
-    Answer { text: Option<String>, elsewhere: Option<String> },
+    Response { text: Option<String>, redirect_target: Option<String> },
 }
 
-impl Exchange {
+impl Transmitter {
     pub(crate) fn new<C>(
         client: Client<C, Full<Bytes>>,
         connect_timeout: Duration,
@@ -79,9 +79,9 @@ impl Exchange {
         outgoing: Outgoing,
         keys: Option<&Keys>,
         token: Option<&Token>,
-        own: &Headers,
-        is_judged: bool,
-    ) -> Exchanged {
+        event_headers: &Headers,
+        is_isolated: bool,
+    ) -> RequestResult {
         let Outgoing { uri, id, mut headers, body } = outgoing;
         // A receiver refuses what is older than minutes, so each sending has its own time. A clock before 1970 is
         // refused by every receiver in any case.
@@ -90,7 +90,7 @@ impl Exchange {
         if let Some(signature) = keys.map(|keys| keys.sign(&id, timestamp, &body)) {
             match HeaderValue::from_str(&signature) {
                 Ok(value) => headers.insert(WEBHOOK_SIGNATURE, value),
-                Err(error) => return Exchanged::nothing_sent(error),
+                Err(error) => return RequestResult::nothing_sent(error),
             };
         }
         if let Some(token) = token {
@@ -104,19 +104,22 @@ impl Exchange {
         *request.method_mut() = Method::POST;
         *request.uri_mut() = uri;
         *request.headers_mut() = headers;
-        let begun = Instant::now();
+        let started = Instant::now();
         loop {
             let mut request = request.clone();
             let connection = capture_connection(&mut request);
             let sent = self.send(request, connection.clone()).await;
-            let had_served = has_served(&connection);
+            let was_reused = mark_used(&connection);
             match sent {
-                Ok(response) => return self.read(response, &body, own, token).await,
+                Ok(response) => return self.read(response, &body, event_headers, token).await,
                 // An endpoint may close a connection after an answer without having said so, while the next request is on
                 // its way. That is not the event's fault; each time uses up one such connection, until there is a new one.
-                Err(exchanged)
-                    if is_judged && had_served && exchanged.was_cut() && begun.elapsed() < CROSSED_WITHIN => {}
-                Err(exchanged) => return exchanged,
+                Err(result)
+                    if is_isolated
+                        && was_reused
+                        && result.was_closed()
+                        && started.elapsed() < STALE_CONNECTION_WINDOW => {}
+                Err(result) => return result,
             }
         }
     }
@@ -126,22 +129,24 @@ impl Exchange {
         &self,
         request: Request<Full<Bytes>>,
         mut connection: CaptureConnection,
-    ) -> Result<Response<Incoming>, Exchanged> {
+    ) -> Result<Response<Incoming>, RequestResult> {
         let mut response = (self.send)(request);
         let waited = self.connect_timeout + CONNECT_MARGIN;
         tokio::select! {
             biased;
-            ended = &mut response => return ended.map_err(Exchanged::of_client),
+            ended = &mut response => return ended.map_err(RequestResult::from_client_error),
             _ = connection.wait_for_connection_metadata() => {}
             () = sleep(waited) => {
-                return Err(Exchanged { end: End::Unreached, wait: None, detail: Detail::TimedOut(waited) });
+                return Err(RequestResult { end: RequestEnd::NotConnected, delay: None, detail: Detail::TimedOut(waited) });
             }
         }
         match timeout_at(Instant::now() + self.request_timeout, response).await {
-            Ok(ended) => ended.map_err(Exchanged::of_client),
-            Err(_) => {
-                Err(Exchanged { end: End::Unanswered, wait: None, detail: Detail::TimedOut(self.request_timeout) })
-            }
+            Ok(ended) => ended.map_err(RequestResult::from_client_error),
+            Err(_) => Err(RequestResult {
+                end: RequestEnd::NoResponse,
+                delay: None,
+                detail: Detail::TimedOut(self.request_timeout),
+            }),
         }
     }
 
@@ -149,110 +154,115 @@ impl Exchange {
         &self,
         response: Response<Incoming>,
         event: &[u8],
-        own: &Headers,
+        event_headers: &Headers,
         token: Option<&Token>,
-    ) -> Exchanged {
+    ) -> RequestResult {
         let status = response.status().as_u16();
         if let (401, Some(token)) = (status, token) {
             token.reject();
         }
-        let wait = retry_after(response.headers(), SystemTime::now());
-        let elsewhere = response.headers().get(LOCATION).and_then(|value| {
+        let delay = retry_after(response.headers(), SystemTime::now());
+        let redirect_target = response.headers().get(LOCATION).and_then(|value| {
             let uri = value.to_str().ok()?.parse::<Uri>().ok()?;
             Some(format!("{}://{}", uri.scheme_str()?, uri.host()?))
         });
-        let body = read_some(response.into_body()).await;
+        let body = read_body_prefix(response.into_body()).await;
         let is_success = (200..300).contains(&status);
-        let secrets = token.map(|token| &token.secret).into_iter().chain(self.secrets.iter()).chain(own.values());
+        let secrets =
+            token.map(|token| &token.secret).into_iter().chain(self.secrets.iter()).chain(event_headers.values());
         let text = if is_success { None } else { excerpt(&body, event, secrets) };
-        let end = End::Answered { status, retry_after: wait.is_some() };
-        Exchanged { end, wait, detail: Detail::Answer { text, elsewhere } }
+        let end = RequestEnd::Responded { status, retry_after: delay.is_some() };
+        RequestResult { end, delay, detail: Detail::Response { text, redirect_target } }
     }
 }
 
 /// Whether the connection of a request has had one before, and that it has from now on. A client of the caller's own does
 /// not tell.
-fn has_served(connection: &CaptureConnection) -> bool {
+fn mark_used(connection: &CaptureConnection) -> bool {
     let mut extras = Extensions::new();
     if let Some(connected) = connection.connection_metadata().as_ref() {
         connected.get_extras(&mut extras);
     }
-    extras.get::<Served>().is_some_and(|Served(before)| before.swap(true, Ordering::Relaxed))
+    extras.get::<Used>().is_some_and(|Used(before)| before.swap(true, Ordering::Relaxed))
 }
 
 /// Reads the beginning of a body, and the rest as far as that is cheap.
-async fn read_some(mut body: Incoming) -> Vec<u8> {
-    let mut beginning = Vec::new();
+async fn read_body_prefix(mut body: Incoming) -> Vec<u8> {
+    let mut prefix = Vec::new();
     let reading = async {
         let mut bytes = 0;
-        while bytes < MAX_ANSWER_BYTES && !body.is_end_stream() {
+        while bytes < MAX_RESPONSE_BYTES && !body.is_end_stream() {
             // A body that breaks off changes nothing about the status, which has come.
             let Some(Ok(frame)) = body.frame().await else { break };
             if let Some(data) = frame.data_ref() {
                 bytes += data.len();
-                let room = READ_FOR_EXCERPT_BYTES - beginning.len();
-                beginning.extend_from_slice(&data[..data.len().min(room)]);
+                let room = READ_FOR_EXCERPT_BYTES - prefix.len();
+                prefix.extend_from_slice(&data[..data.len().min(room)]);
             }
         }
     };
     // What has come by then is the beginning; the rest is not needed.
-    let _ = tokio::time::timeout(BODY_PATIENCE, reading).await;
-    beginning
+    let _ = tokio::time::timeout(BODY_TIMEOUT, reading).await;
+    prefix
 }
 
-impl Exchanged {
+impl RequestResult {
     /// No connection could be made.
-    pub(crate) fn unreached(error: ConnectError) -> Self {
-        let end = if matches!(error, ConnectError::Forbidden { .. }) { End::Forbidden } else { End::Unreached };
-        Self { end, wait: None, detail: Detail::Cause(Box::new(error)) }
+    pub(crate) fn connect_error(error: ConnectError) -> Self {
+        let end = if matches!(error, ConnectError::Forbidden { .. }) {
+            RequestEnd::Forbidden
+        } else {
+            RequestEnd::NotConnected
+        };
+        Self { end, delay: None, detail: Detail::Cause(Box::new(error)) }
     }
 
     fn nothing_sent(error: impl Error + std::marker::Send + Sync + 'static) -> Self {
-        Self { end: End::Unreached, wait: None, detail: Detail::Cause(Box::new(error)) }
+        Self { end: RequestEnd::NotConnected, delay: None, detail: Detail::Cause(Box::new(error)) }
     }
 
-    fn of_client(error: hyper_util::client::legacy::Error) -> Self {
+    fn from_client_error(error: hyper_util::client::legacy::Error) -> Self {
         let end = match (error.is_connect(), is_forbidden(&error)) {
-            (true, true) => End::Forbidden,
-            (true, false) => End::Unreached,
+            (true, true) => RequestEnd::Forbidden,
+            (true, false) => RequestEnd::NotConnected,
             // The client tells nothing more that could be relied on: it may have been sent.
-            (false, _) => End::Unanswered,
+            (false, _) => RequestEnd::NoResponse,
         };
-        Self { end, wait: None, detail: Detail::Cause(Box::new(error)) }
+        Self { end, delay: None, detail: Detail::Cause(Box::new(error)) }
     }
 
     /// The connection ended instead of an answer.
-    fn was_cut(&self) -> bool {
-        matches!((self.end, &self.detail), (End::Unanswered, Detail::Cause(_)))
+    fn was_closed(&self) -> bool {
+        matches!((self.end, &self.detail), (RequestEnd::NoResponse, Detail::Cause(_)))
     }
 
     /// How long the endpoint asked to be left alone.
-    pub(crate) fn wait(&self) -> Option<Duration> {
+    pub(crate) fn delay(&self) -> Option<Duration> {
         // In other answers, such as redirects, it means something else.
-        matches!(self.end, End::Answered { status: 429 | 503 | 425 | 507 | 509 | 529, .. })
-            .then_some(self.wait)
+        matches!(self.end, RequestEnd::Responded { status: 429 | 503 | 425 | 507 | 509 | 529, .. })
+            .then_some(self.delay)
             .flatten()
     }
 
     pub(crate) fn into_error(self, kind: ErrorKind, origin: &str, sizes: Option<&str>) -> PublishError {
         let detail = match (self.end, &self.detail) {
-            (End::Answered { status, .. }, Detail::Answer { text, elsewhere }) => {
+            (RequestEnd::Responded { status, .. }, Detail::Response { text, redirect_target }) => {
                 let name = StatusCode::from_u16(status).ok().and_then(|status| status.canonical_reason());
                 let mut detail = format!("{origin} returned {status}");
                 let parts = [
                     name.map(|name| format!(" {name}")),
                     sizes.map(|sizes| format!(" ({sizes})")),
-                    (300..400).contains(&status).then(|| redirected(elsewhere.as_deref())),
+                    (300..400).contains(&status).then(|| describe_redirect(redirect_target.as_deref())),
                     text.as_ref().map(|text| format!(": {text}")),
                 ];
                 detail.extend(parts.into_iter().flatten());
                 detail
             }
-            (End::Unanswered, Detail::TimedOut(after)) => {
+            (RequestEnd::NoResponse, Detail::TimedOut(after)) => {
                 format!("sent to {origin}, no response within {after:?}")
             }
             (_, Detail::TimedOut(after)) => format!("no connection to {origin} within {after:?}"),
-            (End::Unanswered, _) => format!("sent to {origin}, but the connection closed without a response"),
+            (RequestEnd::NoResponse, _) => format!("sent to {origin}, but the connection closed without a response"),
             _ => format!("no connection to {origin}"),
         };
         let error = PublishError::new(kind, detail);
@@ -263,8 +273,8 @@ impl Exchanged {
     }
 }
 
-fn redirected(elsewhere: Option<&str>) -> String {
-    let place = elsewhere.map_or(String::new(), |place| format!(" to {place}"));
+fn describe_redirect(redirect_target: Option<&str>) -> String {
+    let place = redirect_target.map_or(String::new(), |place| format!(" to {place}"));
     format!(": a redirect{place}, which is not followed; set url to the new location")
 }
 

@@ -85,19 +85,19 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
 #[test]
 fn http_is_for_this_machine_unless_it_is_allowed() {
     let http = |url: &str| WebhookConfig::new(url, SECRET);
-    let check = |config: WebhookConfig, expected: &[&str], reach: Option<Reach>| {
+    let check = |config: WebhookConfig, expected: &[&str], policy: Option<AddressPolicy>| {
         assert_eq!(problems(&config), expected);
-        assert_eq!(config.check_connecting().ok().map(|(reach, ..)| reach), reach);
+        assert_eq!(config.check_connecting().ok().map(|(policy, ..)| policy), policy);
     };
     let far = "url: must be https:// unless the host is localhost; plain_http = \"anywhere\" allows it, unencrypted";
     for url in
         ["http://localhost:8080", "http://LOCALHOST", "http://127.0.0.1:1/x", "http://127.1.2.3", "http://[::1]:1"]
     {
-        check(http(url), &[], Some(Reach::Loopback));
+        check(http(url), &[], Some(AddressPolicy::Loopback));
     }
     for url in ["http://example.com", "http://10.0.0.1", "http://[fd00::1]/", "http://localhost.example.com"] {
         check(http(url), &[far], None);
-        check(http(url).with_plain_http(PlainHttp::Anywhere), &[], Some(Reach::Anywhere));
+        check(http(url).with_plain_http(PlainHttp::Anywhere), &[], Some(AddressPolicy::Anywhere));
     }
     check(
         http("http://localhost").with_ca_file("ca.pem"),

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// Where connections may go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Reach {
+pub(crate) enum AddressPolicy {
     /// Anywhere.
     Anywhere,
     /// Only to addresses of the public Internet.
@@ -17,9 +17,9 @@ pub(crate) enum Reach {
     Loopback,
 }
 
-impl Reach {
+impl AddressPolicy {
     /// What an address is, when it may not be connected to.
-    pub(crate) fn refuses(self, address: IpAddr) -> Option<&'static str> {
+    pub(crate) fn rejection_reason(self, address: IpAddr) -> Option<&'static str> {
         match self {
             Self::Anywhere => None,
             Self::Public => not_public(address),
@@ -103,7 +103,7 @@ mod tests {
                 assert!(found.contains(expected), "{address}: {found}");
             }
         };
-        for (address, what) in [
+        for (address, description) in [
             ("0.0.0.0", "current-network"),
             ("0.1.2.3", "current-network"),
             ("10.0.0.1", "private"),
@@ -144,7 +144,7 @@ mod tests {
             ("fec0::1", "reserved"),
             ("ff02::1", "multicast"),
         ] {
-            check(address, Some(what));
+            check(address, Some(description));
         }
         for address in [
             "1.1.1.1",
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn loopback_means_this_machine_only() {
         let check = |address: &str, ok: bool| {
-            assert_eq!(Reach::Loopback.refuses(address.parse().unwrap()).is_none(), ok, "{address}");
+            assert_eq!(AddressPolicy::Loopback.rejection_reason(address.parse().unwrap()).is_none(), ok, "{address}");
         };
         check("127.0.0.1", true);
         check("127.9.9.9", true);
@@ -178,6 +178,6 @@ mod tests {
         check("::", false);
         check("10.0.0.1", false);
         check("::ffff:10.0.0.1", false);
-        assert_eq!(Reach::Anywhere.refuses("169.254.169.254".parse().unwrap()), None);
+        assert_eq!(AddressPolicy::Anywhere.rejection_reason("169.254.169.254".parse().unwrap()), None);
     }
 }

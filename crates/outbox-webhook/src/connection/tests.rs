@@ -15,9 +15,9 @@ fn answers(answers: Vec<Vec<SocketAddr>>) -> Lookup {
     })
 }
 
-fn connector(reach: Reach, lookup: Lookup) -> Connector {
+fn connector(policy: AddressPolicy, lookup: Lookup) -> Connector {
     let (host, timeout) = ("example.com".to_owned(), Duration::from_secs(10));
-    let target = Hop { host, port: 80, tls: None, reach, lookup };
+    let target = Hop { host, port: 80, tls: None, policy, lookup };
     Connector(Arc::new(Setup { target, proxy: None, timeout }))
 }
 
@@ -27,7 +27,7 @@ async fn listener() -> (TcpListener, SocketAddr) {
     (listener, address)
 }
 
-async fn is_untouched(listener: &TcpListener) -> bool {
+async fn has_no_connections(listener: &TcpListener) -> bool {
     // Connections to this machine are in the queue when `connect` returns: one look is enough.
     let mut accept = Box::pin(listener.accept());
     std::future::poll_fn(|context| Poll::Ready(accept.as_mut().poll(context).is_pending())).await
@@ -38,13 +38,13 @@ async fn is_untouched(listener: &TcpListener) -> bool {
 async fn each_connection_judges_the_addresses_that_it_uses() {
     let (listener, local) = listener().await;
     let mapped = SocketAddr::new(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into(), local.port());
-    let connector = connector(Reach::Public, answers(vec![vec![local], vec![mapped], vec![mapped, local]]));
+    let connector = connector(AddressPolicy::Public, answers(vec![vec![local], vec![mapped], vec![mapped, local]]));
     for _ in 0..3 {
         let error = connector.connect().await.unwrap_err();
         assert!(matches!(error, ConnectError::Forbidden { .. }), "{error}");
         assert!(error.to_string().contains("a loopback address"), "{error}");
     }
-    assert!(is_untouched(&listener).await, "nothing was connected to");
+    assert!(has_no_connections(&listener).await, "nothing was connected to");
 }
 
 /// Of several addresses only those that are allowed are tried, in any order.
@@ -52,16 +52,17 @@ async fn each_connection_judges_the_addresses_that_it_uses() {
 async fn a_refused_address_among_others_is_left_out() {
     let (refused, local) = listener().await;
     let public: SocketAddr = "203.0.114.1:80".parse().unwrap();
-    let connector = connector(Reach::Public, answers(vec![vec![local, public]]));
-    assert_eq!(connector.0.target.judge(vec![local, public]).unwrap(), [public]);
-    assert_eq!(connector.0.target.judge(vec![public, local]).unwrap(), [public]);
-    assert!(is_untouched(&refused).await);
+    let connector = connector(AddressPolicy::Public, answers(vec![vec![local, public]]));
+    assert_eq!(connector.0.target.allowed_addresses(vec![local, public]).unwrap(), [public]);
+    assert_eq!(connector.0.target.allowed_addresses(vec![public, local]).unwrap(), [public]);
+    assert!(has_no_connections(&refused).await);
 }
 
 #[tokio::test]
 async fn plain_http_to_loopback_stays_there() {
     let (_listener, local) = listener().await;
-    let connector = connector(Reach::Loopback, answers(vec![vec![local], vec!["192.0.2.1:80".parse().unwrap()]]));
+    let connector =
+        connector(AddressPolicy::Loopback, answers(vec![vec![local], vec!["192.0.2.1:80".parse().unwrap()]]));
     connector.connect().await.unwrap();
     let error = connector.connect().await.unwrap_err();
     assert_eq!(
@@ -72,14 +73,14 @@ async fn plain_http_to_loopback_stays_there() {
 
 #[tokio::test]
 async fn a_name_without_an_address_and_a_failed_lookup_are_told() {
-    let error = connector(Reach::Anywhere, answers(vec![vec![]])).connect().await.unwrap_err();
+    let error = connector(AddressPolicy::Anywhere, answers(vec![vec![]])).connect().await.unwrap_err();
     assert_eq!(error.to_string(), "example.com has no address");
     let failing: Lookup = Arc::new(|_, _| Box::pin(std::future::ready(Err(io::Error::other("no name server")))));
-    let error = connector(Reach::Anywhere, failing).connect().await.unwrap_err();
+    let error = connector(AddressPolicy::Anywhere, failing).connect().await.unwrap_err();
     assert_eq!(error.to_string(), "can't resolve example.com");
     let hanging: Lookup = Arc::new(|_, _| Box::pin(std::future::pending()));
     tokio::time::pause();
-    let error = connector(Reach::Anywhere, hanging).connect().await.unwrap_err();
+    let error = connector(AddressPolicy::Anywhere, hanging).connect().await.unwrap_err();
     assert_eq!(error.to_string(), "no connection to example.com within 10s");
 }
 
@@ -89,7 +90,7 @@ async fn the_next_address_is_tried() {
     let (gone, refused) = listener().await;
     drop(gone);
     let (_listener, local) = listener().await;
-    connector(Reach::Anywhere, answers(vec![vec![refused, local]])).connect().await.unwrap();
-    let error = connector(Reach::Anywhere, answers(vec![vec![refused]])).connect().await.unwrap_err();
+    connector(AddressPolicy::Anywhere, answers(vec![vec![refused, local]])).connect().await.unwrap();
+    let error = connector(AddressPolicy::Anywhere, answers(vec![vec![refused]])).connect().await.unwrap_err();
     assert!(matches!(error, ConnectError::Tcp { address, .. } if address == refused), "{error}");
 }

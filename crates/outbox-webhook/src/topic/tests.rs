@@ -38,10 +38,10 @@ fn an_event_without_a_url_is_told_why() {
         let endpoint = Endpoint::parse(url).unwrap();
         assert_eq!(endpoint.uri(&event(aggregate_id)).unwrap_err(), problem);
     };
-    let climbs = "the path would contain a `.` or `..` segment, which allows path traversal";
-    check("https://h/{aggregate_id}/x", "..", climbs);
-    check("https://h/{aggregate_id}", ".", climbs);
-    check("https://h/.{header:dot}/x", "1", climbs);
+    let traversal = "the path would contain a `.` or `..` segment, which allows path traversal";
+    check("https://h/{aggregate_id}/x", "..", traversal);
+    check("https://h/{aggregate_id}", ".", traversal);
+    check("https://h/.{header:dot}/x", "1", traversal);
     check("https://h/{header:no}", "1", "the topic template needs header `no`, which the event does not have");
     check("https://h/{aggregate_id}", &"é".repeat(1400), "its path has 8401 bytes, 8000 are allowed");
 }
@@ -81,7 +81,7 @@ fn bad_urls_are_refused_without_being_shown() {
 fn a_topic_hides_what_may_be_a_secret_and_tells_urls_apart() {
     let check = |url: &str, topic: &str, shown: &str| {
         let endpoint = Endpoint::parse(url).unwrap();
-        assert_eq!((endpoint.topic(&event("7/8")).as_str(), endpoint.shown().as_str()), (topic, shown));
+        assert_eq!((endpoint.topic(&event("7/8")).as_str(), endpoint.redacted().as_str()), (topic, shown));
     };
     check("https://h:1/services/T0/hunter2?token=x", "https://h:1/*/*/*", "https://h:1/*/*/*");
     check("https://h", "https://h/", "https://h/");

@@ -16,7 +16,7 @@ const CLIENT_SECRET: &str = "client s3cret";
 /// Issues `access-token-1`, `access-token-2` and so on.
 fn issue_tokens(issuer: &Receiver, expires_in: u32) {
     let issued = AtomicUsize::new(0);
-    issuer.answer(move |_| {
+    issuer.respond_with(move |_| {
         let number = issued.fetch_add(1, Ordering::Relaxed) + 1;
         Reply::text(200, format!(r#"{{"access_token":"access-token-{number}","expires_in":{expires_in}}}"#))
     });
@@ -65,11 +65,11 @@ async fn expired_token_is_replaced_before_sending() {
 async fn rejected_token_is_redacted_and_replaced() {
     let (receiver, _issuer, config) = start(3600).await;
     let publisher = WebhookPublisher::connect(config).unwrap();
-    receiver.answer_all(Reply::text(401, "access-token-1 was revoked"));
+    receiver.respond_to_all(Reply::text(401, "access-token-1 was revoked"));
     let error = publish_one(&publisher, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
     assert!(error.report().contains("\"*** was revoked\""), "{}", error.report());
-    receiver.answer_all(Reply::status(204));
+    receiver.respond_to_all(Reply::status(204));
     publish_one(&publisher, &event(1)).await.unwrap();
     assert_eq!(authorizations(&receiver), ["Bearer access-token-1", "Bearer access-token-2"]);
 }
@@ -88,7 +88,7 @@ async fn failing_token_endpoint_is_an_outage_that_the_check_explains() {
         (Reply::text(200, " ".repeat(100_000)), "length limit exceeded"),
         (Reply::Cut, "can't get an OAuth token from localhost"),
     ] {
-        issuer.answer_all(reply);
+        issuer.respond_to_all(reply);
         assert_eq!(kinds(&publish(&publisher, &events(2)).await), [Err(ErrorKind::Unavailable); 2]);
         let error = publisher.examine().await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
@@ -103,7 +103,7 @@ async fn failing_token_endpoint_is_an_outage_that_the_check_explains() {
 #[tokio::test]
 async fn silent_token_endpoint_times_out() {
     let (_receiver, issuer, config) = start(3600).await;
-    issuer.answer_all(Reply::Hang);
+    issuer.respond_to_all(Reply::Hang);
     let publisher = WebhookPublisher::connect(config.with_request_timeout(Duration::from_millis(100))).unwrap();
     let error = publish_one(&publisher, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);

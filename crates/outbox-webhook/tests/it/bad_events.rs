@@ -19,7 +19,7 @@ async fn the_others_of_a_batch_of_100_arrive() {
     batch[60].aggregate_id = "..".into();
     batch[70].headers.insert("Transfer-Encoding".into(), "chunked".into());
     batch[80].headers.insert("Content-Length".into(), "3".into());
-    receiver.answer(|received| Reply::status(if received.path == "/refused" { 400 } else { 204 }));
+    receiver.respond_with(|received| Reply::status(if received.path == "/refused" { 400 } else { 204 }));
     let publisher = publisher(receiver.url("/{aggregate_id}"));
     let outcomes = publish(&publisher, &batch).await;
 

@@ -26,29 +26,29 @@ const SHORT: Duration = Duration::from_millis(2500);
 const AUTHORIZATION: &str = "Bearer token-that-must-not-be-shown";
 const SECRET_PATH: &str = "path-that-must-not-be-shown";
 
-async fn plain() -> Option<Proxied> {
-    Some(Proxied::new(Receiver::start().await, None).await)
+async fn plain() -> Option<Harness> {
+    Some(Harness::new(Receiver::start().await, None).await)
 }
 
-async fn encrypted() -> Option<Proxied> {
+async fn encrypted() -> Option<Harness> {
     let authority = Authority::new();
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let ca = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(ca.path(), authority.pem()).unwrap();
-    Some(Proxied::new(receiver, Some(ca)).await)
+    Some(Harness::new(receiver, Some(ca)).await)
 }
 
-struct Proxied {
+struct Harness {
     receiver: Receiver,
     proxy: FaultProxy,
     config: WebhookConfig,
     ca: Option<tempfile::NamedTempFile>,
 }
 
-impl Proxied {
+impl Harness {
     async fn new(receiver: Receiver, ca: Option<tempfile::NamedTempFile>) -> Self {
         let proxy = FaultProxy::start(receiver.addr.to_string()).await.unwrap();
-        receiver.answer(usual);
+        receiver.respond_with(default_reply);
         let scheme = if ca.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://localhost:{}/{SECRET_PATH}?{SECRET_PATH}", proxy.addr().port());
         let mut config = WebhookConfig::new(url, SECRET)
@@ -61,19 +61,19 @@ impl Proxied {
         Self { receiver, proxy, config, ca }
     }
 
-    fn impatient(&self) -> WebhookConfig {
+    fn short_timeouts(&self) -> WebhookConfig {
         self.config.clone().with_request_timeout(SHORT).with_connect_timeout(SHORT)
     }
 
     async fn heal(&self) {
-        self.receiver.answer(usual);
+        self.receiver.respond_with(default_reply);
         self.proxy.cut();
         self.proxy.apply(Mode::Pass).await;
     }
 }
 
 /// One path exists; others are told so with everything that was sent, as debugging servers do.
-fn usual(received: &crate::fixture::receiver::Received) -> Reply {
+fn default_reply(received: &crate::fixture::receiver::Received) -> Reply {
     if received.path.starts_with(&format!("/{SECRET_PATH}")) {
         return Reply::status(204);
     }
@@ -86,7 +86,7 @@ fn connect(config: WebhookConfig) -> Arc<dyn Publisher> {
 }
 
 #[async_trait]
-impl PublisherHarness for Proxied {
+impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
         Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES).with_max_requests(DEFAULT_MAX_IN_FLIGHT)
     }
@@ -96,11 +96,11 @@ impl PublisherHarness for Proxied {
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
-        connect(Self::impatient(self))
+        connect(self.short_timeouts())
     }
 
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
-        self.receiver.answer(|request| Reply::status(if request.path.starts_with("/full") { 429 } else { 204 }));
+        self.receiver.respond_with(|request| Reply::status(if request.path.starts_with("/full") { 429 } else { 204 }));
         let mut config = self.config.clone();
         config.url = config.url.replacen(SECRET_PATH, "{event_type}", 1);
         Some(connect(config))
@@ -108,7 +108,7 @@ impl PublisherHarness for Proxied {
 
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
         self.receiver
-            .answer(|request| Reply::status([422, 500][usize::from(request.body[request.body.len() - 2] % 2)]));
+            .respond_with(|request| Reply::status([422, 500][usize::from(request.body[request.body.len() - 2] % 2)]));
         Some(connect(self.config.clone()))
     }
 
@@ -142,11 +142,11 @@ impl PublisherHarness for Proxied {
             (Fault::None, _) => self.heal().await,
             // A real refusal: no socket listens. An accepted connection that is reset could have been written to.
             (Fault::Refuse, _) => self.proxy.apply(Mode::Closed).await,
-            (Fault::Blackhole, Some(_)) => self.receiver.answer_all(Reply::Hang),
-            (Fault::CutReplies, Some(_)) => self.receiver.answer_all(Reply::Cut),
+            (Fault::Blackhole, Some(_)) => self.receiver.respond_to_all(Reply::Hang),
+            (Fault::CutReplies, Some(_)) => self.receiver.respond_to_all(Reply::Cut),
             (Fault::Blackhole, None) => self.proxy.apply(Mode::Blackhole).await,
             (Fault::CutReplies, None) => self.proxy.apply(Mode::CutReplies).await,
-            (Fault::Latency(way), _) => self.proxy.apply(Mode::Latency(way)).await,
+            (Fault::Latency(delay), _) => self.proxy.apply(Mode::Latency(delay)).await,
         }
         true
     }

@@ -35,7 +35,7 @@ async fn neither_payload_nor_secret_is_logged() {
     batch[0].payload = Payload::bytes("payload-7788", "text/plain");
     batch[0].headers.insert("x".into(), "header-7788".into());
     for reply in [Reply::status(204), Reply::status(400), Reply::Cut] {
-        receiver.answer_all(reply);
+        receiver.respond_to_all(reply);
         publish(&publisher, &batch).await;
     }
     let text = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();

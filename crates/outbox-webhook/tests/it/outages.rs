@@ -26,13 +26,13 @@ async fn failures_that_an_outage_could_cause_are_ambiguous() {
     let replies = [400, 403, 404, 408, 410, 422, 500, 502, 504].map(Reply::status);
     for reply in replies.into_iter().chain([Reply::Cut]) {
         let receiver = Receiver::start().await;
-        receiver.answer_all(reply.clone());
+        receiver.respond_to_all(reply.clone());
         let publisher = publisher(receiver.url("/"));
         for outcome in publish(&publisher, &events(20)).await {
             assert!(outcome.unwrap_err().is_ambiguous(), "{reply:?}");
         }
         publisher.check().await.unwrap();
-        receiver.answer_all(Reply::status(204));
+        receiver.respond_to_all(Reply::status(204));
         assert!(publish(&publisher, &events(20)).await.iter().all(Result::is_ok));
     }
 }
@@ -40,7 +40,7 @@ async fn failures_that_an_outage_could_cause_are_ambiguous() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_delays_only_its_url() {
     let receiver = Receiver::start().await;
-    receiver.answer(|request| match &*request.path {
+    receiver.respond_with(|request| match &*request.path {
         "/1" => Reply::with(429, "retry-after", "60"),
         _ => Reply::status(204),
     });
@@ -56,13 +56,13 @@ async fn retry_after_delays_only_its_url() {
 
 /// Serves one request for each connection, and closes it when the next one has come: so it looks when the end of the
 /// connection and a request cross. Tells how many it served.
-async fn an_endpoint_that_closes_late(listener: TcpListener, served: Arc<AtomicUsize>) {
+async fn serve_once_per_connection(listener: TcpListener, served: Arc<AtomicUsize>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
         let served = Arc::clone(&served);
         tokio::spawn(async move {
             let is_first = AtomicBool::new(true);
-            let answer = service_fn(move |request: Request<Incoming>| {
+            let service = service_fn(move |request: Request<Incoming>| {
                 let (is_first, served) = (is_first.swap(false, Relaxed), Arc::clone(&served));
                 async move {
                     request.into_body().collect().await.unwrap();
@@ -74,7 +74,7 @@ async fn an_endpoint_that_closes_late(listener: TcpListener, served: Arc<AtomicU
                 }
             });
             // It ends with the error above.
-            let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), answer).await;
+            let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
@@ -85,7 +85,7 @@ async fn a_used_connection_that_is_closed_late_charges_nobody() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let publisher = publisher(format!("http://{}/", listener.local_addr().unwrap()));
     let served = Arc::new(AtomicUsize::new(0));
-    let endpoint = tokio::spawn(an_endpoint_that_closes_late(listener, Arc::clone(&served)));
+    let endpoint = tokio::spawn(serve_once_per_connection(listener, Arc::clone(&served)));
     for event in &events(20) {
         publish_one(&publisher, event).await.unwrap();
     }
@@ -119,7 +119,7 @@ async fn a_large_batch_without_an_endpoint_ends_soon() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_publish_is_bounded_whatever_the_batch() {
     let receiver = Receiver::start().await;
-    receiver.answer_all(Reply::Hang);
+    receiver.respond_to_all(Reply::Hang);
     let config = config(receiver.url("/")).with_max_in_flight(1).with_request_timeout(Duration::from_secs(9));
     let publisher = WebhookPublisher::connect(config).unwrap();
     let (first, second) = (events(10), events(10));

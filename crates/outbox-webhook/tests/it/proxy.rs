@@ -98,7 +98,7 @@ async fn https_is_tunnelled_with_proxy_credentials() {
 #[tokio::test]
 async fn token_requests_use_the_proxy() {
     let receiver = Receiver::start().await;
-    receiver.answer_all(Reply::text(200, r#"{"access_token":"t"}"#));
+    receiver.respond_to_all(Reply::text(200, r#"{"access_token":"t"}"#));
     let proxy = Proxy::start(ESTABLISHED, receiver.addr).await;
     let config = plain(&receiver, proxy.url()).with_oauth_client(receiver.url("/token"), "relay", "secret");
     publish_one(&WebhookPublisher::connect(config).unwrap(), &event(1)).await.unwrap();

@@ -35,7 +35,7 @@ impl Files {
 }
 
 /// Publish and check both fail with `cause`, and no request is sent.
-async fn refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
+async fn assert_refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
     let publisher = WebhookPublisher::connect(config.with_request_timeout(HOUR)).unwrap();
     for _ in 0..2 {
         let check = publisher.check().await.unwrap_err();
@@ -52,9 +52,9 @@ async fn refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
 async fn an_authority_of_ones_own_is_trusted_once_it_is_named() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
-    refused(config(receiver.url("/")), &receiver, "UnknownIssuer").await;
-    let stranger = files.write("stranger.pem", &Authority::new().pem());
-    refused(config(receiver.url("/")).with_ca_file(stranger), &receiver, "invalid peer certificate").await;
+    assert_refused(config(receiver.url("/")), &receiver, "UnknownIssuer").await;
+    let untrusted = files.write("stranger.pem", &Authority::new().pem());
+    assert_refused(config(receiver.url("/")).with_ca_file(untrusted), &receiver, "invalid peer certificate").await;
 
     let ca = files.write("ca.pem", &authority.pem());
     let publisher = WebhookPublisher::connect(config(receiver.url("/")).with_ca_file(ca)).unwrap();
@@ -69,7 +69,7 @@ async fn a_certificate_for_another_host_is_refused() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("example.com", Validity::Valid), None).await;
     let ca = files.write("ca.pem", &authority.pem());
-    refused(config(receiver.url("/")).with_ca_file(&ca), &receiver, "not valid for name \"localhost\"").await;
+    assert_refused(config(receiver.url("/")).with_ca_file(&ca), &receiver, "not valid for name \"localhost\"").await;
 
     let receiver = Receiver::start_tls(&authority.issue("127.0.0.1", Validity::Valid), None).await;
     let by_address = config(format!("https://127.0.0.1:{}/", receiver.addr.port())).with_ca_file(ca);
@@ -81,7 +81,7 @@ async fn an_expired_certificate_is_refused() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Expired), None).await;
     let ca = files.write("ca.pem", &authority.pem());
-    refused(config(receiver.url("/")).with_ca_file(ca), &receiver, "certificate expired").await;
+    assert_refused(config(receiver.url("/")).with_ca_file(ca), &receiver, "certificate expired").await;
 }
 
 /// With TLS 1.3 a client learns only after its handshake that it was refused; the event must not be sent into that.
@@ -91,11 +91,11 @@ async fn a_client_certificate_is_required() {
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), Some(&clients)).await;
     let ca = files.write("ca.pem", &authority.pem());
     let config = config(receiver.url("/")).with_ca_file(ca);
-    refused(config.clone(), &receiver, "CertificateRequired").await;
-    let stranger = Authority::new().issue("relay", Validity::Valid);
-    refused(files.identity(config.clone(), &stranger), &receiver, "received fatal alert").await;
+    assert_refused(config.clone(), &receiver, "CertificateRequired").await;
+    let untrusted = Authority::new().issue("relay", Validity::Valid);
+    assert_refused(files.identity(config.clone(), &untrusted), &receiver, "received fatal alert").await;
     let expired = clients.issue("relay", Validity::Expired);
-    refused(files.identity(config.clone(), &expired), &receiver, "CertificateExpired").await;
+    assert_refused(files.identity(config.clone(), &expired), &receiver, "CertificateExpired").await;
 
     let certified = files.identity(config, &clients.issue("relay", Validity::Valid));
     let publisher = WebhookPublisher::connect(certified).unwrap();
@@ -109,11 +109,12 @@ async fn files_that_cant_be_used_are_named() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let config = config(receiver.url("/"));
-    refused(config.clone().with_ca_file(files.0.path().join("gone.pem")), &receiver, "gone.pem: No such file").await;
+    assert_refused(config.clone().with_ca_file(files.0.path().join("gone.pem")), &receiver, "gone.pem: No such file")
+        .await;
     let empty = files.write("empty.pem", "");
-    refused(config.clone().with_ca_file(&empty), &receiver, "empty.pem: no certificate in PEM").await;
+    assert_refused(config.clone().with_ca_file(&empty), &receiver, "empty.pem: no certificate in PEM").await;
     let cert = files.write("cert.pem", &authority.issue("relay", Validity::Valid).cert_pem);
-    refused(config.with_client_certificate(cert, empty), &receiver, "empty.pem: ").await;
+    assert_refused(config.with_client_certificate(cert, empty), &receiver, "empty.pem: ").await;
 }
 
 /// A peer that says nothing, and one that speaks no TLS.
@@ -121,12 +122,13 @@ async fn files_that_cant_be_used_are_named() {
 async fn a_handshake_that_hangs_or_fails_is_unavailable() {
     let plain = Receiver::start().await;
     let port = plain.addr.port();
-    refused(config(format!("https://localhost:{port}/")), &plain, "the TLS handshake with localhost failed").await;
+    assert_refused(config(format!("https://localhost:{port}/")), &plain, "the TLS handshake with localhost failed")
+        .await;
     let proxy = FaultProxy::start(plain.addr.to_string()).await.unwrap();
     proxy.set_mode(Mode::Blackhole);
     let short = config(format!("https://localhost:{}/", proxy.addr().port()));
     let short = short.with_connect_timeout(Duration::from_millis(500));
-    refused(short, &plain, "no connection to localhost within 500ms").await;
+    assert_refused(short, &plain, "no connection to localhost within 500ms").await;
 }
 
 /// The publisher brings its own provider; whether the process has installed one makes no difference.
