@@ -1,4 +1,4 @@
-//! What can be set about the publisher, with the reason for each default.
+//! Publisher configuration, its defaults and its validation.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,21 +11,22 @@ use serde::Deserialize;
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES, MAX_SHORT_STRING_BYTES};
 
-/// The standard port on localhost, with the virtual host `/`.
+/// The default broker URL: the standard port on localhost, with the virtual host `/`.
 pub const DEFAULT_URL: &str = "amqp://localhost:5672/%2f";
-/// Two tokens, so that consumers can bind by aggregate type, by event type or by both.
+/// The default routing key. It has two words so that consumers can bind by aggregate type, event type or both.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}.{event_type}";
-/// One channel per concurrent publish call of the relay, so no event waits for another call's confirms. Channels open
-/// on demand, and each costs one broker process.
+/// The default channel limit: one per concurrent publish call of the relay, so no event waits for another call's
+/// confirms. Channels open on demand, and each costs one broker process.
 pub const DEFAULT_CHANNELS: u16 = 16;
-/// Allows a loaded quorum queue several seconds to confirm. With three connect timeouts, it stays below the relay's 30
-/// s publish timeout.
+/// The default confirm timeout, which gives a loaded quorum queue several seconds. Together with three connect
+/// timeouts, it stays below the relay's publish timeout of 30 s.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(12);
-/// Allows for slow DNS resolution as well as the handshake.
+/// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// A dead peer is detected after two intervals. Each interval costs two small packets per connection.
+/// The default heartbeat interval. A dead peer is detected after two intervals, and each interval costs two small
+/// packets per connection.
 pub const DEFAULT_HEARTBEAT: Duration = Duration::from_secs(10);
-/// RabbitMQ 4's own default for `max_message_size`; older brokers take 128 MiB.
+/// The default body size limit, equal to RabbitMQ 4's default `max_message_size`. Older brokers accept 128 MiB.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 
 const MAX_CHANNELS: u16 = 64;
@@ -74,8 +75,8 @@ pub struct RabbitMqConfig {
     pub format: Format,
     /// The prefix of CloudEvents attributes in binary mode: `cloudEvents:` (the default), `cloudEvents_` or `ce-`.
     pub cloudevents_prefix: String,
-    /// Headers that are also set as the AMQP property of the same name: any of `correlation_id`, `reply_to`, `priority`,
-    /// `expiration` (milliseconds) and `app_id`. An event with an invalid value is rejected. Default none.
+    /// Headers that are also set as the AMQP property of the same name: any of `correlation_id`, `reply_to`,
+    /// `priority`, `expiration` (milliseconds) and `app_id`. An event with an invalid value is rejected. Default none.
     pub properties_from_headers: Vec<String>,
     /// PEM file of CA certificates to trust in addition to the system's. Needs feature `tls` and `amqps://`. Default
     /// none.
@@ -107,7 +108,7 @@ impl Default for RabbitMqConfig {
     }
 }
 
-/// Shows everything but the URL, which holds the password.
+/// Omits the URL, which contains the password.
 impl fmt::Debug for RabbitMqConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("RabbitMqConfig")
@@ -207,7 +208,7 @@ impl RabbitMqConfig {
         self
     }
 
-    /// Checks what concerns publishing and leaves out how to connect.
+    /// Validates the publishing settings and parses the routing key template. Ignores the connection settings.
     pub(crate) fn check_publishing(&self) -> Result<TopicTemplate, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut require = |ok: bool, field: &'static str, problem: String| {
@@ -257,7 +258,7 @@ impl RabbitMqConfig {
         }
     }
 
-    /// Checks how to connect. No error text shows the URL.
+    /// Validates the connection settings and parses the URLs. Error messages never include a URL.
     pub(crate) fn check_connecting(&self) -> Result<Vec<AMQPUri>, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut reject = |field: &'static str, problem: &str| {
@@ -287,7 +288,7 @@ impl RabbitMqConfig {
                     "must not set heartbeat or connection_timeout; use the `heartbeat` and `connect_timeout` keys",
                 );
             }
-            // The parser takes `[::1]` for a missing host and would quietly connect to localhost.
+            // The URI parser treats `[::1]` as a missing host and would silently connect to localhost.
             if self.url.contains("//[") || self.url.contains("@[") {
                 reject("url", "must name the host or its IPv4 address, an IPv6 literal is not supported");
             }
@@ -333,12 +334,12 @@ mod tests {
     }
 
     #[test]
-    fn the_defaults_are_valid() {
+    fn default_config_is_valid() {
         assert_eq!(problems(&RabbitMqConfig::default()), [""; 0]);
     }
 
     #[test]
-    fn each_problem_is_named_with_its_field_and_without_the_url() {
+    fn validation_errors_name_the_field_and_omit_the_url() {
         let secret = "amqp://relay:hunter2@broker:5672/%2f";
         let check = |config: RabbitMqConfig, expected: &[&str]| {
             let found = problems(&config);
@@ -390,7 +391,7 @@ mod tests {
 
     #[cfg(not(feature = "tls"))]
     #[test]
-    fn amqps_names_the_missing_feature() {
+    fn amqps_without_tls_feature_is_rejected() {
         assert_eq!(
             problems(&RabbitMqConfig::new("amqps://broker", "x")),
             ["url: amqps:// is not compiled in; enable feature `tls` of outbox-rabbitmq"]
@@ -398,7 +399,7 @@ mod tests {
     }
 
     #[test]
-    fn it_reads_units_and_refuses_unknown_keys() {
+    fn deserialization_parses_units_and_rejects_unknown_keys() {
         let read = |json: &str| serde_json::from_str::<RabbitMqConfig>(json);
         let config = read(r#"{"exchange":"orders","confirm_timeout":"2s","max_message_bytes":"64KiB"}"#).unwrap();
         assert_eq!((config.confirm_timeout, config.max_message_bytes), (Duration::from_secs(2), 65_536));

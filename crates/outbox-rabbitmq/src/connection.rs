@@ -1,4 +1,4 @@
-//! One connection at a time, opened on demand, and its channels in confirm mode.
+//! Manages a single connection, opened on demand, and its pool of channels in confirm mode.
 
 mod nodes;
 mod socket;
@@ -21,7 +21,7 @@ use self::socket::SocketGuard;
 use crate::config::RabbitMqConfig;
 use crate::error::{ACCESS_REFUSED, Fault, Stage, classify};
 
-/// AMQP's reply code for a normal end.
+/// The AMQP reply code for a normal close.
 const REPLY_SUCCESS: u16 = 200;
 
 const NO_CHANNEL: &str = "a channel could not be opened";
@@ -29,23 +29,23 @@ const NO_CHANNEL: &str = "a channel could not be opened";
 const TOO_FEW_CHANNELS: &str =
     "`channels` exceeds the connection's channel limit: lower it, or raise the broker's channel_max";
 
-/// A live connection.
+/// An open connection and its idle channels.
 pub(crate) struct Session {
     connection: Connection,
-    /// Absent for a connection that the user opened.
+    /// `None` if the application supplied the connection.
     socket: StdMutex<Option<SocketGuard>>,
-    /// Channels without a publish in flight; at most as many as the config's `channels`.
+    /// Channels with no publish in flight, at most `RabbitMqConfig::channels` of them.
     idle: StdMutex<VecDeque<Channel>>,
-    /// It did not answer in time, or opens no channel any more. The library may still call it connected, for as long as its
-    /// heartbeat lasts or, when the runtime that opened it has ended, for ever.
+    /// Set when a request timed out or a channel could not be opened. lapin may still report the connection as open
+    /// until the heartbeat expires, or indefinitely if the runtime that opened it has shut down.
     abandoned: AtomicBool,
-    /// Messages that the socket has not taken yet. The library sends everything in the order in which it was asked.
+    /// The number of messages not yet written to the socket. lapin writes frames in submission order.
     unsent: AtomicUsize,
-    /// Confirms that have come, in all.
+    /// The total number of confirms received.
     confirms: AtomicUsize,
 }
 
-/// A message that the socket has not taken yet, counted by the session and by its group.
+/// Counts one message as unsent, for both the session and the message's group, until dropped.
 pub(crate) struct UnsentGuard<'a>([&'a AtomicUsize; 2]);
 
 impl Drop for UnsentGuard<'_> {
@@ -56,13 +56,13 @@ impl Drop for UnsentGuard<'_> {
     }
 }
 
-/// What may excuse a connection that does not answer in time: on a slow link a request waits behind messages, and whether
-/// they are confirmed will tell.
+/// The session's traffic at the start of a request, used to distinguish a busy connection from a dead one. On a slow
+/// link, a request can time out while queued behind messages; their confirms will show whether the connection works.
 #[derive(Clone, Copy)]
 struct TrafficSnapshot {
-    /// Messages of others had not been sent when it was asked.
+    /// Whether other callers had unsent messages.
     has_backlog: bool,
-    /// Confirms that had come until then.
+    /// The number of confirms received before the request.
     confirms: usize,
 }
 
@@ -80,7 +80,7 @@ impl Session {
         self.connection.status().connected() && !self.abandoned.load(Ordering::Relaxed)
     }
 
-    /// Counts a message of a group as unsent until what this returns is dropped.
+    /// Counts a message as unsent, for the session and its group, until the returned guard is dropped.
     pub(crate) fn unsent<'a>(&'a self, group_unsent: &'a AtomicUsize) -> UnsentGuard<'a> {
         let counts = [&self.unsent, group_unsent];
         for count in counts {
@@ -89,13 +89,13 @@ impl Session {
         UnsentGuard(counts)
     }
 
-    /// `own` messages are unsent of whoever asks: they excuse nothing.
+    /// Takes a traffic snapshot. The caller's `own_unsent` messages do not count as a backlog.
     fn traffic(&self, own_unsent: usize) -> TrafficSnapshot {
         let has_backlog = self.unsent.load(Ordering::Relaxed) > own_unsent;
         TrafficSnapshot { has_backlog, confirms: self.confirms.load(Ordering::Relaxed) }
     }
 
-    /// A confirm has come: the connection lives.
+    /// Records a confirm, which proves that the connection is alive.
     pub(crate) fn record_confirm(&self) {
         self.confirms.fetch_add(1, Ordering::Relaxed);
     }
@@ -104,7 +104,7 @@ impl Session {
         usize::try_from(self.connection.configuration().frame_max()).unwrap_or(usize::MAX)
     }
 
-    /// Takes an idle channel or opens one. Whoever takes it uses it alone.
+    /// Takes an idle channel or opens a new one, for the caller's exclusive use.
     pub(crate) async fn channel(&self, config: &RabbitMqConfig) -> Result<Channel, PublishError> {
         match self.idle_channel() {
             Some(channel) => Ok(channel),
@@ -132,8 +132,9 @@ impl Session {
         self.with_deadline(open, config, until, traffic, Stage::Opening, NO_CHANNEL).await
     }
 
-    /// The library numbers channels, from 1 again after `channel_max`, and refuses each number whose channel the broker has
-    /// once closed, over a missing exchange say. What comes next gets a new connection; what is under way may end on this one.
+    /// Abandons the connection after a failure to open a channel. lapin's channel IDs wrap around after `channel_max`,
+    /// and it cannot reuse the ID of a channel that the broker closed, for example because the exchange was missing.
+    /// Later requests get a new connection; requests in flight may finish on this one.
     fn on_channel_open_error(&self, error: &lapin::Error) {
         let is_owned = self.socket.lock().unwrap_or_else(PoisonError::into_inner).is_some();
         if is_owned && !is_channel_limit(error) {
@@ -141,15 +142,15 @@ impl Session {
         }
     }
 
-    /// Gives a channel back. Only one whose every publish was answered may come back.
+    /// Returns a channel to the pool. Every publish on it must have been acked or nacked.
     pub(crate) fn release_channel(&self, channel: Channel) {
         if channel.status().connected() {
             self.idle.lock().unwrap_or_else(PoisonError::into_inner).push_back(channel);
         }
     }
 
-    /// Asks for the exchange on a channel that nobody else uses: a missing exchange closes it. `own` messages of whoever asks
-    /// have not been sent.
+    /// Checks that the exchange exists. Uses a channel exclusively, because the broker closes the channel if the
+    /// exchange is missing. `own_unsent` is the number of the caller's messages not yet written to the socket.
     pub(crate) async fn check_exchange(&self, config: &RabbitMqConfig, own_unsent: usize) -> Result<(), PublishError> {
         let (until, traffic) = (deadline(config), self.traffic(own_unsent));
         let (channel, was_idle) = match self.idle_channel() {
@@ -162,7 +163,8 @@ impl Session {
             let options = ExchangeDeclareOptions { passive: true, ..ExchangeDeclareOptions::default() };
             let declare = async {
                 match channel.exchange_declare(name, ExchangeKind::Topic, options, FieldTable::default()).await {
-                    // Some versions require more than write permission for a passive declare. A refusal proves that the broker is up.
+                    // Some versions require more than write permission for a passive declare. A refusal still proves
+                    // that the broker is up.
                     Err(error) if matches!(Fault::of(&error), Fault::Closed(ACCESS_REFUSED, _)) => Ok(()),
                     result => result,
                 }
@@ -170,15 +172,16 @@ impl Session {
             let context = format!("the exchange `{}` can't be used", config.exchange);
             self.with_deadline(declare, config, until, traffic, Stage::Checking, &context).await?;
         }
-        // On a slow link a single idle channel would be taken and filled before the next one can be opened behind it.
+        // Do not pool a newly opened channel. On a slow link, a publish would take and fill that single channel, and
+        // the request to open the next one would queue behind its messages.
         if was_idle {
             self.release_channel(channel);
         }
         Ok(())
     }
 
-    /// Bounds a request. One that a connection does not answer in time condemns the connection, unless it is blocked or
-    /// has an excuse.
+    /// Awaits a request until the deadline. A timeout abandons the connection, unless the broker has blocked it or it
+    /// is busy with earlier messages.
     async fn with_deadline<T>(
         &self,
         request: impl Future<Output = lapin::Result<T>>,
@@ -194,7 +197,7 @@ impl Session {
                 Err(PublishError::new(ErrorKind::Throttled, TOO_FEW_CHANNELS))
             }
             Ok(Err(error)) => {
-                // The library may call a connection alive whose runtime has ended.
+                // lapin may still report the connection as open after its runtime has shut down.
                 if error.is_io_error() {
                     self.abandon();
                 }
@@ -215,7 +218,8 @@ impl Session {
         }
     }
 
-    /// A connection that the user opened is judged by the library alone: it may recover, and can't be opened again here.
+    /// Shuts down the socket and marks the session as unusable. Does nothing for a connection supplied by the
+    /// application, which may recover and which the publisher cannot reopen.
     fn abandon(&self) {
         if self.socket.lock().unwrap_or_else(PoisonError::into_inner).take().is_some() {
             self.abandoned.store(true, Ordering::Relaxed);
@@ -224,7 +228,7 @@ impl Session {
 
     async fn close(&self, config: &RabbitMqConfig) {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        // A failure or a time-out here means that the broker ends the connection by itself; all was flushed before.
+        // Errors and timeouts can be ignored: all publishes have finished, and the broker cleans up the connection.
         let _ = timeout(config.connect_timeout, self.connection.close(REPLY_SUCCESS, "OK".into())).await;
         self.abandon();
     }
@@ -236,7 +240,7 @@ impl fmt::Debug for Session {
     }
 }
 
-/// The way to the broker: the live session, or how to get one.
+/// Holds the current session and reconnects when it is lost.
 pub(crate) struct ConnectionManager {
     state: Mutex<ManagerState>,
 }
@@ -244,7 +248,7 @@ pub(crate) struct ConnectionManager {
 #[derive(Default)]
 struct ManagerState {
     session: Option<Arc<Session>>,
-    /// When the last attempt failed, and how: for those who waited for it meanwhile.
+    /// The time and error of the last failed attempt, shared with the callers that waited for it.
     failed: Option<(Instant, PublishError)>,
     /// Empty if the application supplied the connection.
     nodes: Nodes,
@@ -260,7 +264,7 @@ impl ConnectionManager {
         Self { state: Mutex::new(ManagerState { session: Some(Arc::new(session)), ..ManagerState::default() }) }
     }
 
-    /// The live session, connecting if need be. One attempt at a time; the others share its outcome.
+    /// Returns the current session, connecting if necessary. Concurrent callers share one connection attempt.
     pub(crate) async fn session(&self, config: &RabbitMqConfig) -> Result<Arc<Session>, PublishError> {
         let requested_at = Instant::now();
         let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await else {
@@ -289,11 +293,11 @@ impl ConnectionManager {
         }
     }
 
-    /// Closes the live session, if any.
+    /// Closes the current session, if any.
     pub(crate) async fn close(&self, config: &RabbitMqConfig) {
         let session = match timeout(config.connect_timeout, self.state.lock()).await {
             Ok(mut state) => state.session.take(),
-            Err(_) => None, // still connecting: dropped with its caller, and the publisher is closed
+            Err(_) => None, // still connecting; that attempt is dropped with its caller
         };
         if let Some(session) = session {
             session.close(config).await;
@@ -307,12 +311,12 @@ impl fmt::Debug for ConnectionManager {
     }
 }
 
-/// As many channels are open as the broker allows.
+/// Whether the error means that the connection's channel limit is reached.
 fn is_channel_limit(error: &lapin::Error) -> bool {
     matches!(error.kind(), lapin::ErrorKind::ChannelsLimitReached)
 }
 
-/// When a request that is made now must have its answer.
+/// Returns the deadline for a request that starts now.
 fn deadline(config: &RabbitMqConfig) -> Instant {
     Instant::now() + config.connect_timeout
 }

@@ -1,4 +1,4 @@
-//! From an envelope to an AMQP message. Pure: no clock, no connection.
+//! Encodes an event as an AMQP message. Performs no I/O and does not read the clock.
 
 pub(crate) mod properties;
 
@@ -10,20 +10,21 @@ use lapin::types::{AMQPValue, FieldTable, LongString, ShortString};
 use outbox_core::wire::Format;
 use outbox_core::{Envelope, ErrorKind, PublishError, TopicTemplate};
 
-/// The longest routing key: AMQP 0-9-1 carries it as a short string.
+/// The maximum length of an AMQP 0-9-1 short string, such as a routing key.
 pub(crate) const MAX_SHORT_STRING_BYTES: usize = 255;
-/// AMQP 0-9-1: "persistent" in the property `delivery-mode`.
+/// The AMQP 0-9-1 `delivery-mode` value for a persistent message.
 const PERSISTENT: u8 = 2;
-/// How CloudEvents' AMQP binding 1.0.2 names attributes. The draft after it also allows `cloudEvents_`, for JMS clients,
-/// and asks consumers to take both; a consumer of 1.0.2 knows this one only.
+/// The attribute prefix of the CloudEvents AMQP binding 1.0.2. The later draft also allows `cloudEvents_` for JMS
+/// clients and asks consumers to accept both, but 1.0.2 consumers recognize only this one.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "cloudEvents:";
 
 /// The prefixes that can be configured. The Python SDK's RabbitMQ binding reads only `ce-`.
 pub(crate) const ATTRIBUTE_PREFIXES: [&str; 3] = [ATTRIBUTE_PREFIX, "cloudEvents_", "ce-"];
-/// RabbitMQ sends a copy to each routing key in these headers: data would leave its topic, and a text instead of a
-/// list closes the channel. The names are case-sensitive. <https://www.rabbitmq.com/docs/sender-selected>
+/// Headers that events must not set. RabbitMQ also routes the message to each key they list, which would leak data to
+/// other topics, and closes the channel if the value is a string instead of an array. The names are case-sensitive.
+/// <https://www.rabbitmq.com/docs/sender-selected>
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
-/// Frame header 7, class 2, weight 2, body size 8, property flags 2, frame end 1.
+/// The fixed bytes of a header frame: frame header 7, class 2, weight 2, body size 8, property flags 2, frame end 1.
 const HEADER_FRAME_OVERHEAD_BYTES: usize = 22;
 
 /// A message ready to be sent.
@@ -33,15 +34,15 @@ pub(crate) struct Message {
     pub(crate) message_id: ShortString,
     pub(crate) properties: BasicProperties,
     pub(crate) body: Bytes,
-    /// Size of the header frame, which AMQP can't split.
+    /// The size of the header frame, which AMQP cannot split across frames.
     pub(crate) header_frame_bytes: usize,
 }
 
 /// Encodes one event.
 ///
 /// # Errors
-/// `Rejected`, with the figures: no topic, a name too long for AMQP's short strings, a header that would change the
-/// route, a body over `max_message_bytes`.
+/// Returns `Rejected` if the routing key cannot be rendered, a name exceeds the short string limit, a header would
+/// change the routing, or the body exceeds `max_message_bytes`. Size errors state the size and the limit.
 pub(crate) fn encode(
     event: &Envelope,
     topic: &TopicTemplate,
@@ -49,7 +50,7 @@ pub(crate) fn encode(
     attribute_prefix: &str,
     max_message_bytes: usize,
 ) -> Result<Message, PublishError> {
-    // Asked before rendering, which may copy the payload: no format makes a body shorter than what it carries.
+    // Check the size before rendering, which may copy the payload. No format produces a body smaller than the payload.
     let payload_bytes = event.payload.data().len();
     let too_large = |label: &str, bytes: usize| {
         (bytes > max_message_bytes)
@@ -98,7 +99,7 @@ pub(crate) fn encode(
         .with_delivery_mode(PERSISTENT)
         .with_message_id(message_id.clone())
         .with_type(short("event type", &event.event_type)?);
-    // AMQP's timestamp counts seconds from 1970 and has no sign; for an earlier time it is absent.
+    // The AMQP timestamp is unsigned seconds since 1970, so it is omitted for earlier times.
     let mut fixed_bytes = 1;
     if let Ok(since) = event.created_at.duration_since(UNIX_EPOCH) {
         properties = properties.with_timestamp(since.as_secs());

@@ -1,33 +1,33 @@
-//! Who is to blame: from what the client library or the broker said to the kind that the relay acts on.
+//! Classifies lapin and broker errors into the error kinds that the relay acts on.
 
 use lapin::types::ReplyCode;
 use outbox_core::ErrorKind;
 
-/// How far an event, or a request without an event, had come when something went wrong.
+/// The operation that was in progress when a failure occurred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// While the connection or a channel was opened: nothing of the event was sent.
+    /// Opening the connection or a channel. No part of the event was sent.
     Opening,
-    /// The exchange was asked for, no event was sent.
+    /// Checking that the exchange exists. No event was sent.
     Checking,
-    /// The event was handed to the socket, as a whole or in part.
+    /// The event was fully or partly written to the socket.
     Sent,
 }
 
-/// What happened instead of a confirm.
+/// The reason that a publish or check failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault<'a> {
-    /// The broker gave the message back: no queue took it.
+    /// The broker returned the message because it matched no queue.
     Returned,
-    /// The broker refused responsibility: a full queue with `reject-publish`, or one that failed.
+    /// The broker nacked the message: a queue with `reject-publish` is full, or a queue failed.
     Nacked,
-    /// The broker blocks connections that publish: memory or disk alarm.
+    /// The broker is blocking publishers because of a memory or disk alarm.
     Blocked,
-    /// No answer within the time-out that the config names.
+    /// No response arrived within the configured timeout.
     TimedOut,
-    /// The broker closed the channel or the connection with a code and a text.
+    /// The broker closed the channel or connection with this reply code and text.
     Closed(ReplyCode, &'a str),
-    /// The connection broke, or the library lost its state.
+    /// The connection was lost, or lapin is in an invalid state.
     Lost,
 }
 
@@ -40,18 +40,18 @@ impl<'a> Fault<'a> {
     }
 }
 
-/// The event that a broken channel might be blamed on.
+/// The properties of an event that show whether it caused the broker to close the channel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct EventInfo<'a> {
     pub(crate) routing_key: &'a str,
     pub(crate) body_bytes: usize,
 }
 
-/// What the relay should act on.
+/// The kind and scope of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
-    /// Only this event's topic is at fault, not the whole destination.
+    /// Whether the error affects only this event's topic rather than the whole destination.
     pub(crate) only_topic: bool,
 }
 
@@ -60,11 +60,11 @@ pub(crate) const ACCESS_REFUSED: ReplyCode = 403;
 const PRECONDITION_FAILED: ReplyCode = 406;
 const CONTENT_TOO_LARGE: ReplyCode = 311;
 
-/// The one place where faults become kinds.
+/// Maps a fault to its error kind and scope.
 ///
-/// A channel that the broker closes takes all its unconfirmed events with it, and the broker does not say which
-/// event it meant. So each event is judged for itself: the broker's text names the size limit or the topic, and
-/// events that it can't mean are merely unconfirmed.
+/// When the broker closes a channel, all its unconfirmed events fail, and the broker does not identify the one that
+/// caused it. Each event is therefore compared with the size limit or routing key in the reply text. Events that cannot
+/// be the cause are classified as unconfirmed.
 pub(crate) fn classify(fault: Fault<'_>, stage: Stage, event: Option<EventInfo<'_>>) -> Classification {
     let of_kind = |kind| Classification { kind, only_topic: false };
     let no_response = match stage {
@@ -74,10 +74,10 @@ pub(crate) fn classify(fault: Fault<'_>, stage: Stage, event: Option<EventInfo<'
     match fault {
         Fault::Returned => Classification { kind: ErrorKind::Misconfigured, only_topic: true },
         Fault::Nacked => Classification { kind: ErrorKind::Throttled, only_topic: true },
-        // What was sent before the broker said so may have been taken: a missing answer tells nothing.
+        // A message sent before the block may have been accepted, so it is unconfirmed rather than throttled.
         Fault::Blocked if stage != Stage::Sent => of_kind(ErrorKind::Throttled),
         Fault::TimedOut | Fault::Lost | Fault::Blocked => of_kind(no_response),
-        // A login or virtual host that is refused: the destination is away until someone mends it.
+        // A rejected login or virtual host makes the destination unavailable until an operator fixes it.
         Fault::Closed(..) if stage == Stage::Opening => of_kind(ErrorKind::Unavailable),
         Fault::Closed(NOT_FOUND, _) => of_kind(ErrorKind::Misconfigured),
         Fault::Closed(ACCESS_REFUSED, text) => match (refused_topic(text), event) {
@@ -95,14 +95,14 @@ pub(crate) fn classify(fault: Fault<'_>, stage: Stage, event: Option<EventInfo<'
     }
 }
 
-/// The limit in `message size 400 is larger than configured max size 300` (RabbitMQ 3.8 to 4).
+/// Extracts the limit from `message size 400 is larger than configured max size 300` (RabbitMQ 3.8 to 4).
 fn size_limit(text: &str) -> Option<usize> {
     let (_, rest) = text.split_once("max size ")?;
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     rest[..digits].parse().ok()
 }
 
-/// The routing key in `access to topic 'a.b' in exchange 'x' in vhost '/' refused for user 'u'`.
+/// Extracts the routing key from `access to topic 'a.b' in exchange 'x' in vhost '/' refused for user 'u'`.
 fn refused_topic(text: &str) -> Option<&str> {
     let (_, rest) = text.split_once("access to topic '")?;
     rest.split_once("' in exchange '").map(|(topic, _)| topic)
@@ -116,7 +116,7 @@ mod tests {
     use Stage::{Checking, Opening, Sent};
 
     #[test]
-    fn every_fault_has_its_kind() {
+    fn faults_map_to_expected_kind_and_scope() {
         let check = |fault, stage, kind, only_topic| {
             let event = EventInfo { routing_key: "order.placed", body_bytes: 400 };
             let event = (stage == Sent).then_some(event);
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_error_is_a_closing_or_a_loss() {
+    fn lapin_errors_map_to_closed_or_lost() {
         let amqp = lapin::protocol::AMQPError::from_id(404, "NOT_FOUND".into()).unwrap();
         let closed = lapin::Error::from(lapin::ErrorKind::ProtocolError(amqp));
         assert_eq!(Fault::of(&closed), Closed(404, "NOT_FOUND"));

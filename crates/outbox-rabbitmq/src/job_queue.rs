@@ -1,4 +1,4 @@
-//! What waits for a channel: jobs of all calls in one queue, served by at most `channels` workers.
+//! The queue of publish jobs waiting for a channel. It is shared by all calls and served by at most `channels` workers.
 
 use std::collections::{HashSet, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -8,16 +8,16 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::encode::Message;
 
-/// Messages that one worker sends together. More would only make a full pipeline longer.
+/// The maximum number of messages that a worker sends as one group. The pipeline is already full at this size.
 const MAX_GROUP_EVENTS: usize = 1000;
-/// The same in bytes: the client library holds a copy until the socket has taken it. One larger message still goes
-/// alone.
+/// The maximum size of a group, which bounds memory: lapin holds a copy of each message until it is written to the
+/// socket. A job that exceeds the limit is sent alone.
 const MAX_GROUP_BYTES: usize = 8 * 1024 * 1024;
 
-/// Topics that are remembered as failing. With more of them they are forgotten, and noted anew when they fail again.
+/// The maximum number of isolated topics. At the limit the set is cleared; topics that fail again are added back.
 const MAX_ISOLATED_TOPICS: usize = 1000;
 
-/// A part of one call's events.
+/// A subset of the events of one publish call.
 #[derive(Debug)]
 pub(crate) struct Job {
     pub(crate) ticket: u64,
@@ -25,7 +25,7 @@ pub(crate) struct Job {
     pub(crate) reply: oneshot::Sender<Vec<Outcome>>,
 }
 
-/// The queue and the number of workers, under one lock: a job is never left without a worker.
+/// The pending jobs and the worker count. One lock protects both, so a job is never left without a worker.
 #[derive(Debug, Default)]
 pub(crate) struct JobQueue {
     state: Mutex<State>,
@@ -38,7 +38,7 @@ struct State {
     workers: usize,
     next_ticket: u64,
     closed: bool,
-    /// Topics that failed by themselves, until something is sent to them again.
+    /// Topics with a topic-specific failure. A topic is removed when the next job for it is sent.
     isolated: HashSet<String>,
 }
 
@@ -47,7 +47,8 @@ impl JobQueue {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds a job. `None` after [`JobQueue::close`]; otherwise its ticket and whether the caller must start a worker.
+    /// Adds a job and returns its ticket and whether the caller must start a worker. Returns `None` after
+    /// [`JobQueue::close`].
     pub(crate) fn push(
         &self,
         messages: Vec<Message>,
@@ -66,7 +67,7 @@ impl JobQueue {
         Some((ticket, start))
     }
 
-    /// Takes the next group; `None` ends the worker, which is already signed off.
+    /// Takes the next group of jobs. If there is none, deregisters the calling worker, which must then exit.
     pub(crate) fn next_group(&self) -> Option<Vec<Job>> {
         let mut state = self.lock();
         let (mut group, mut events, mut bytes) = (Vec::new(), 0, 0);
@@ -78,7 +79,7 @@ impl JobQueue {
             if !group.is_empty() && (alone || !fits) {
                 break;
             }
-            // Nobody waits for it any more: the call was dropped before anything of it was sent.
+            // Skip a job whose publish call was cancelled before the job was sent.
             let Some(job) = state.jobs.pop_front().filter(|job| !job.reply.is_closed()) else { continue };
             events += job.messages.len();
             bytes += job_bytes;
@@ -96,8 +97,8 @@ impl JobQueue {
         Some(group)
     }
 
-    /// Remembers that a topic failed by itself. What is sent to it next, to see whether it is well again, goes alone: a topic
-    /// that is silent would keep a whole group waiting, and one that is refused closes the group's channel.
+    /// Records a topic-specific failure, so that the next job for the topic is sent in its own group. An unresponsive
+    /// queue would otherwise delay the whole group, and a refused topic would close the group's channel.
     pub(crate) fn isolate(&self, topic: &str) {
         let mut state = self.lock();
         if state.isolated.len() >= MAX_ISOLATED_TOPICS {
@@ -106,7 +107,7 @@ impl JobQueue {
         state.isolated.insert(topic.to_owned());
     }
 
-    /// Takes a job back that no worker has begun; `false` when one has.
+    /// Removes a job that is still queued. Returns `false` if a worker has already taken it.
     pub(crate) fn withdraw(&self, ticket: u64) -> bool {
         let mut state = self.lock();
         let before = state.jobs.len();
@@ -114,7 +115,8 @@ impl JobQueue {
         state.jobs.len() < before
     }
 
-    /// A worker ended in the middle, by a panic or with its runtime. What it left behind is answered by its absence.
+    /// Deregisters a worker that panicked or whose runtime shut down. If it was the last, drops the queued jobs, so
+    /// that their callers see a closed reply channel.
     pub(crate) fn worker_lost(&self) {
         let mut state = self.lock();
         self.deregister_worker(&mut state);
@@ -130,7 +132,7 @@ impl JobQueue {
         }
     }
 
-    /// Takes no further jobs.
+    /// Stops accepting jobs.
     pub(crate) fn close(&self) {
         self.lock().closed = true;
     }
@@ -139,7 +141,7 @@ impl JobQueue {
         self.lock().closed
     }
 
-    /// Waits until no worker is left.
+    /// Waits until all workers have exited.
     pub(crate) async fn drained(&self) {
         loop {
             let idle = self.idle.notified();
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn groups_are_cut_by_count_and_bytes_and_a_large_one_goes_alone() {
+    fn groups_respect_count_and_byte_limits() {
         let queue = JobQueue::default();
         let mut replies = Vec::new();
         let mut push = |messages: Vec<Message>| {
@@ -178,7 +180,7 @@ mod tests {
             replies.push(receiver);
             queue.push(messages, reply, 1).unwrap()
         };
-        assert!(push(vec![message(1); 600]).1, "the first job starts the one worker");
+        assert!(push(vec![message(1); 600]).1, "the first job starts the only worker");
         assert!(!push(vec![message(1); 400]).1);
         push(vec![message(1)]);
         push(vec![message(MAX_GROUP_BYTES + 1)]);
@@ -193,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn what_goes_to_a_topic_that_failed_goes_alone_once() {
+    fn next_job_for_a_failed_topic_is_sent_alone() {
         let queue = JobQueue::default();
         queue.isolate("failed");
         let mut replies = Vec::new();
@@ -204,11 +206,11 @@ mod tests {
         };
         ["a", "b", "failed", "c", "failed", "d"].into_iter().for_each(&mut push);
         let sizes: Vec<_> = std::iter::from_fn(|| queue.next_group()).map(|group| group.len()).collect();
-        assert_eq!(sizes, [2, 1, 3], "it is remembered until it is asked again");
+        assert_eq!(sizes, [2, 1, 3], "isolation ends after one job");
     }
 
     #[test]
-    fn what_nobody_waits_for_is_not_sent_and_a_withdrawn_job_is_gone() {
+    fn cancelled_and_withdrawn_jobs_are_not_sent() {
         let queue = JobQueue::default();
         let (reply, dropped) = oneshot::channel();
         queue.push(vec![message(1)], reply, 1).unwrap();

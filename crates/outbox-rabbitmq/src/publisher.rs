@@ -1,4 +1,4 @@
-//! The publisher: encode, spread over channels, wait, report.
+//! The public publisher, which encodes events, distributes them over channels and reports their outcomes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -20,7 +20,7 @@ use crate::encode::{Message, encode, properties, rejected};
 use crate::job_queue::{Job, JobQueue};
 use crate::transmit::transmit;
 
-/// A part of a batch that is worth a channel of its own; smaller ones only add round trips.
+/// The minimum size of the parts that a batch is split into. Smaller parts only add round trips.
 const MIN_EVENTS_PER_CHANNEL: usize = 64;
 
 /// Publishes to one RabbitMQ exchange. See the [crate's documentation](crate) for its guarantees.
@@ -78,13 +78,14 @@ impl RabbitMqPublisher {
         Ok(Self { shared: Arc::new(Shared { config, exchange, connections, queue: JobQueue::default() }), topic })
     }
 
-    /// The longest that a publish takes: waiting for a channel, opening it, waiting for the confirms.
+    /// The maximum duration of a publish: waiting for a channel, opening it and waiting for the confirms.
     fn max_publish_time(&self) -> Duration {
         let config = &self.shared.config;
         config.confirm_timeout.saturating_add(config.connect_timeout.saturating_mul(3))
     }
 
-    /// Hands a part of a batch to the workers.
+    /// Queues part of a batch, and starts a worker if fewer than `channels` are running. Returns `None` if the
+    /// publisher is closed.
     fn submit(&self, indices: Vec<usize>, messages: Vec<Message>) -> Option<Part> {
         let (reply, receiver) = oneshot::channel();
         let (ticket, start) = self.shared.queue.push(messages, reply, usize::from(self.shared.config.channels))?;
@@ -117,7 +118,7 @@ impl RabbitMqPublisher {
     }
 }
 
-/// A part of a batch on its way.
+/// A submitted part of a batch whose outcomes are pending.
 struct Part {
     indices: Vec<usize>,
     ticket: u64,
@@ -185,7 +186,7 @@ impl Publisher for RabbitMqPublisher {
 
     async fn close(&self) {
         self.shared.queue.close();
-        // Each worker's steps are bounded, so this is a backstop for a runtime that is overloaded.
+        // Every step of a worker has a timeout, so this one expires only if the runtime is overloaded.
         if timeout(self.max_publish_time(), self.shared.queue.drained()).await.is_err() {
             tracing::warn!("closing the connection to rabbitmq while confirms are outstanding");
         }
@@ -203,8 +204,8 @@ fn closed() -> PublishError {
     unavailable("the publisher is closed")
 }
 
-/// Sends groups on one channel after another until the queue is empty. A task of its own, so that a dropped call
-/// leaves no half-sent message and no confirm without an owner.
+/// Sends groups of jobs, one at a time, until the queue is empty. Each worker is a separate task, so cancelling a
+/// publish call cannot leave a message half sent or a confirm unhandled.
 struct Worker<'a> {
     shared: &'a Shared,
     deregistered: bool,
@@ -229,7 +230,7 @@ impl Worker<'_> {
         errors.filter_map(PublishError::topic).for_each(|topic| self.shared.queue.isolate(topic));
         let mut outcomes = outcomes.into_iter();
         for (count, reply) in replies {
-            // A call that was dropped meanwhile wants no answer.
+            // Sending fails only if the publish call was cancelled.
             let _ = reply.send(outcomes.by_ref().take(count).collect());
         }
     }

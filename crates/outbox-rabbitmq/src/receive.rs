@@ -1,4 +1,4 @@
-//! From a delivery back to its event, for consumers. Pure.
+//! Decodes an AMQP delivery into an event, for consumers.
 
 use bytes::Bytes;
 use lapin::message::Delivery;
@@ -7,9 +7,9 @@ use outbox_core::wire::{Format, Received, Unreadable};
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
 
-/// Reads a message that a relay published in this format.
+/// Decodes a message that a relay published in the given format.
 ///
-/// Headers that are not strings, such as `x-death`, are left out.
+/// Non-string headers, such as `x-death`, are omitted.
 ///
 /// ```no_run
 /// # async fn shows(delivery: lapin::message::Delivery) -> Result<(), Box<dyn std::error::Error>> {
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn events_come_back_as_they_were() {
+    fn events_round_trip() {
         let topic = TopicTemplate::parse("t", TopicSyntax::new(255)).unwrap();
         round_trip::events_come_back(|format, event| {
             let message = encode(event, &topic, format, ATTRIBUTE_PREFIX, 10_000).ok()?;
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_messages_are_read_or_refused() {
+    fn arbitrary_messages_do_not_panic() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let mut table = FieldTable::default();
             let mut properties = BasicProperties::default();
@@ -83,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn decode_error_names_the_invalid_header() {
         let mut table = FieldTable::default();
         table.insert("event-id".into(), AMQPValue::LongString("x".into()));
         let error =

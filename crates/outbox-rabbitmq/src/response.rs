@@ -1,18 +1,19 @@
-//! From the answers to a group of messages to one outcome for each. Pure.
+//! Derives each message's outcome from the confirms and returns of its group. Performs no I/O.
 //!
-//! # Which message was returned
-//! The client library keeps returned messages in a queue and hands the oldest one to whichever confirm comes next.
-//! With several messages in flight that may be another message's confirm, and the culprit's own then reads as a plain
-//! success: measured with lapin 4.12, 200 in flight and one in twenty unroutable, for 6 % (classic queue) and 15 %
-//! (quorum queue) of the unroutable ones. So the position says nothing: a returned message is known by its own
-//! message id and routing key.
-//! The broker sends a return before the confirm of the same message. For a channel that one group uses alone this
-//! gives:
-//! - Once the whole group has its confirms, each return has been carried by one of them. What is not among the
-//!   returns was routed.
-//! - While answers are missing, a confirm that carries nothing found the library's queue empty: had its message been
-//!   returned, an earlier confirm of the group has carried that return. So it is trusted when all others have been
-//!   asked once more after it came. A confirm that carries another message's return proves nothing.
+//! # Matching returns to messages
+//!
+//! lapin queues returned messages and attaches the oldest one to the next confirm. With several messages in flight,
+//! that confirm may belong to another message, and the unroutable message's own confirm then looks like a success. With
+//! lapin 4.12, 200 messages in flight and one in 20 unroutable, this affected 6% (classic queue) and 15% (quorum queue)
+//! of the unroutable messages. A return is therefore matched by its message ID and routing key, never by the confirm
+//! that carries it.
+//!
+//! The broker sends a message's return before its confirm. Because a group has exclusive use of its channel:
+//! - Once every message of the group is confirmed, every return has been attached to one of the confirms. A message
+//!   that is not among the returns was routed.
+//! - While confirms are missing, a confirm without a return shows that lapin's queue was empty. If its message was
+//!   returned, an earlier confirm of the group carried that return. Such a confirm is trusted once all pending confirms
+//!   have been polled again after its arrival. A confirm that carries another message's return proves nothing.
 
 use std::collections::HashSet;
 
@@ -23,29 +24,29 @@ use crate::config::RabbitMqConfig;
 use crate::encode::Message;
 use crate::error::{EventInfo, Fault, Stage, classify};
 
-/// Why the wait for answers ended.
+/// The reason that the wait for confirms ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WaitEnd {
-    /// There was nothing left to wait for.
+    /// No publish was still pending.
     Complete,
     TimedOut,
-    /// The same, but the broker answers what else it is asked.
+    /// The wait timed out, but the broker still responds to other requests.
     QueueUnresponsive,
     Blocked,
 }
 
-/// What came back for one message.
+/// The broker's response to one message.
 #[derive(Debug)]
 pub(crate) enum Response {
     None,
-    /// Acknowledged; the confirm may carry some returned message, not necessarily this one.
+    /// An ack. It may carry the return of any message in the group.
     Ack(Option<Returned>),
-    /// Refused; likewise.
+    /// A nack. It may carry the return of any message in the group.
     Nack(Option<Returned>),
     Error(lapin::Error),
 }
 
-/// What is needed of a returned message.
+/// The identity of a returned message and the broker's reason for returning it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Returned {
     message_id: String,
@@ -63,7 +64,7 @@ impl From<BasicReturnMessage> for Returned {
     }
 }
 
-/// The answers to a group so far.
+/// The responses received so far for a group of messages.
 #[derive(Debug)]
 pub(crate) struct Responses {
     slots: Vec<Slot>,
@@ -72,7 +73,7 @@ pub(crate) struct Responses {
 #[derive(Debug)]
 struct Slot {
     sent: bool,
-    /// The answer came before all others were asked once more.
+    /// Whether all pending confirms were polled again after this response arrived.
     trusted: bool,
     response: Response,
 }
@@ -82,7 +83,7 @@ impl Responses {
         Self { slots: (0..messages).map(|_| Slot { sent: false, trusted: false, response: Response::None }).collect() }
     }
 
-    /// The message at `index` is handed to the channel.
+    /// Records that the message at `index` was passed to the channel.
     pub(crate) fn sent(&mut self, index: usize) {
         self.slots[index].sent = true;
     }
@@ -91,17 +92,17 @@ impl Responses {
         self.slots[index].response = response.into();
     }
 
-    /// All that were without an answer have been asked once more since the answers noted so far came.
+    /// Marks the responses recorded so far as trusted. The caller must then poll every pending confirm once more.
     pub(crate) fn mark_trusted(&mut self) {
         self.slots.iter_mut().for_each(|slot| slot.trusted = !matches!(slot.response, Response::None));
     }
 
-    /// Whether each message was sent and has its confirm, good or bad: then no late answer is to come.
+    /// Whether every message was acked or nacked, so that no late confirm can arrive.
     pub(crate) fn complete(&self) -> bool {
         self.slots.iter().all(|slot| matches!(slot.response, Response::Ack(_) | Response::Nack(_)))
     }
 
-    /// One outcome for each message.
+    /// Returns one outcome for each message, in order.
     pub(crate) fn outcomes(&self, messages: &[Message], end: WaitEnd, config: &RabbitMqConfig) -> Vec<Outcome> {
         let returns: Vec<&Returned> = self
             .slots
@@ -114,7 +115,7 @@ impl Responses {
         let returned: HashSet<_> = returns.iter().map(|r| (r.message_id.as_str(), r.routing_key.as_str())).collect();
         let known: HashSet<_> = messages.iter().map(key).collect();
         let group = GroupContext {
-            // A return of a message that is not of this group makes every confirm that carries a return doubtful.
+            // If a return matches no message of this group, no confirm that carries a return can be trusted.
             all_returns_known: self.complete() && returned.is_subset(&known),
             cause: self.cause(),
             reason: returns.first().map_or("", |r| r.reason.as_str()),
@@ -127,7 +128,7 @@ impl Responses {
         self.slots.iter().zip(messages).map(outcome).collect()
     }
 
-    /// The error that explains all others: what the broker said, else the first.
+    /// Returns the root cause of a channel failure: the broker's AMQP error if there is one, otherwise the first error.
     fn cause(&self) -> Option<&lapin::Error> {
         let errors = || {
             self.slots.iter().filter_map(|slot| match &slot.response {
@@ -143,7 +144,7 @@ fn key(message: &Message) -> (&str, &str) {
     (message.message_id.as_str(), message.routing_key.as_str())
 }
 
-/// What holds for the whole group.
+/// Group-wide state needed to determine the outcome of each message.
 struct GroupContext<'a> {
     all_returns_known: bool,
     cause: Option<&'a lapin::Error>,
@@ -153,7 +154,7 @@ struct GroupContext<'a> {
 }
 
 impl GroupContext<'_> {
-    /// The outcome of a message that is not among the returns.
+    /// Returns the outcome of a message that the broker did not return as unroutable.
     fn outcome(&self, slot: &Slot, message: &Message) -> Outcome {
         let stage = if slot.sent { Stage::Sent } else { Stage::Opening };
         match &slot.response {
@@ -173,7 +174,7 @@ impl GroupContext<'_> {
     fn no_response(&self, message: &Message, stage: Stage) -> PublishError {
         if let Some(error) = self.cause {
             let cause = Fault::of(error);
-            // Not sent, but meant for the channel that the broker closed: its words hold for this one as well.
+            // If the broker closed the channel, its reason also applies to the messages that were not sent yet.
             let stage = if matches!(cause, Fault::Closed(..)) { Stage::Sent } else { stage };
             return fault(message, cause, stage, "the channel failed before the confirm arrived")
                 .with_source(error.clone());
@@ -190,7 +191,7 @@ impl GroupContext<'_> {
         if self.end != WaitEnd::QueueUnresponsive {
             return fault(message, Fault::TimedOut, stage, &detail);
         }
-        // No event's fault, and no reason to keep what goes to other queues.
+        // The event is not at fault. Limit the error to its topic so that publishing to other queues continues.
         let detail =
             format!("{detail}, although rabbitmq is responsive: a queue bound to `{topic}` may have lost its quorum");
         fault(message, Fault::TimedOut, stage, &detail).with_topic(topic)

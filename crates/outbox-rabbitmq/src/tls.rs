@@ -1,5 +1,5 @@
-//! The TLS configuration, with the provider that the application has installed, or else with `ring`. Left to the client
-//! library, the first connection would install one for the whole process.
+//! Builds the TLS configuration with the application's crypto provider, or with `ring` if none is installed. lapin's
+//! default configuration would install a process-wide provider on the first connection.
 
 use std::io;
 
@@ -18,7 +18,8 @@ pub(crate) async fn connector(config: &RabbitMqConfig) -> io::Result<RustlsConne
     Ok(tokio::task::spawn_blocking(move || files.load(provider)).await??.into())
 }
 
-/// A plain AMQP listener answers a TLS handshake with its protocol header and closes the connection.
+/// Adds a hint to handshake errors that suggest a non-TLS port. A plain AMQP listener responds to a TLS handshake with
+/// its protocol header and closes the connection.
 pub(crate) fn explain_handshake(error: io::Error) -> io::Error {
     let cause = match (error.get_ref().and_then(|cause| cause.downcast_ref()), error.kind()) {
         (Some(rustls::Error::InvalidMessage(_)), _) => "the peer does not speak TLS",

@@ -1,4 +1,4 @@
-//! Sends a group of messages on one channel and waits for the broker's answers.
+//! Sends a group of messages on one channel and waits for their confirms.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,19 +17,19 @@ use crate::connection::Session;
 use crate::encode::Message;
 use crate::response::{Response, Responses, WaitEnd};
 
-/// How often a wait looks whether the broker has blocked the connection; the library reports it only in a status.
+/// How often to check whether the broker has blocked the connection. lapin exposes this only as a status flag.
 const BLOCKED_POLL: Duration = Duration::from_millis(100);
-/// How long confirms may still come in after the broker has blocked the connection: those of messages that it had
-/// read before.
+/// How long to keep waiting after the broker blocks the connection. Messages that it had already read can still be
+/// confirmed.
 const BLOCKED_GRACE: Duration = Duration::from_millis(500);
 
-/// Sends a group and gives one outcome for each message, in order.
+/// Sends a group of messages and returns one outcome for each, in order.
 ///
-/// The channel goes back to the session only when every message was answered; otherwise it is dropped, so that no
-/// late confirm meets a later message.
+/// The channel returns to the pool only if every message was acked or nacked. Otherwise it is dropped, so that a late
+/// confirm cannot be attributed to a later message.
 ///
 /// # Cancel safety
-/// Dropping the future drops the channel. What was sent may still arrive.
+/// Dropping the future drops the channel. Messages already sent may still be delivered.
 pub(crate) async fn transmit(
     session: &Session,
     channel: Channel,
@@ -45,7 +45,8 @@ pub(crate) async fn transmit(
         }
         responses.sent(index);
         let mut publish = Box::pin(publish(session, &unsent, &channel, exchange.clone(), index, message));
-        // The first poll takes the delivery tag and queues the frames: all are on their way before any is awaited.
+        // The first poll assigns the delivery tag and queues the frames, so the whole group is pipelined before any
+        // confirm is awaited.
         match poll_once(publish.as_mut()).await {
             Poll::Ready((index, result)) => responses.record(index, result),
             Poll::Pending => waiting.push(publish),
@@ -71,7 +72,8 @@ pub(crate) async fn transmit(
             }
         }
     };
-    // On a slow link the question waits behind this group's own messages, and their confirms may come meanwhile.
+    // Check whether the broker itself still responds. On a slow link, the check queues behind this group's messages,
+    // and their confirms may arrive in the meantime.
     if end == WaitEnd::TimedOut && session.check_exchange(config, unsent.load(Ordering::Relaxed)).await.is_ok() {
         end = WaitEnd::QueueUnresponsive;
     }
@@ -116,9 +118,9 @@ async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
     std::future::poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await
 }
 
-/// Polls each future once, for the last or last but one time, and keeps those without an answer.
+/// Polls each future once, records the finished ones and returns those still pending.
 ///
-/// Once is enough to move from "written" to "confirmed" when both have happened.
+/// One poll is enough to advance a future through both the write and the confirm if both have completed.
 fn scan<F>(futures: Vec<Pin<Box<F>>>, mut record: impl FnMut(usize, lapin::Result<Confirmation>)) -> Vec<Pin<Box<F>>>
 where
     F: Future<Output = Published>,
@@ -138,7 +140,7 @@ impl From<lapin::Result<Confirmation>> for Response {
         match result {
             Ok(Confirmation::Ack(returned)) => Self::Ack(returned.map(Into::into)),
             Ok(Confirmation::Nack(returned)) => Self::Nack(returned.map(Into::into)),
-            // The channel is in confirm mode; what confirms nothing is no answer.
+            // This should not occur in confirm mode. It is treated as a missing confirm.
             Ok(Confirmation::NotRequested) => Self::None,
             Err(error) => Self::Error(error),
         }

@@ -16,7 +16,7 @@ const AFTER_TLS: &str =
 const EMPTY_VHOST: &str =
     " (a URL ending in `/` selects an empty virtual host; end it with `/%2f` for the default one)";
 
-/// The configured nodes, starting with the one that worked last.
+/// The configured nodes, starting with the one that most recently accepted a connection.
 #[derive(Default)]
 pub(crate) struct Nodes(VecDeque<(AMQPUri, AddressHistory)>);
 
@@ -29,7 +29,7 @@ impl Nodes {
         self.0.is_empty()
     }
 
-    /// Tries each node once. The remaining nodes share what is left of `connect_timeout`.
+    /// Tries each node once. The remaining `connect_timeout` is divided equally among the untried nodes.
     pub(crate) async fn connect(&mut self, config: &RabbitMqConfig) -> Result<(Connection, SocketGuard), PublishError> {
         let (started, total) = (Instant::now(), config.connect_timeout);
         let mut failures = Vec::new();

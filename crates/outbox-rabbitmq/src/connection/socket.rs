@@ -1,5 +1,5 @@
-//! The TCP and TLS side of a connection: which address, within which time, and closed for certain when nobody needs it any
-//! more.
+//! Opens the TCP or TLS socket of a connection: selects an address, applies timeouts and guarantees that the socket is
+//! closed when it is no longer needed.
 
 use std::cell::RefCell;
 use std::io;
@@ -14,29 +14,29 @@ use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
 
 use crate::config::RabbitMqConfig;
 
-/// The name that the broker's management interface shows.
+/// The connection name shown in the broker's management interface.
 const CONNECTION_NAME: &str = "outbox";
 
-/// A second handle on a connection's socket that shuts it down when dropped.
+/// A duplicate handle to a connection's socket. Dropping it shuts the socket down.
 ///
-/// The client library reads from its socket on a thread of its own, without a time-out during the handshake. A
-/// hung broker would cost one thread and one socket for each attempt to connect.
+/// lapin reads the socket on a dedicated thread and has no handshake timeout. Without this guard, each attempt to
+/// connect to a hung broker would leak a thread and a socket.
 #[derive(Debug)]
 pub(crate) struct SocketGuard(TcpStream);
 
 impl Drop for SocketGuard {
     fn drop(&mut self) {
-        // It fails only when the peer or the library was faster: then it is closed, which is all that is wanted.
+        // Shutdown fails only if the peer or lapin has already closed the socket.
         let _ = self.0.shutdown(Shutdown::Both);
     }
 }
 
-/// Why no connection came to be.
+/// The error from a failed connection attempt.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) error: lapin::Error,
-    /// TLS stood, and then the connection broke without a word of AMQP. With TLS 1.3 a client learns that its
-    /// certificate was refused only then, and may see a bare reset instead of the broker's alert.
+    /// The TLS handshake succeeded, but the connection then failed without an AMQP error. With TLS 1.3, the client
+    /// learns only at this point that its certificate was rejected, and may see a reset instead of the broker's alert.
     pub(crate) after_tls: bool,
 }
 
@@ -46,10 +46,10 @@ impl<E: Into<lapin::Error>> From<E> for Failure {
     }
 }
 
-/// Opens a connection. Dropping the future, as its caller's time-out does, closes what it had opened.
+/// Opens a connection. Dropping the future, for example on the caller's timeout, closes the socket.
 ///
-/// All but the AMQP handshake is done before the client library starts a thread and tasks for the connection: an outage
-/// costs none of them.
+/// DNS, TCP and TLS complete before lapin starts the connection's thread and tasks, so attempts that fail in those
+/// steps create neither.
 pub(crate) async fn connect(
     uri: &AMQPUri,
     config: &RabbitMqConfig,
@@ -80,13 +80,13 @@ pub(crate) async fn connect(
         None => (stream, false),
     };
     #[cfg(not(feature = "tls"))]
-    let secured = false; // the config refuses `amqps://`
+    let secured = false; // validation rejects `amqps://` without the `tls` feature
 
     let stream = Mutex::new(Some(stream));
     let supply_stream = async move |_, _| {
         mute_this_thread();
         let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // The library asks again only when it is told to.
+        // lapin calls this a second time only if retries are configured, which they are not.
         stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected).into())
     };
     let properties = ConnectionProperties::default().with_connection_name(CONNECTION_NAME.into());
@@ -99,20 +99,20 @@ pub(crate) async fn connect(
     }
 }
 
-/// The addresses at which no connection came to be since the last that did, the latest at the end.
+/// Tracks the addresses that were tried without completing a handshake, least recently tried first.
 ///
-/// A name may stand for several nodes. One that takes connections and does not serve them, since it hangs or its
-/// certificate has expired, must not keep us from the others.
+/// A hostname may resolve to several nodes. A node that accepts TCP connections but fails the handshake, because it
+/// hangs or its certificate has expired, must not prevent failover to the others.
 #[derive(Debug, Default)]
 pub(crate) struct AddressHistory {
     addresses: Vec<SocketAddr>,
-    /// Where the last attempt has led.
+    /// The address that most recently accepted a TCP connection.
     reached: Option<SocketAddr>,
 }
 
 impl AddressHistory {
-    /// Connects to the first address that answers: those that were not tried come first, then the one that was tried
-    /// longest ago. One that is gone must not take the time of the others.
+    /// Connects to the first address that accepts. Untried addresses come first, then the least recently tried. Each
+    /// gets an equal share of `timeout`, so an unreachable address cannot use up the time of the others.
     async fn connect_first<T, F: Future<Output = io::Result<T>>>(
         &mut self,
         mut addresses: Vec<SocketAddr>,
@@ -127,7 +127,8 @@ impl AddressHistory {
             self.addresses.retain(|known| *known != address);
             reached = with_timeout(share, connect(address)).await;
             if reached.is_ok() {
-                // Before those that took the time of this attempt: it may serve where it has all of the next one.
+                // Rank this address before those that just failed. They used part of this attempt's time, and its
+                // handshake may succeed when it has the whole timeout.
                 self.addresses.insert(self.addresses.len().saturating_sub(failed), address);
                 self.reached = Some(address);
                 break;
@@ -151,10 +152,10 @@ thread_local! {
     static MUTED: RefCell<Option<tracing::subscriber::DefaultGuard>> = const { RefCell::new(None) };
 }
 
-/// Keeps the client library's own log lines out of the process's log.
+/// Suppresses lapin's log output on the current thread.
 ///
-/// Its I/O thread, on which this runs, logs each returned message, and every lost connection as an error. What matters is in
-/// the errors that this crate returns.
+/// This runs on lapin's I/O thread, which logs every returned message and logs every lost connection as an error. The
+/// errors that this crate returns already carry that information.
 fn mute_this_thread() {
     MUTED.with_borrow_mut(|guard| {
         guard.get_or_insert_with(|| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::default()));
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_is_silent_leaves_time_for_the_next() {
+    async fn unresponsive_address_leaves_time_for_the_next() {
         let addresses = addresses();
         let connect = |address: SocketAddr| async move {
             if address.ip().to_string().ends_with('3') { Ok(address) } else { std::future::pending().await }
@@ -184,9 +185,9 @@ mod tests {
         assert!(history.connect_first(vec![], LIMIT, connect).await.is_err());
     }
 
-    /// In whatever order the name server tells them: many turn them round with each answer.
+    /// Rotation must not depend on the order of the DNS records, which many resolvers rotate in each response.
     #[tokio::test(start_paused = true)]
-    async fn an_address_that_can_be_reached_and_does_not_serve_gives_way_to_the_next() {
+    async fn failed_handshake_rotates_to_the_next_address() {
         let [first, second, third] = addresses().try_into().unwrap();
         let mut history = AddressHistory::default();
         let mut next = async |resolved: &[SocketAddr], handshake_succeeds: bool| {
@@ -198,17 +199,17 @@ mod tests {
             reached
         };
         assert_eq!(next(&[first, second], true).await, first);
-        assert_eq!(next(&[first, second], false).await, first, "it served before");
+        assert_eq!(next(&[first, second], false).await, first, "the last working address is preferred");
         assert_eq!(next(&[second, first], false).await, second);
-        assert_eq!(next(&[second, first], false).await, first, "all were tried: again from the first on");
-        assert_eq!(next(&[first, second, third], true).await, third, "one that is new");
-        assert_eq!(next(&[first, second, third], true).await, third, "it stays where it is served");
+        assert_eq!(next(&[second, first], false).await, first, "rotation restarts after all were tried");
+        assert_eq!(next(&[first, second, third], true).await, third, "an untried address is preferred");
+        assert_eq!(next(&[first, second, third], true).await, third, "a working address is kept");
         assert_eq!(next(&[first, second], false).await, second);
-        assert_eq!(next(&[first], false).await, first, "there is no other");
+        assert_eq!(next(&[first], false).await, first, "the only address is retried");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_slow_node_has_all_of_the_next_attempt() {
+    async fn slow_node_is_tried_first_on_the_next_attempt() {
         let [unreachable, slow, _] = addresses().try_into().unwrap();
         let mut history = AddressHistory::default();
         for first in [unreachable, slow, unreachable] {

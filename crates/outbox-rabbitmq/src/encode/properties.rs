@@ -6,7 +6,7 @@ use super::{Message, rejected, short};
 
 pub(crate) const NAMES: [&str; 5] = ["correlation_id", "reply_to", "priority", "expiration", "app_id"];
 
-/// Ten years. RabbitMQ closes the channel on a larger or non-numeric expiration.
+/// The maximum expiration, ten years. RabbitMQ closes the channel on a larger or non-numeric value.
 const MAX_EXPIRATION_MS: u64 = 315_360_000_000;
 
 /// Sets the named properties. Returns `Rejected` for a value that its property cannot hold.
@@ -24,7 +24,7 @@ pub(crate) fn from_headers(mut message: Message, event: &Envelope, names: &[Stri
                 properties.with_expiration(text)
             }
             "expiration" => return Err(out_of_range(MAX_EXPIRATION_MS)),
-            _ => properties, // refused when the config was validated
+            _ => properties, // validation rejects other names
         };
         message.header_frame_bytes += value.len() + 1;
     }

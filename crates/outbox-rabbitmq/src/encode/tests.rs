@@ -37,7 +37,7 @@ fn pairs(expected: &[(&str, &str)]) -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_plain_format() {
+fn plain_format_sets_properties_and_headers() {
     let message = encode(&event(), &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap();
     assert_eq!(message.routing_key.as_str(), "order.placed");
     assert_eq!(message.body, r#"{"total": 1.10}"#);
@@ -61,7 +61,7 @@ fn the_plain_format() {
 }
 
 #[test]
-fn each_format_is_as_its_golden_file_says() {
+fn formats_match_golden_files() {
     for name in FORMATS {
         let format: Format = name.parse().unwrap();
         let mut text = String::new();
@@ -82,7 +82,7 @@ fn each_format_is_as_its_golden_file_says() {
 }
 
 #[test]
-fn the_body_is_measured_as_it_is_sent() {
+fn size_limit_applies_to_the_rendered_body() {
     let format: Format = "cloudevents-structured".parse().unwrap();
     let mut event = event();
     event.headers.clear();
@@ -94,22 +94,24 @@ fn the_body_is_measured_as_it_is_sent() {
     assert!(error.report().starts_with(&report), "{}", error.report());
 }
 
-/// What was counted here is what stands in the frame, in every format; see also the test against the broker's limit.
+/// Compares the computed size with lapin's serialization in every format. An integration test checks it against the
+/// broker's frame limit.
 #[test]
-fn the_header_frame_is_counted_to_the_byte() {
+fn header_frame_size_is_exact() {
     for name in FORMATS {
         let format: Format = name.parse().unwrap();
         for (title, event) in golden::events() {
             let message = encode(&event, &topic(), &format, ATTRIBUTE_PREFIX, 1000).unwrap();
             let written = gen_properties(&message.properties)(Vec::<u8>::new().into()).unwrap();
-            // Frame header 7, class 2, weight 2, body size 8, frame end 1; the property flags are among the properties.
+            // Add the frame header (7), class (2), weight (2), body size (8) and frame end (1). The serialized
+            // properties already include the property flags.
             assert_eq!(written.position + 20, message.header_frame_bytes as u64, "{title} {name}");
         }
     }
 }
 
 #[test]
-fn bytes_keep_their_content_type_and_old_times_have_no_timestamp() {
+fn binary_content_type_is_kept_and_pre_epoch_timestamp_is_omitted() {
     let mut event = event();
     event.payload = Payload::bytes(vec![0xff, 0], "application/x-protobuf");
     event.created_at = SystemTime::UNIX_EPOCH - Duration::from_micros(1);
@@ -120,7 +122,7 @@ fn bytes_keep_their_content_type_and_old_times_have_no_timestamp() {
 }
 
 #[test]
-fn system_names_win_in_any_case() {
+fn system_headers_override_event_headers_case_insensitively() {
     let mut event = event();
     event.headers = Headers::from([
         ("Event-ID".into(), "forged".into()),
@@ -143,7 +145,7 @@ fn only_uppercase_routing_headers_are_reserved() {
 }
 
 #[test]
-fn what_can_never_pass_is_rejected_with_the_figures() {
+fn unsendable_events_are_rejected_with_details() {
     let check = |change: &dyn Fn(&mut Envelope), report: &str| {
         let mut event = event();
         change(&mut event);

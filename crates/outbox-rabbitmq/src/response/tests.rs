@@ -31,7 +31,7 @@ fn kinds(responses: &Responses, end: WaitEnd) -> Vec<Result<(), ErrorKind>> {
     outcomes.iter().map(|outcome| outcome.as_ref().map(drop).map_err(PublishError::kind)).collect()
 }
 
-/// All sent, answered before the last scan.
+/// Builds a group in which every message was sent and every response is trusted.
 fn with_responses(list: Vec<Response>) -> Responses {
     let mut responses = Responses::new(list.len());
     for (index, response) in list.into_iter().enumerate() {
@@ -46,7 +46,7 @@ const UNROUTED: Result<(), ErrorKind> = Err(ErrorKind::Misconfigured);
 const UNKNOWN: Result<(), ErrorKind> = Err(ErrorKind::Unconfirmed);
 
 #[test]
-fn a_return_counts_for_the_message_it_names_whoever_carries_it() {
+fn return_is_matched_by_message_id_not_by_confirm() {
     let check = |list: Vec<Response>, expected: &[Result<(), ErrorKind>]| {
         assert_eq!(kinds(&with_responses(list), WaitEnd::Complete), expected);
     };
@@ -61,25 +61,26 @@ fn a_return_counts_for_the_message_it_names_whoever_carries_it() {
 }
 
 #[test]
-fn with_answers_missing_only_an_empty_trusted_confirm_is_success() {
+fn incomplete_group_succeeds_only_for_trusted_acks_without_returns() {
     let missing = || vec![Response::Ack(returned(3)), Response::Ack(None), Response::None, Response::None];
     let responses = with_responses(missing());
     assert!(!responses.complete());
     assert_eq!(kinds(&responses, WaitEnd::TimedOut), [UNKNOWN, Ok(()), UNKNOWN, UNROUTED]);
 
     let mut late = with_responses(vec![Response::None, Response::None]);
-    late.record(1, Response::Ack(None)); // came in the very last scan: who was scanned before it may carry its return
+    // This ack arrives in the final scan, so a confirm that was polled earlier may still carry its return.
+    late.record(1, Response::Ack(None));
     assert_eq!(kinds(&late, WaitEnd::TimedOut), [UNKNOWN, UNKNOWN]);
 }
 
 #[test]
-fn a_stray_return_makes_its_bearer_doubtful() {
+fn ack_carrying_an_unknown_return_is_unconfirmed() {
     let responses = with_responses(vec![Response::Ack(returned(77)), Response::Ack(None)]);
     assert_eq!(kinds(&responses, WaitEnd::Complete), [UNKNOWN, Ok(())]);
 }
 
 #[test]
-fn blocked_and_late_and_unsent() {
+fn interrupted_wait_distinguishes_sent_from_unsent_messages() {
     let mut responses = Responses::new(3);
     responses.sent(0);
     responses.sent(1);
@@ -95,7 +96,7 @@ fn blocked_and_late_and_unsent() {
 }
 
 #[test]
-fn what_the_broker_said_when_it_closed_the_channel_holds_for_all_without_an_answer() {
+fn channel_close_reason_applies_to_all_unconfirmed_messages() {
     let lost = || Response::Error(lapin::ErrorKind::MissingHeartbeatError.into());
     let mut responses = with_responses(vec![Response::Ack(None), lost(), closed(404, "NOT_FOUND - no exchange 'x'")]);
     responses.slots.push(Slot { sent: false, trusted: false, response: Response::None });
@@ -112,14 +113,14 @@ fn what_the_broker_said_when_it_closed_the_channel_holds_for_all_without_an_answ
 }
 
 #[test]
-fn the_event_over_the_brokers_limit_is_found_and_the_others_are_not_blamed() {
+fn size_limit_error_rejects_only_the_oversized_message() {
     let text = "PRECONDITION_FAILED - message size 300 is larger than configured max size 250";
     let responses = with_responses(vec![closed(406, text), closed(406, text), closed(406, text), closed(406, text)]);
     assert_eq!(kinds(&responses, WaitEnd::Complete), [UNKNOWN, UNKNOWN, UNKNOWN, Err(ErrorKind::Rejected)]);
 }
 
 #[test]
-fn the_returned_message_is_named_to_the_operator() {
+fn unroutable_error_names_exchange_and_routing_key() {
     let responses = with_responses(vec![Response::Ack(returned(0))]);
     let config = RabbitMqConfig::new("amqp://localhost", "orders");
     let outcomes = responses.outcomes(&messages(1), WaitEnd::Complete, &config);

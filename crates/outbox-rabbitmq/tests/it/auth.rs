@@ -9,7 +9,7 @@ use outbox_testkit::services::require_or_skip;
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_login_is_an_outage_and_shows_no_password() {
+async fn rejected_login_is_unavailable_and_hides_the_password() {
     let Some(url) = url() else { return };
     let (scheme, rest) = url.split_once("://").unwrap();
     let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
@@ -29,10 +29,10 @@ async fn a_refused_login_is_an_outage_and_shows_no_password() {
     }
 }
 
-/// What `docs/brokers/rabbitmq.md` tells operators to grant.
+/// Verifies the permissions that `docs/brokers/rabbitmq.md` tells operators to grant.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn the_right_to_write_to_the_exchange_is_enough() {
+async fn write_permission_on_the_exchange_is_sufficient() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Quorum).await;
@@ -58,7 +58,7 @@ async fn the_right_to_write_to_the_exchange_is_enough() {
     }
     assert!(error(&outcomes[0]).report().contains("ACCESS_REFUSED"), "{}", error(&outcomes[0]).report());
 
-    // A topic that is refused closes the channel. What the relay sends to see whether that has changed takes no others along.
+    // Publishing to a forbidden topic closes the channel. Retries for that topic must not fail other events.
     let topic = format!("^{AGGREGATE_TYPE}.{EVENT_TYPE}$");
     let grant = ["set_topic_permissions", "-p", "/", "relay", &broker.exchange, &topic, "^$"];
     tokio::task::block_in_place(|| node.ctl(&grant)).unwrap();

@@ -1,4 +1,4 @@
-//! A broker that wants less: full queues and blocked connections.
+//! Backpressure: full or unresponsive queues, blocked connections and slow links.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use outbox_testkit::services::require_or_skip;
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, until, url};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_queue_throttles_and_all_arrive_once_it_is_drained() {
+async fn full_queue_throttles_until_drained() {
     let Some(url) = url() else { return };
     for kind in Kind::ALL {
         let broker = Broker::bare(&url).await;
@@ -31,7 +31,8 @@ async fn a_full_queue_throttles_and_all_arrive_once_it_is_drained() {
         let (mut left, mut arrived, mut throttled) = (all.clone(), Vec::new(), 0);
         for round in 0..100 {
             let mut refused = Vec::new();
-            // In parts: a quorum queue counts only what it has written, so one long pipeline slips through.
+            // Publish in small batches. A quorum queue counts only committed messages, so one large pipelined batch
+            // could exceed its length limit.
             for part in left.chunks(20) {
                 for (event, outcome) in part.iter().zip(publish(&publisher, part).await) {
                     if outcome.is_err() {
@@ -51,14 +52,14 @@ async fn a_full_queue_throttles_and_all_arrive_once_it_is_drained() {
             }
         }
         assert!(throttled > 0 && left.is_empty(), "{kind:?}: {} are left, {throttled} refusals", left.len());
-        assert_eq!(arrived_ids(&arrived), ids(&all), "{kind:?}: each once, for a refused one was not kept");
+        assert_eq!(arrived_ids(&arrived), ids(&all), "{kind:?}: nacked events must not be queued");
     }
 }
 
-/// As one without a majority of its members is: the node is well, and the queue says nothing.
+/// Suspending the queue process simulates a lost quorum: the node is healthy, but the queue sends no confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_a_queue_that_is_silent_is_told_by_its_topic() {
+async fn own_broker_unresponsive_queue_fails_only_its_topic() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
@@ -77,7 +78,8 @@ async fn own_broker_a_queue_that_is_silent_is_told_by_its_topic() {
         assert_eq!((error.kind(), error.topic()), (ErrorKind::Unconfirmed, Some(&*publisher.topic(event))));
         assert!(error.report().contains("may have lost its quorum"), "{}", error.report());
     }
-    // To see whether it is well again, the relay sends an event. Others of the same moment don't wait for its confirm.
+    // The relay probes the failed topic with one event. Concurrent events for other topics must not wait for its
+    // confirm.
     let healthy = Broker::bare(&node.url()).await;
     healthy.declare_queue(Kind::Classic, &[]).await;
     healthy.bind_to(&broker.exchange, &format!("{AGGREGATE_TYPE}.well")).await;
@@ -85,7 +87,7 @@ async fn own_broker_a_queue_that_is_silent_is_told_by_its_topic() {
     others[0].event_type = "well".to_owned();
     tokio::select! {
         biased;
-        outcomes = publish(&publisher, &batch[..1]) => panic!("the silent queue was waited for: {outcomes:?}"),
+        outcomes = publish(&publisher, &batch[..1]) => panic!("waited for the suspended queue: {outcomes:?}"),
         outcomes = publish(&publisher, &others) => assert!(outcomes[0].is_ok(), "{outcomes:?}"),
     }
     suspend("resume");
@@ -93,7 +95,7 @@ async fn own_broker_a_queue_that_is_silent_is_told_by_its_topic() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked() {
+async fn blocked_connection_throttles_immediately_and_resumes_when_unblocked() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
@@ -103,15 +105,16 @@ async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked
     assert!(publish(&publisher, &first).await.iter().all(Result::is_ok));
 
     tokio::task::block_in_place(|| node.block_memory()).unwrap();
-    // The broker tells a connection when it publishes for the first time during the alarm.
+    // The broker sends `connection.blocked` only when the connection first publishes during the alarm.
     until(|| async { publish(&publisher, &events(1)).await[0].is_err() }).await;
     for outcome in publish(&publisher, &events(500)).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Throttled);
     }
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Throttled, "{}", check.report());
-    // A publisher that is new to the broker learns it by its first batch, long before its confirm_timeout. Of that
-    // batch nobody knows whether the broker has read it. (Of a larger one a part could come after the news.)
+    // A new publisher detects the block during its first batch, long before `confirm_timeout`. That batch is
+    // unconfirmed, because the broker may have read it. The batch is small because part of a larger one could be sent
+    // after the notification.
     let new_publisher = RabbitMqPublisher::connect(broker.config().with_confirm_timeout(HOUR)).unwrap();
     for outcome in publish(&new_publisher, &events(50)).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{outcome:?}");
@@ -130,11 +133,11 @@ async fn a_blocked_connection_throttles_at_once_and_goes_on_when_it_is_unblocked
     new_publisher.close().await;
 }
 
-/// What the broker had no room for is still with the client library when the group is given up. It must not cost the
-/// connection, on which others wait for their confirms.
+/// When a group is abandoned on a blocked connection, lapin still buffers its unwritten messages. That must not close
+/// the connection, on which other groups may be waiting for confirms.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_a_connection_outlives_what_was_not_sent_when_it_was_blocked() {
+async fn own_broker_blocked_connection_survives_abandoned_messages() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
@@ -145,7 +148,7 @@ async fn own_broker_a_connection_outlives_what_was_not_sent_when_it_was_blocked(
     publisher.check().await.unwrap();
 
     tokio::task::block_in_place(|| node.block_memory()).unwrap();
-    // More than the sockets on the way hold.
+    // The batch is larger than the socket buffers.
     let batch = large(60, 1 << 20);
     for outcome in publish(&publisher, &batch).await {
         assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{outcome:?}");
@@ -153,7 +156,7 @@ async fn own_broker_a_connection_outlives_what_was_not_sent_when_it_was_blocked(
     tokio::task::block_in_place(|| node.unblock_memory()).unwrap();
     until(|| async { publish(&publisher, &events(1)).await[0].is_ok() }).await;
     assert_eq!(proxy.accepted(), 1, "the connection was lost");
-    // Copies of what was given up: they came later, as the documentation says, and over the same connection.
+    // As documented, the abandoned messages are still delivered later, over the same connection.
     let mut arrived = Vec::new();
     broker.take_until(&mut arrived, batch.len()).await;
     let arrived = arrived_ids(&arrived);
@@ -161,10 +164,9 @@ async fn own_broker_a_connection_outlives_what_was_not_sent_when_it_was_blocked(
     assert_eq!(proxy.accepted(), 1, "the connection was lost");
 }
 
-/// The client library sends in the order in which it was asked: what has to open a channel waits behind the messages that
-/// it was given before.
+/// lapin writes frames in submission order, so a request to open a channel waits behind earlier messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_link_is_not_taken_for_a_broken_one() {
+async fn slow_link_throttles_without_reconnecting() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let proxy = FaultProxy::start(url.rsplit_once('@').unwrap().1.split('/').next().unwrap()).await.unwrap();
@@ -176,7 +178,7 @@ async fn a_slow_link_is_not_taken_for_a_broken_one() {
     let connections = proxy.accepted();
     let busy = |error: PublishError| assert_eq!(error.kind(), ErrorKind::Throttled, "{}", error.report());
 
-    // The proxy holds each 16 KiB back: some megabytes a second.
+    // The proxy delays each 16 KiB chunk, which limits throughput to a few megabytes per second.
     let slow = Mode::Latency(Duration::from_millis(4));
     proxy.set_mode(slow);
     let (first, batch) = (Arc::clone(&publisher), large(96, 1 << 18));
@@ -190,10 +192,10 @@ async fn a_slow_link_is_not_taken_for_a_broken_one() {
     }
     let outcomes = sending.await.unwrap();
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    assert_eq!(proxy.accepted(), connections, "the connection was given up");
+    assert_eq!(proxy.accepted(), connections, "the publisher reconnected");
 }
 
-/// Events that fill the buffers on the way.
+/// Creates `count` events with payloads of `bytes` bytes, to fill the network buffers.
 fn large(count: i64, bytes: usize) -> Vec<Envelope> {
     let mut events = events(count);
     events.iter_mut().for_each(|event| event.payload = Payload::bytes(vec![b'x'; bytes], "text/plain"));

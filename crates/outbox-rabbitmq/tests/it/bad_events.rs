@@ -1,4 +1,4 @@
-//! One bad event among good ones: it is the only one that suffers.
+//! Invalid or unusual events must not affect the rest of their batch.
 
 use outbox_core::{Envelope, ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
@@ -6,7 +6,7 @@ use outbox_testkit::proxy::FaultProxy;
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
 
-/// A publisher through a proxy that counts its connections.
+/// Creates a publisher behind a proxy that counts its connections.
 async fn proxied_publisher(broker: &Broker) -> (FaultProxy, RabbitMqPublisher) {
     let address = broker.url.rsplit_once('@').unwrap().1.split('/').next().unwrap();
     let proxy = FaultProxy::start(address).await.unwrap();
@@ -15,11 +15,11 @@ async fn proxied_publisher(broker: &Broker) -> (FaultProxy, RabbitMqPublisher) {
     (proxy, RabbitMqPublisher::connect(config).unwrap())
 }
 
-/// What to do to an event, and what the report must begin with.
+/// A function that makes an event invalid, and the expected prefix of the error message.
 type InvalidCase = (fn(&mut Envelope), &'static str);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_bad_event_of_each_kind_in_a_hundred_is_rejected_alone_over_one_connection() {
+async fn invalid_event_is_rejected_without_affecting_batch_or_connection() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Quorum).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;
@@ -53,12 +53,12 @@ async fn one_bad_event_of_each_kind_in_a_hundred_is_rejected_alone_over_one_conn
         batch.remove(at);
         assert_eq!(arrived_ids(&broker.take().await), ids(&batch), "{report}");
     }
-    assert_eq!(proxy.accepted(), 1, "nothing of this may cost the connection");
+    assert_eq!(proxy.accepted(), 1, "invalid events must not cause a reconnect");
 }
 
-/// AMQP carries header values and names as counted bytes: nothing in them can end a header or begin another.
+/// AMQP header names and values are length-prefixed, so their content cannot inject another header.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn odd_headers_arrive_as_they_are_and_add_nothing() {
+async fn unusual_headers_arrive_unchanged_without_injection() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;
@@ -90,13 +90,13 @@ async fn odd_headers_arrive_as_they_are_and_add_nothing() {
         let (normal, odd) = (of(&plain.event_id.to_string()), of(&batch[1].event_id.to_string()));
         assert_eq!(arrived[odd].headers.remove(name).as_deref(), Some(value), "{name:?}");
         let names = |at: usize| arrived[at].headers.keys().cloned().collect::<Vec<_>>();
-        assert_eq!(names(odd), names(normal), "{name:?} adds nothing else");
+        assert_eq!(names(odd), names(normal), "{name:?} must not add other headers");
     }
     assert_eq!(proxy.accepted(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_header_named_as_the_systems_never_replaces_it() {
+async fn event_headers_cannot_override_system_headers() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;

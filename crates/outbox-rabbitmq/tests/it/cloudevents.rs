@@ -1,4 +1,4 @@
-//! Binary-mode CloudEvents, read by the Python SDK's RabbitMQ binding.
+//! Interoperability of binary-mode CloudEvents with the Python SDK's RabbitMQ binding.
 
 use std::collections::BTreeMap;
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! The conformance suite, per kind of queue.
+//! Runs the publisher conformance suite against classic and quorum queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ mod quorum {
 }
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// Long enough for a healthy broker on a busy machine, short enough for the suite.
+/// A timeout that is long enough for a healthy broker on a busy machine but keeps the suite fast.
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn classic_queue() -> Option<Harness> {

@@ -1,4 +1,4 @@
-//! Brokers that can't be connected to, again and again, as a relay's breaker asks during an outage.
+//! Connecting and reconnecting: repeated failures, URL lists and connections supplied by the application.
 
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use tokio::runtime::Handle;
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, until, url};
 
 const ATTEMPTS: usize = 50;
-/// The shortest that the config allows.
+/// The minimum valid timeout.
 const SHORT: Duration = Duration::from_millis(100);
 
-/// Asks many times and waits until no task is left of it.
+/// Runs `attempts` failing health checks, as the circuit breaker does during an outage, and waits for their tasks to
+/// end.
 async fn assert_no_task_leak(case: &str, config: RabbitMqConfig, attempts: usize) {
     let publisher = RabbitMqPublisher::connect(config).unwrap();
     let tasks = || Handle::current().metrics().num_alive_tasks();
@@ -28,10 +29,10 @@ async fn assert_no_task_leak(case: &str, config: RabbitMqConfig, attempts: usize
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attempts_that_fail_leave_no_task_behind() {
+async fn failed_connection_attempts_leak_no_tasks() {
     let Some(url) = url() else { return };
     let no_vhost = RabbitMqConfig::new(format!("{}/no-such-vhost", url.rsplit_once('/').unwrap().0), "x");
-    assert_no_task_leak("a login that is refused", no_vhost, 5).await;
+    assert_no_task_leak("rejected login", no_vhost, 5).await;
 
     let address = url.rsplit_once('@').unwrap().1.split('/').next().unwrap();
     let proxy = FaultProxy::start(address).await.unwrap();
@@ -39,15 +40,15 @@ async fn attempts_that_fail_leave_no_task_behind() {
     proxy.apply(Mode::Refuse).await;
     assert_no_task_leak("reset", config.clone(), ATTEMPTS).await;
     proxy.apply(Mode::Closed).await;
-    assert_no_task_leak("nobody listens", config, ATTEMPTS).await;
+    assert_no_task_leak("closed port", config, ATTEMPTS).await;
     let no_name = RabbitMqConfig::new("amqp://no-such-host.invalid:5672/%2f", "x");
-    assert_no_task_leak("no address", no_name, 5).await;
+    assert_no_task_leak("unresolvable host", no_name, 5).await;
 }
 
-/// A process that is frozen takes connections and says nothing.
+/// Simulates a frozen broker, which completes the TCP handshake but never responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn attempts_that_time_out_leave_no_task_behind() {
-    // Nobody takes a connection out of the listener's queue.
+async fn timed_out_connection_attempts_leak_no_tasks() {
+    // The listener never calls `accept`, so connections stay in its backlog.
     let frozen = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("amqp://{}/%2f", frozen.local_addr().unwrap());
     assert_no_task_leak("silent", RabbitMqConfig::new(url, "x").with_connect_timeout(SHORT), 10).await;
@@ -70,7 +71,7 @@ async fn url_list_fails_over_to_the_next_node() {
 }
 
 #[test]
-fn malformed_lists_are_refused_without_the_password() {
+fn malformed_url_list_is_rejected_without_leaking_the_password() {
     for list in
         ["amqp://u:s3cret@a/%2f;amqp://u:s3cret@b/%2f", "amqp://a/ amqp://u:s3cret@b", "amqp://u:s3cret@a,b/%2f"]
     {
@@ -80,7 +81,7 @@ fn malformed_lists_are_refused_without_the_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn connection_errors_explain_the_mistake() {
+async fn connection_errors_explain_common_url_mistakes() {
     let Some(url) = url() else { return };
     let authority = url.split('/').nth(2).unwrap();
     let report = async |url| {
@@ -97,7 +98,7 @@ async fn connection_errors_explain_the_mistake() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_connection_of_the_users_own_is_used_until_it_ends() {
+async fn supplied_connection_is_used_until_closed() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let connection = Connection::connect(&url, ConnectionProperties::default()).await.unwrap();
@@ -111,7 +112,7 @@ async fn a_connection_of_the_users_own_is_used_until_it_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_works_again_after_the_runtime_that_opened_the_connection_has_ended() {
+async fn publisher_reconnects_after_original_runtime_shuts_down() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let short = Duration::from_millis(1500);

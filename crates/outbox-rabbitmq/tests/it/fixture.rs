@@ -1,4 +1,4 @@
-//! An exchange with a queue under names of their own, and what came into the queue.
+//! Test fixture: a uniquely named exchange and queue, and functions to publish and consume events.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -15,11 +15,11 @@ use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE, PATIE
 use outbox_testkit::services::rabbitmq::shared_or_skip;
 use uuid::Uuid;
 
-/// Queues of a broken test go away by themselves.
+/// Queues left behind by a failed test expire after this time.
 const QUEUE_EXPIRES: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The kinds of queue that every promise must hold for.
+/// The queue types that the guarantees are tested against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Classic,
@@ -37,12 +37,12 @@ impl Kind {
     }
 }
 
-/// The broker's address, or a visible skip. It may start a node, hence blocks.
+/// Returns the shared broker's URL, or reports a skipped test and returns `None`. Blocks, because it may start a node.
 pub(crate) fn url() -> Option<String> {
     tokio::task::block_in_place(shared_or_skip)
 }
 
-/// A connection to the broker around any proxy, with names for one test.
+/// A direct connection to the broker that bypasses any proxy, with exchange and queue names unique to one test.
 pub(crate) struct Broker {
     pub(crate) url: String,
     pub(crate) exchange: String,
@@ -52,7 +52,7 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// Names only; nothing is declared.
+    /// Connects and generates names without declaring anything.
     pub(crate) async fn bare(url: &str) -> Self {
         let connection = Connection::connect(url, ConnectionProperties::default()).await.unwrap();
         let channel = connection.create_channel().await.unwrap();
@@ -60,12 +60,12 @@ impl Broker {
         Self { url: url.to_owned(), exchange: format!("x-{id}"), queue: format!("q-{id}"), channel, connection }
     }
 
-    /// A new connection under the names of another, for a broker that has been restarted.
+    /// Reconnects with the exchange and queue names of `other`, for use after a broker restart.
     pub(crate) async fn existing(other: &Self, url: &str) -> Self {
         Self { exchange: other.exchange.clone(), queue: other.queue.clone(), ..Self::bare(url).await }
     }
 
-    /// A topic exchange and a durable queue bound to the suite's routing key.
+    /// Declares a topic exchange and a durable queue bound to the conformance suite's routing key.
     pub(crate) async fn bound(url: &str, kind: Kind) -> Self {
         let broker = Self::bare(url).await;
         broker.declare_exchange(&[]).await;
@@ -121,14 +121,14 @@ impl Broker {
         self.channel.queue_unbind(queue, exchange, routing_key.into(), FieldTable::default()).await.unwrap();
     }
 
-    /// Takes everything out of the queue.
+    /// Consumes all messages in the queue.
     pub(crate) async fn take(&self) -> Vec<Arrived> {
         let mut taken = Vec::new();
         let options = BasicGetOptions { no_ack: true };
         while let Some(message) = self.channel.basic_get(self.queue.as_str().into(), options).await.unwrap() {
             let properties = &message.delivery.properties;
             let table = properties.headers().clone().unwrap_or_default();
-            // A quorum queue adds `x-delivery-count`, a number.
+            // Skip broker headers: a quorum queue adds the numeric `x-delivery-count`.
             let own = table.into_iter().filter(|(name, _)| !name.as_str().starts_with("x-"));
             let text = |value: &AMQPValue| {
                 let bytes = value.as_long_string().expect("headers are long strings").as_bytes().to_vec();
@@ -145,7 +145,7 @@ impl Broker {
         taken
     }
 
-    /// Takes messages until there are `count` of them in `arrived`, and whatever else is there.
+    /// Drains the queue into `arrived` until it holds at least `count` messages or the timeout expires.
     pub(crate) async fn take_until(&self, arrived: &mut Vec<Arrived>, count: usize) {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
@@ -166,13 +166,13 @@ impl Broker {
         RabbitMqPublisher::connect(self.config()).unwrap()
     }
 
-    /// Ends the connection, as an operator's tool would do when it is done.
+    /// Closes the connection gracefully.
     pub(crate) async fn close(&self) {
         self.connection.close(200, "OK".into()).await.unwrap();
     }
 }
 
-/// Events of as many aggregates.
+/// Creates `count` events, each for a different aggregate.
 pub(crate) fn events(count: i64) -> Vec<Envelope> {
     let event = |number: i64| {
         Envelope::new(
@@ -195,12 +195,12 @@ pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> V
     report.expect("publish did not return").into_outcomes(events.len())
 }
 
-/// Publishes one event until it is confirmed; any trouble but a passing one is a failure.
+/// Retries one event until it is confirmed. Panics after [`PATIENCE`].
 pub(crate) async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
     until(|| async { publish(publisher, std::slice::from_ref(event)).await.remove(0).is_ok() }).await;
 }
 
-/// Asks again and again until it is so; panics after [`PATIENCE`].
+/// Polls until the condition holds. Panics after [`PATIENCE`].
 pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let wait = async {
@@ -208,7 +208,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
             ticker.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.expect("it never came to be so");
+    tokio::time::timeout(PATIENCE, wait).await.expect("timed out waiting for the condition");
 }
 
 pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
@@ -225,5 +225,5 @@ pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
 
 #[track_caller]
 pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("it can't have been confirmed")
+    outcome.as_ref().expect_err("expected the publish to fail")
 }

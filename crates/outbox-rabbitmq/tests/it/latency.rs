@@ -1,5 +1,4 @@
-//! A measurement, not a check: how long an event waits for its confirm, and how many pass in a second, by the number
-//! of channels. Run it alone on a quiet machine:
+//! Benchmark of confirm latency and throughput for different channel counts. Run it alone on an idle machine:
 //!
 //! ```sh
 //! cargo nextest run -p outbox-rabbitmq --release --run-ignored only --no-capture latency
@@ -23,29 +22,29 @@ use tokio::time::{Instant, interval, sleep_until};
 
 use crate::fixture::{Broker, Kind, events, publish};
 
-/// As the relay's engine has it.
+/// These three limits match the relay's engine.
 const MAX_CALLS: usize = 16;
 const BATCH: usize = 1000;
 const WINDOW: usize = 2000;
 const ROUNDS: usize = 3;
 const CHANNELS: [u16; 3] = [1, 4, 16];
-/// From here to the broker, and back: a broker in the same room, and one farther away or slower to write.
+/// Simulated network delays: a local broker, and one that is remote or has slow storage.
 const DELAYS: [Duration; 2] = [Duration::ZERO, Duration::from_millis(25)];
-/// Events a second that no broker takes.
+/// An arrival rate, in events per second, that saturates any broker.
 const FLOOD: u32 = 1_000_000;
 
-#[ignore = "a measurement that needs a quiet machine"]
+#[ignore = "benchmark; needs an idle machine"]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn latency_and_throughput_by_the_number_of_channels() {
+async fn measure_latency_and_throughput_by_channel_count() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
-    // The launcher's nodes are small; here the memory alarm would be what is measured.
+    // Test nodes have a low memory watermark. Raise it so that a memory alarm does not distort the results.
     tokio::task::block_in_place(|| node.unblock_memory()).unwrap();
-    println!("queue   way, ms  channels  p50/p95/p99 ms at 100/s  500/s                 2000/s                unpaced");
+    println!("queue  delay ms  channels  p50/p95/p99 ms at 100/s  500/s                 2000/s                unpaced");
     for (kind, delay) in Kind::ALL.into_iter().flat_map(|kind| DELAYS.map(|delay| (kind, delay))) {
         let mut measured: [[Vec<Vec<Duration>>; 3]; CHANNELS.len()] = Default::default();
         let mut unpaced: [Vec<f64>; CHANNELS.len()] = Default::default();
-        // The rounds take turns, so that a busy minute of the machine meets all.
+        // Interleave the channel counts so that temporary load on the machine affects them all equally.
         for _ in 0..ROUNDS {
             for (at, channels) in CHANNELS.into_iter().enumerate() {
                 let broker = Broker::bound(&node.url(), kind).await;
@@ -55,7 +54,7 @@ async fn latency_and_throughput_by_the_number_of_channels() {
                 config.url = proxy.url_for(&broker.url);
                 let publisher = Arc::new(RabbitMqPublisher::connect(config).unwrap());
                 let consumer = tokio::spawn(consume(broker.channel.clone(), broker.queue.clone()));
-                drive(&publisher, 2000, FLOOD).await; // opens the channels
+                drive(&publisher, 2000, FLOOD).await; // warm up to open the channels
                 for (slot, (rate, count)) in [(100, 300), (500, 1500), (2000, 6000)].into_iter().enumerate() {
                     measured[at][slot].push(drive(&publisher, count, rate).await);
                 }
@@ -82,7 +81,8 @@ async fn latency_and_throughput_by_the_number_of_channels() {
     }
 }
 
-/// Takes and acknowledges each message by itself, as consumers do: a queue that is busy confirms later than an idle one.
+/// Consumes and acknowledges messages one at a time, like a typical consumer. A queue with an active consumer confirms
+/// more slowly than an idle one.
 async fn consume(channel: Channel, queue: String) {
     channel.basic_qos(200, BasicQosOptions::default()).await.unwrap();
     let options = BasicConsumeOptions::default();
@@ -93,8 +93,8 @@ async fn consume(channel: Channel, queue: String) {
     }
 }
 
-/// Lets `count` events arrive at `rate` a second and publishes them as the relay does: what waits goes out in one
-/// call, with at most [`MAX_CALLS`] calls and [`WINDOW`] events under way. Gives the waits from arrival to confirm, sorted.
+/// Generates `count` events at `rate` per second and publishes them as the relay does: waiting events are batched, with
+/// at most [`MAX_CALLS`] calls and [`WINDOW`] events in flight. Returns the sorted latencies from arrival to confirm.
 async fn drive(publisher: &Arc<RabbitMqPublisher>, count: u32, rate: u32) -> Vec<Duration> {
     let mut upcoming: VecDeque<Envelope> = events(i64::from(count)).into();
     let started = Instant::now();

@@ -1,4 +1,4 @@
-//! Sizes and names at the edge of what AMQP and the broker take.
+//! Size and name limits of AMQP and the broker.
 
 use outbox_core::{ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
@@ -8,7 +8,7 @@ use outbox_testkit::services::require_or_skip;
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_names_are_rejected_and_their_neighbours_are_sent() {
+async fn invalid_names_reject_only_their_own_event() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let publisher = broker.publisher();
@@ -30,10 +30,10 @@ async fn bad_names_are_rejected_and_their_neighbours_are_sent() {
     assert_eq!(lines, ["one\r\ntwo: \u{1}ü"]);
 }
 
-/// AMQP can't split the frame that holds headers and names. One byte too many closes the connection for everyone, so
-/// our count must be exact: the largest that we let pass is the largest that the broker takes.
+/// AMQP cannot split the header frame, and the broker closes the whole connection if the frame is one byte too large.
+/// The largest frame that the publisher allows must therefore be one that the broker accepts.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn headers_up_to_the_last_byte_of_the_frame_pass() {
+async fn headers_up_to_frame_max_are_accepted() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let publisher = broker.publisher();
@@ -54,16 +54,16 @@ async fn headers_up_to_the_last_byte_of_the_frame_pass() {
         }
         confirmed += outcomes.iter().filter(|outcome| outcome.is_ok()).count();
     }
-    assert!(passes > 130_000, "a frame of RabbitMQ holds 131072 bytes, {passes} of padding passed");
+    assert!(passes > 130_000, "frame_max is 131072, but only {passes} bytes of padding were accepted");
     let arrived = broker.take().await;
     assert_eq!(arrived.len(), confirmed);
     let longest = arrived.iter().filter_map(|message| message.headers.get("padding")).map(String::len).max();
     assert_eq!(longest, Some(passes));
 }
 
-/// The broker's own limit is lower than ours: it closes the channel and does not say for which message.
+/// When the broker's size limit is below `max_message_bytes`, it closes the channel without identifying the message.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_over_the_brokers_own_limit_is_found_among_its_neighbours() {
+async fn only_the_event_over_the_broker_size_limit_is_rejected() {
     let node = tokio::task::block_in_place(|| require_or_skip("amqp", RabbitMq::start()));
     let Some(node) = node else { return };
     // RabbitMQ 3.10 reads the limit from the application environment; RabbitMQ 4 caches it in a persistent term.

@@ -1,4 +1,4 @@
-//! No payload and no password in the log of the process.
+//! Payloads and passwords must not appear in logs.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -23,14 +23,14 @@ impl Write for Log {
     }
 }
 
-/// Up to version 4.12 the client library logged returned messages with their payload, as a list of numbers. The second half
-/// is about a connection that the application brings, whose lines nobody holds back.
+/// Up to version 4.12, lapin logged returned messages with the payload as a list of byte values. The second half of the
+/// test uses an application-supplied connection, for which lapin's logs are not suppressed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_payload_of_a_returned_message_is_not_logged() {
+async fn returned_message_payload_is_not_logged() {
     let Some(url) = url() else { return };
     let log = Log::default();
     let writer = log.clone();
-    // The library logs on a thread of its own, so only a subscriber for the whole process sees it.
+    // lapin logs on its own thread, so the subscriber must be global.
     tracing_subscriber::fmt().with_max_level(LevelFilter::DEBUG).with_writer(move || writer.clone()).init();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let mut batch = events(1);
@@ -46,7 +46,7 @@ async fn the_payload_of_a_returned_message_is_not_logged() {
     assert_eq!(error(&outcomes[0]).kind(), ErrorKind::Misconfigured);
     let (leaked, text) = shown(&log);
     assert!(!leaked, "{text}");
-    assert!(text.contains("connected to rabbitmq"), "our own lines are there: {text}");
+    assert!(text.contains("connected to rabbitmq"), "expected this crate's log lines: {text}");
     let userinfo = url.split_once("://").and_then(|(_, rest)| rest.split_once('@')).map(|(userinfo, _)| userinfo);
     assert!(userinfo.is_none_or(|userinfo| !text.contains(userinfo)), "{text}");
 
@@ -55,6 +55,6 @@ async fn the_payload_of_a_returned_message_is_not_logged() {
     assert_eq!(error(&publish(&bare, &batch).await[0]).kind(), ErrorKind::Misconfigured);
     let (leaked, text) = shown(&log);
     assert!(!leaked, "{text}");
-    assert!(text.contains("returned us a message"), "the client library's lines are there: {text}");
+    assert!(text.contains("returned us a message"), "expected lapin's log lines: {text}");
     broker.close().await;
 }

@@ -1,4 +1,4 @@
-//! A broker that dies and comes back, with its queues or without.
+//! Broker crashes and restarts, with durable and transient queues.
 
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeDeclareOptions, QueueBindOptions, QueueDeclareOptions};
@@ -22,7 +22,7 @@ fn kill_and_restart(node: &mut RabbitMq) {
     });
 }
 
-/// Publishes in parts of 100; gives the events that were not confirmed, with why.
+/// Publishes in batches of 100 and returns the failed events with their outcomes.
 async fn publish_parts(publisher: &RabbitMqPublisher, all: &[Envelope]) -> Vec<(Envelope, Outcome)> {
     let mut left = Vec::new();
     for part in all.chunks(100) {
@@ -32,13 +32,13 @@ async fn publish_parts(publisher: &RabbitMqPublisher, all: &[Envelope]) -> Vec<(
     left
 }
 
-/// One node for all of it: each start takes a processor for many seconds.
+/// All scenarios share one node, because each broker start uses a CPU for many seconds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_durable_queue_confirmed_outlives_the_broker_and_a_transient_one_is_missed() {
+async fn broker_crash_keeps_durable_events_and_lost_transient_queue_is_reported() {
     let Some(mut node) = node() else { return };
     let bound = [Broker::bound(&node.url(), Kind::Classic).await, Broker::bound(&node.url(), Kind::Quorum).await];
-    // RabbitMQ 3.10 writes down that there is a new quorum queue some seconds later: one that is killed before that
-    // has lost the queue and what it had confirmed. A queue older than the crash is what this is about.
+    // RabbitMQ 3.10 persists a new quorum queue's metadata only after several seconds. A crash before then loses the
+    // queue and its confirmed messages. This test is about established queues, so restart cleanly first.
     tokio::task::block_in_place(|| {
         node.stop().unwrap();
         node.start_again().unwrap();
@@ -61,18 +61,18 @@ async fn what_a_durable_queue_confirmed_outlives_the_broker_and_a_transient_one_
 }
 
 async fn assert_events_survived(broker: &Broker, publisher: &RabbitMqPublisher, node: &RabbitMq, all: &[Envelope]) {
-    // Nobody tells it to connect again.
+    // The publisher must reconnect automatically.
     let after = events(1);
     until(|| async { publish(publisher, &after).await[0].is_ok() }).await;
     let again = Broker::existing(broker, &node.url()).await;
     let mut arrived = Vec::new();
     again.take_until(&mut arrived, 1001).await;
     let mut found = arrived_ids(&arrived);
-    found.dedup(); // the one after the restart was sent until it was confirmed
+    found.dedup(); // retries after the restart may have produced duplicates
     assert_eq!(found, ids(all.iter().chain(&after)), "{}", broker.queue);
 }
 
-/// Nothing counts as published while there is nowhere to put it, and the rest goes out once there is.
+/// Asserts that every publish fails while the exchange or queue is missing, and succeeds once both are declared again.
 async fn assert_fails_until_redeclared(
     broker: &Broker,
     publisher: &RabbitMqPublisher,
@@ -89,7 +89,7 @@ async fn assert_fails_until_redeclared(
         assert_eq!(error(outcome).kind(), ErrorKind::Misconfigured, "{}", error(outcome).report());
     }
 
-    // The exchange alone is not enough.
+    // Publishing must still fail when the exchange exists but the queue does not.
     let options = ExchangeDeclareOptions { durable: false, ..ExchangeDeclareOptions::default() };
     let name = || again.exchange.as_str().into();
     again.channel.exchange_declare(name(), ExchangeKind::Topic, options, FieldTable::default()).await.unwrap();

@@ -1,4 +1,4 @@
-//! A broker that refuses the probe.
+//! The health check against a broker that refuses `exchange.declare`.
 
 use outbox_core::Publisher as _;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
@@ -25,9 +25,9 @@ async fn forward(listener: TcpListener, broker: String) -> std::io::Result<()> {
     }
 }
 
-/// Every version answers an active declare of a new `amq.` exchange with `ACCESS_REFUSED`.
+/// Every RabbitMQ version responds to a non-passive declare of a new `amq.` exchange with `ACCESS_REFUSED`.
 #[tokio::test(flavor = "multi_thread")]
-async fn refused_probe_proves_that_the_broker_is_up() {
+async fn health_check_succeeds_when_declare_is_refused() {
     let Some(url) = url() else { return };
     let broker = url.split('/').nth(2).unwrap().rsplit('@').next().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();

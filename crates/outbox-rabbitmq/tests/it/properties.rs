@@ -1,4 +1,4 @@
-//! AMQP properties set from event headers.
+//! Setting AMQP properties from event headers.
 
 use lapin::options::BasicGetOptions;
 use outbox_core::ErrorKind;

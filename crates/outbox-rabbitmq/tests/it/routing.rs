@@ -1,4 +1,4 @@
-//! Confirms of messages that no queue takes: an acknowledgement is no success.
+//! Routing and unroutable messages. The broker acks an unroutable message, but the publish must fail.
 
 use lapin::ExchangeKind;
 use outbox_core::{Envelope, ErrorKind, Publisher};
@@ -6,10 +6,10 @@ use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
 
-/// With a hundred in flight the client library hands the return to somebody else's confirm: only the message itself
-/// tells. Many positions and many messages late on disk make that certain to happen.
+/// With 100 messages in flight, lapin can attach a return to another message's confirm, so returns must be matched by
+/// message ID. Trying many positions with persistent messages makes that mismatch certain to occur.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_unroutable_of_a_hundred_is_the_only_one_not_published() {
+async fn only_the_unroutable_event_of_a_batch_fails() {
     let Some(url) = url() else { return };
     for kind in Kind::ALL {
         let broker = Broker::bound(&url, kind).await;
@@ -22,7 +22,7 @@ async fn one_unroutable_of_a_hundred_is_the_only_one_not_published() {
                 assert_eq!(
                     outcome.is_ok(),
                     index != unroutable,
-                    "{kind:?}: event {index}, astray {unroutable}: {outcome:?}"
+                    "{kind:?}: event {index}, unroutable {unroutable}: {outcome:?}"
                 );
             }
             let error = error(&outcomes[unroutable]);
@@ -36,7 +36,7 @@ async fn one_unroutable_of_a_hundred_is_the_only_one_not_published() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_unroutable_among_many_calls_at_once() {
+async fn unroutable_events_are_identified_across_concurrent_calls() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Quorum).await;
     let publisher = std::sync::Arc::new(broker.publisher());
@@ -59,7 +59,7 @@ async fn many_unroutable_among_many_calls_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_exchange_without_a_binding_takes_nothing_until_it_has_one() {
+async fn publish_fails_while_exchange_has_no_binding() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     broker.declare_exchange(&[]).await;
@@ -73,7 +73,7 @@ async fn an_exchange_without_a_binding_takes_nothing_until_it_has_one() {
     let key = format!("{AGGREGATE_TYPE}.{EVENT_TYPE}");
     broker.bind(&key).await;
     assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
-    assert_eq!(arrived_ids(&broker.take().await), ids(&batch), "nothing of the first try was kept");
+    assert_eq!(arrived_ids(&broker.take().await), ids(&batch), "the first attempt must not have been queued");
 
     broker.unbind(&key).await;
     for outcome in publish(&publisher, &batch).await {
@@ -84,7 +84,7 @@ async fn an_exchange_without_a_binding_takes_nothing_until_it_has_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_alternate_exchange_counts_as_a_route_when_it_has_a_queue() {
+async fn publish_succeeds_through_alternate_exchange_with_bound_queue() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     let alternate = format!("{}-alternate", broker.exchange);
@@ -102,7 +102,7 @@ async fn an_alternate_exchange_counts_as_a_route_when_it_has_a_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_default_exchange_routes_to_the_queue_of_that_name() {
+async fn default_exchange_routes_by_queue_name() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     broker.declare_queue(Kind::Classic, &[]).await;

@@ -1,4 +1,4 @@
-//! `amqps://` against a real broker: who is let in, and what is said when someone is not.
+//! TLS against a real broker: certificate verification and its error messages.
 
 use std::fs;
 use std::path::PathBuf;
@@ -14,13 +14,14 @@ use tempfile::TempDir;
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The alert that says more (`CertificateRequired`, `CertificateExpired`, `UnknownCA`) may be lost in a reset.
+/// The expected generic hint. A connection reset may hide the specific TLS alert (`CertificateRequired`,
+/// `CertificateExpired` or `UnknownCA`).
 const REFUSED: &str = "the client certificate (cert_file) may be missing or rejected";
 
-/// A node with a certificate for `localhost`, and files for clients.
+/// A broker with a certificate for `localhost`, and a directory for the client's PEM files.
 struct TlsFixture {
     node: RabbitMq,
     broker: Broker,
@@ -44,7 +45,7 @@ impl TlsFixture {
         path
     }
 
-    /// How a careful client connects: by the right name, knowing the authority.
+    /// Returns a valid configuration: the hostname matches the certificate, and the CA is trusted.
     fn config(&self) -> RabbitMqConfig {
         self.config_to("localhost").with_ca_file(self.file("ca.pem", &self.authority.pem()))
     }
@@ -61,7 +62,7 @@ impl TlsFixture {
         )
     }
 
-    /// Publishes one event and takes it out again.
+    /// Asserts that an event can be published and consumed with this configuration.
     async fn assert_accepted(&self, config: RabbitMqConfig) {
         let publisher = RabbitMqPublisher::connect(config).unwrap();
         let batch = events(1);
@@ -72,30 +73,31 @@ impl TlsFixture {
     }
 }
 
-/// Refused in time, as an outage: nothing was sent, and it is mended outside of the event.
+/// Asserts that the connection fails promptly with `cause`. The kind is `Unavailable`, because nothing was sent and the
+/// event is not at fault.
 async fn assert_refused(case: &str, config: RabbitMqConfig, cause: &str) {
     let publisher = RabbitMqPublisher::connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR)).unwrap();
     let outcomes = publish(&publisher, &events(1)).await;
     let error = error(&outcomes[0]);
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{case}: {}", error.report());
     let report = error.report();
-    assert!(report.contains(cause), "{case}: the cause is not named: {report}");
+    assert!(report.contains(cause), "{case}: the error omits the cause: {report}");
     assert!(!report.contains("guest"), "{report}");
     assert!(publisher.check().await.is_err(), "{case}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_brokers_certificate_must_be_good() {
+async fn reject_invalid_broker_certificate() {
     let Some(fixture) = TlsFixture::start(ClientCertificates::Ignored).await else { return };
     fixture.assert_accepted(fixture.config()).await;
     assert_invalid_files_are_named(&fixture).await;
 
     let unknown = fixture.config_to("localhost");
-    assert_refused("no authority but the system's", unknown.clone(), "UnknownIssuer").await;
+    assert_refused("system CAs only", unknown.clone(), "UnknownIssuer").await;
     let other = fixture.file("other.pem", &Authority::new().pem());
-    assert_refused("another authority", unknown.with_ca_file(other), "UnknownIssuer").await;
+    assert_refused("wrong CA", unknown.with_ca_file(other), "UnknownIssuer").await;
     let by_address = fixture.config_to("127.0.0.1").with_ca_file(fixture.file("ca.pem", &fixture.authority.pem()));
-    assert_refused("another host", by_address, "not valid for name").await;
+    assert_refused("wrong hostname", by_address, "not valid for name").await;
 
     let expired = fixture.authority.issue("localhost", Validity::Expired);
     tokio::task::block_in_place(|| fixture.node.renew_certificate(&expired.cert_pem, &expired.key_pem)).unwrap();
@@ -106,7 +108,7 @@ async fn the_brokers_certificate_must_be_good() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_clients_certificate_must_be_good_where_the_broker_asks_for_it() {
+async fn mutual_tls_requires_valid_client_certificate() {
     let Some(fixture) = TlsFixture::start(ClientCertificates::Required).await else { return };
     let client =
         |authority: &Authority, validity| fixture.with_client(fixture.config(), &authority.issue("relay", validity));
@@ -114,7 +116,7 @@ async fn the_clients_certificate_must_be_good_where_the_broker_asks_for_it() {
 
     assert_refused("none", fixture.config(), REFUSED).await;
     assert_refused("expired", client(&fixture.authority, Validity::Expired), REFUSED).await;
-    assert_refused("another authority's", client(&Authority::new(), Validity::Valid), REFUSED).await;
+    assert_refused("untrusted CA", client(&Authority::new(), Validity::Valid), REFUSED).await;
     fixture.assert_accepted(client(&fixture.authority, Validity::Valid)).await;
 }
 
@@ -126,13 +128,14 @@ async fn assert_invalid_files_are_named(fixture: &TlsFixture) {
         .await;
     let mut identity = fixture.authority.issue("relay", Validity::Valid);
     std::mem::swap(&mut identity.cert_pem, &mut identity.key_pem);
-    assert_refused("mixed up", fixture.with_client(fixture.config(), &identity), "client.pem: no certificate").await;
+    assert_refused("swapped files", fixture.with_client(fixture.config(), &identity), "client.pem: no certificate")
+        .await;
 }
 
-/// The choice of a crypto provider is the application's, before our first connection and after it.
+/// The application can install its own crypto provider even after the publisher's first connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it() {
+async fn publisher_uses_application_crypto_provider_and_installs_none() {
     let Some(fixture) = TlsFixture::start(ClientCertificates::Ignored).await else { return };
     fixture.assert_accepted(fixture.config()).await;
     let provider = InstalledProvider::install();

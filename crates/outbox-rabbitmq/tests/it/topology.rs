@@ -1,4 +1,4 @@
-//! Exchanges that come and go, connections that the user brings, and logins that are refused.
+//! Missing and deleted exchanges, and the broker's channel limit.
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
@@ -7,7 +7,7 @@ use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_exchange_stops_the_destination_until_it_is_declared() {
+async fn missing_exchange_is_misconfigured_until_declared() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     let publisher = broker.publisher();
@@ -35,10 +35,10 @@ async fn a_missing_exchange_stops_the_destination_until_it_is_declared() {
     assert_eq!(broker.take().await, []);
 }
 
-/// Asked every two seconds, it takes the connection's 2047 channels within an hour: the client library opens none again under
-/// the number of one that the broker has closed.
+/// Each failed check closes a channel, and lapin cannot reuse the ID of a channel that the broker closed. At one check
+/// every two seconds, the connection's 2047 IDs run out in about an hour.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_exchange_that_was_missing_for_long_is_found_once_it_is_declared() {
+async fn health_check_recovers_after_channel_ids_are_exhausted() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     let config = RabbitMqConfig::new(format!("{url}?channel_max=10"), &broker.exchange);
@@ -47,14 +47,14 @@ async fn an_exchange_that_was_missing_for_long_is_found_once_it_is_declared() {
     for _ in 0..55 {
         misconfigured += usize::from(publisher.check().await.unwrap_err().kind() == ErrorKind::Misconfigured);
     }
-    assert_eq!(misconfigured, 50, "each eleventh time a new connection is needed");
+    assert_eq!(misconfigured, 50, "every 11th check needs a new connection");
     broker.declare_exchange(&[]).await;
     publisher.check().await.unwrap();
 }
 
-/// With as many channels in use as the broker allows, there is still one to ask on.
+/// The health check must still succeed when the publisher has opened as many channels as the broker allows.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_that_allows_few_channels_is_no_outage() {
+async fn low_channel_max_throttles_without_failing_the_health_check() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Classic).await;
     let config = RabbitMqConfig::new(format!("{url}?channel_max=2"), &broker.exchange).with_channels(4);
