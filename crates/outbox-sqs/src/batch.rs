@@ -1,13 +1,13 @@
-//! Cuts what is to be sent into batches that SQS takes. Pure.
+//! Splits messages into batches that are within the SQS count and size limits.
 
 use std::ops::Range;
 
-/// SQS takes at most ten entries in a batch:
+/// SQS accepts at most ten entries per batch:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
 pub(crate) const MAX_ENTRIES: usize = 10;
 
-/// Consecutive ranges that cover `sizes`: of at most [`MAX_ENTRIES`], and at most `max_bytes` in sum. A single size
-/// above `max_bytes` stands alone.
+/// Splits `sizes` into consecutive ranges of at most [`MAX_ENTRIES`] entries and `max_bytes` in total. An entry larger
+/// than `max_bytes` gets its own range.
 pub(crate) fn split_into_batches(sizes: &[usize], max_bytes: usize) -> Vec<Range<usize>> {
     let mut ranges = Vec::with_capacity(sizes.len().div_ceil(MAX_ENTRIES));
     let (mut start, mut sum) = (0, 0_usize);
@@ -30,12 +30,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_are_cut_by_count_and_by_bytes() {
+    fn batches_respect_count_and_byte_limits() {
         let check = |sizes: &[usize], max_bytes: usize, lengths: &[usize]| {
             let ranges = split_into_batches(sizes, max_bytes);
             assert_eq!(ranges.iter().map(ExactSizeIterator::len).collect::<Vec<_>>(), lengths, "{sizes:?}");
             let covered: Vec<_> = ranges.into_iter().flatten().collect();
-            assert_eq!(covered, (0..sizes.len()).collect::<Vec<_>>(), "each once and in order");
+            assert_eq!(covered, (0..sizes.len()).collect::<Vec<_>>(), "ranges must cover every index once, in order");
         };
         check(&[], 100, &[]);
         check(&[1], 100, &[1]);

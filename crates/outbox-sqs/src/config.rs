@@ -1,4 +1,4 @@
-//! What can be set about the publisher, with the reason for each default.
+//! Publisher configuration, its defaults and its validation.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -8,25 +8,26 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, units};
 use serde::Deserialize;
 
-/// SQS normally responds within tens of milliseconds. With an equal wait for a free slot, this stays below the relay's
-/// 30 s publish timeout.
+/// The default request timeout. SQS normally responds within tens of milliseconds. Together with an equal wait for a
+/// free request slot, this stays below the relay's publish timeout of 30 s.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Allows for slow DNS resolution and the three round trips of TCP and TLS.
+/// The default connect timeout, which allows for slow DNS resolution and the three round trips of TCP and TLS.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// Allows 160 events in flight, or 8,000 events per second at 20 ms per request. Each request uses one connection.
+/// The default limit on concurrent requests. It allows 160 events in flight, or 8,000 events per second at 20 ms per
+/// request. Each request uses one connection.
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 16;
 /// The SQS size limit for both a message and a batch:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessageBatch.html>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
-/// The least that a queue's `MaximumMessageSize` can be set to.
+/// The lowest value that SQS allows for a queue's `MaximumMessageSize`.
 const MIN_MESSAGE_BYTES: usize = 1024;
 const MAX_IN_FLIGHT: usize = 256;
 const MIN_TIMEOUT: Duration = Duration::from_millis(100);
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// SQS names a queue by its URL; an account number and 80 characters of name are far below this.
+/// A generous limit: a queue URL holds only a host, an account number and a name of up to 80 characters.
 const MAX_URL_BYTES: usize = 2048;
-/// What the URL of a FIFO queue ends with, by the rules of SQS.
+/// SQS requires the name of a FIFO queue to end with this suffix.
 const FIFO_SUFFIX: &str = ".fifo";
 const AWS_DOMAINS: [&str; 3] = [".amazonaws.com", ".amazonaws.com.cn", ".api.aws"];
 
@@ -98,10 +99,10 @@ impl Default for SqsConfig {
     }
 }
 
-/// Shows everything but the access key and its secrets.
+/// Omits the credentials.
 impl fmt::Debug for SqsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // No valid URL holds a password; one that is not yet checked may.
+        // A valid URL contains no password, but this configuration may not have been validated yet.
         let shown = |url: &str| if url.contains('@') { "(not shown)".to_owned() } else { url.to_owned() };
         f.debug_struct("SqsConfig")
             .field("queue_url", &shown(&self.queue_url))
@@ -211,7 +212,7 @@ impl SqsConfig {
         self.queue_url.ends_with(FIFO_SUFFIX)
     }
 
-    /// Checks what concerns publishing and leaves out how to connect.
+    /// Validates the publishing settings. Ignores the connection settings.
     pub(crate) fn check_publishing(&self) -> Vec<ConfigError> {
         let mut errors = Vec::new();
         let mut require = |ok: bool, field: &'static str, problem: String| {
@@ -261,7 +262,8 @@ impl SqsConfig {
         errors
     }
 
-    /// Checks how to connect. No error text shows a key.
+    /// Validates the connection settings and resolves the region and endpoint. Error messages never include
+    /// credentials.
     pub(crate) fn check_connecting(&self) -> Result<Destination, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut reject = |field: &'static str, problem: String| errors.push(ConfigError::new(field, problem));
@@ -276,7 +278,7 @@ impl SqsConfig {
                 reject("region", format!("must match the region in queue_url, `{found}`, got `{given}`"));
                 None
             }
-            // A URL that can't be read is told by `check_publishing`.
+            // `check_publishing` reports an invalid URL.
             (None, None) if queue.as_ref().is_none_or(|url| url.last_segment.is_empty()) => None,
             (None, None) => {
                 reject("region", "must be set because queue_url contains no region".to_owned());
@@ -310,17 +312,17 @@ impl SqsConfig {
     }
 }
 
-/// Where requests go.
+/// The region and endpoint that requests are sent to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Destination {
     pub(crate) region: String,
-    /// Absent: what the SDK knows for the region.
+    /// `None` selects the SDK's default endpoint for the region.
     pub(crate) endpoint: Option<String>,
-    /// Without TLS.
+    /// Whether the endpoint uses `http://`.
     pub(crate) plain: bool,
 }
 
-/// The parts of a URL that matter here.
+/// The URL components needed to derive the region and endpoint.
 struct Url<'a> {
     scheme: &'a str,
     authority: &'a str,
@@ -332,7 +334,7 @@ impl<'a> Url<'a> {
         let (scheme, rest) = url.split_once("://")?;
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
         let blank = |c: char| c.is_whitespace() || c.is_control();
-        // An `@` far behind the host ends a login, too, whose password holds a `/`.
+        // Reject `@` anywhere in the URL: if a password contains `/`, the `@` appears to be part of the path.
         let invalid = authority.is_empty() || url.contains(blank) || url.contains(['@', '?', '#']);
         let last_segment = path.rsplit('/').next().unwrap_or_default();
         (!invalid && ["http", "https"].contains(&scheme)).then_some(Self { scheme, authority, last_segment })
@@ -354,7 +356,7 @@ impl<'a> Url<'a> {
         AWS_DOMAINS.iter().any(|domain| self.authority.ends_with(domain))
     }
 
-    /// The region in `sqs.eu-west-1.amazonaws.com`, also behind `sqs-fips` and in VPC endpoints.
+    /// Extracts the region from a host such as `sqs.eu-west-1.amazonaws.com`, including FIPS and VPC endpoints.
     fn aws_region(&self) -> Option<&'a str> {
         let mut labels = self.authority.split('.').skip_while(|label| !label.starts_with("sqs"));
         labels.next().filter(|_| self.is_aws())?;

@@ -1,4 +1,4 @@
-//! Makes the client of SQS: HTTP over rustls with `ring`, or plain, and nothing that retries by itself.
+//! Builds the SQS client: credentials, plain HTTP or rustls with `ring`, and disabled SDK retries.
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::retry::RetryConfig;
@@ -12,20 +12,20 @@ use outbox_core::ConfigError;
 
 use crate::config::{Destination, SqsConfig};
 
-/// What the SDK calls the source of a key from the config.
+/// The provider name that the SDK reports for credentials from the configuration.
 const PROVIDER_NAME: &str = "outbox";
 
-/// The access key of the config, if there is one.
+/// Returns a provider for the configured access key, if there is one.
 pub(crate) fn credentials(config: &SqsConfig) -> Option<SharedCredentialsProvider> {
     let (id, secret) = (config.access_key_id.clone()?, config.secret_access_key.clone()?);
     let key = Credentials::new(id, secret, config.session_token.clone(), None, PROVIDER_NAME);
     Some(SharedCredentialsProvider::new(key))
 }
 
-/// Makes a client. It does no I/O but reading `ca_file`.
+/// Builds a client. The only I/O is reading `ca_file`.
 ///
 /// # Errors
-/// When `ca_file` holds no certificates.
+/// Fails if `ca_file` is unreadable or contains no valid certificates.
 pub(crate) fn connect(
     config: &SqsConfig,
     destination: Destination,
@@ -40,10 +40,10 @@ pub(crate) fn connect(
     Ok(Client::from_conf(settings.build()))
 }
 
-/// What holds for each request, also over a client that the user made.
+/// Returns the settings that are applied to every request, even with a client supplied by the application.
 ///
-/// The SDK must not send again by itself: after a lost answer that makes copies which nobody counts, and waits which
-/// nobody bounds. The relay does it, with the same id.
+/// SDK retries are disabled. After a lost response, they would create duplicates that the relay cannot count and delays
+/// that it cannot bound. The relay retries instead, with the same event ID.
 pub(crate) fn request_overrides(config: &SqsConfig) -> Builder {
     let timeouts = TimeoutConfig::builder().connect_timeout(config.connect_timeout).build();
     Config::builder().retry_config(RetryConfig::disabled()).timeout_config(timeouts)
@@ -58,7 +58,7 @@ fn http_client(config: &SqsConfig, plain: bool) -> Result<SharedHttpClient, Conf
     let Some(file) = &config.ca_file else { return Ok(builder.build_https()) };
     let invalid = |error: std::io::Error| ConfigError::new("ca_file", error.to_string());
     let pem = outbox_tls::read(file).map_err(invalid)?;
-    // The HTTP client panics on an invalid certificate.
+    // Validate the certificates first, because the HTTP client panics on an invalid one.
     outbox_tls::ca_certificates(file, &pem).map_err(invalid)?;
     let context = TlsContext::builder().with_trust_store(TrustStore::default().with_pem_certificate(pem)).build();
     let context = context.map_err(|error| ConfigError::new("ca_file", format!("{}: {error}", file.display())))?;
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_without_certificates_is_refused_before_it_is_used() {
+    fn reject_missing_or_invalid_ca_file() {
         let dir = tempfile::tempdir().unwrap();
         let check = |text: Option<&str>, expected: &str| {
             let file = dir.path().join("ca.pem");

@@ -1,4 +1,4 @@
-//! From an envelope to a message of SQS. Pure: no clock, no connection.
+//! Encodes an event as an SQS message. Performs no I/O and does not read the clock.
 
 pub(crate) mod attributes;
 mod body;
@@ -14,12 +14,12 @@ use self::body::{Body, Content, body};
 use crate::config::SqsConfig;
 use crate::error::rejected;
 
-/// Stands before the names of CloudEvents attributes, as in its bindings for HTTP and NATS.
+/// The prefix of CloudEvents attribute names, as in the HTTP and NATS bindings.
 pub(crate) const CLOUDEVENTS_PREFIX: &str = "ce-";
-/// The longest `MessageGroupId`, of printable ASCII without blanks:
+/// The maximum length of a `MessageGroupId`, which must be printable ASCII without spaces:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessage.html>.
 const MAX_GROUP_BYTES: usize = 128;
-/// Stands before the hash of an aggregate id that can't be a group id.
+/// The prefix of a hashed group ID, used when the aggregate ID is not a valid `MessageGroupId`.
 const HASHED_GROUP: &str = "sha256-";
 
 /// A message ready to be sent.
@@ -27,15 +27,15 @@ const HASHED_GROUP: &str = "sha256-";
 pub(crate) struct Message {
     pub(crate) body: String,
     pub(crate) attributes: Vec<Attribute>,
-    /// Only for a FIFO queue.
+    /// Set only for a FIFO queue.
     pub(crate) fifo: Option<Fifo>,
-    /// The message group in a standard queue.
+    /// The message group ID for fair queuing in a standard queue.
     pub(crate) tenant: Option<String>,
-    /// What SQS counts: the body, and the names, types and values of the attributes.
+    /// The size that SQS counts toward its limit: the body plus the names, types and values of the attributes.
     pub(crate) bytes: usize,
 }
 
-/// What a FIFO queue needs and a standard queue must not get.
+/// The message parameters that a FIFO queue requires. They are omitted for a standard queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Fifo {
     pub(crate) group_id: String,
@@ -45,12 +45,12 @@ pub(crate) struct Fifo {
 /// Encodes one event.
 ///
 /// # Errors
-/// `Rejected`, with the figures: an empty payload, more than `max_message_bytes`.
+/// Returns `Rejected` if the payload is empty or the message exceeds `max_message_bytes`.
 pub(crate) fn encode(event: &Envelope, config: &SqsConfig) -> Result<Message, PublishError> {
     let rendered = config.format.render(event, CLOUDEVENTS_PREFIX);
     let max = config.max_message_bytes;
     if rendered.body.len() > max {
-        // Told without a copy of what may be huge.
+        // Report the size without copying a potentially huge body.
         let attributes = attributes::bytes(&attributes::attributes(&rendered, false)?);
         return Err(too_large(rendered.body.len(), attributes, max));
     }
@@ -70,7 +70,8 @@ pub(crate) fn encode(event: &Envelope, config: &SqsConfig) -> Result<Message, Pu
     Ok(Message { body: text, attributes, fifo, tenant, bytes })
 }
 
-/// What the body is. JSON that the event holds as opaque bytes stays byte for byte: somebody may have signed it.
+/// Determines whether the body may be escaped as JSON. JSON that the event stores as raw bytes is preserved exactly,
+/// because it may be signed.
 fn content(event: &Envelope, rendered: &wire::Message<'_>, format: &Format) -> Content {
     let essence = rendered.content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
     let is_json = essence == "application/json" || essence.ends_with("+json");
@@ -79,11 +80,12 @@ fn content(event: &Envelope, rendered: &wire::Message<'_>, format: &Format) -> C
     if is_json && !is_opaque { Content::Json } else { Content::Opaque }
 }
 
-/// The aggregate id where it can be a group id, else its hash: the same for the same id, for ever and on every relay.
+/// Returns the aggregate ID if it is a valid group ID, and its hash otherwise. The mapping must stay the same across
+/// relays and releases.
 fn group_id(aggregate_id: &str) -> String {
     let fits =
         (1..=MAX_GROUP_BYTES).contains(&aggregate_id.len()) && aggregate_id.chars().all(|c| c.is_ascii_graphic());
-    // An id that looks like a hash is hashed too, so that it meets no other one.
+    // An ID that starts with the hash prefix is hashed too, so that it cannot collide with another ID's hash.
     if fits && !aggregate_id.starts_with(HASHED_GROUP) {
         return aggregate_id.to_owned();
     }

@@ -1,4 +1,4 @@
-//! What went wrong and who is to blame: one pure function decides.
+//! Classifies SDK and SQS errors into the error kinds that the relay acts on.
 
 use std::error::Error as StdError;
 
@@ -9,30 +9,30 @@ use hyper_util::client::legacy::Error as HttpClientError;
 use outbox_core::{ErrorKind, PublishError};
 use thiserror::Error;
 
-/// What was asked of SQS.
+/// The operation that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// To take events.
+    /// Sending events with `SendMessageBatch`.
     Sending,
-    /// Only whether the queue is there.
+    /// Checking that the queue exists.
     Checking,
 }
 
-/// Why there is no success.
+/// The reason that a request or a batch entry failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault<'a> {
-    /// No request could be made; nothing was sent.
+    /// The request could not be built; nothing was sent.
     Unbuildable,
     /// There are no credentials; nothing was sent.
     NoCredentials,
     /// The connection or its TLS handshake failed; nothing was sent.
     NotConnected,
-    /// No answer in time, a connection that broke, an answer that could not be read.
+    /// The request timed out, the connection was lost, or the response could not be parsed.
     NoResponse,
-    /// SQS answered the request as a whole with a refusal.
+    /// The server returned an error for the whole request.
     Refused {
         status: u16,
-        /// Absent when whoever answered was not SQS.
+        /// The SQS error code, or `None` if the response did not come from SQS.
         code: Option<&'a str>,
         message: &'a str,
     },
@@ -40,19 +40,19 @@ pub(crate) enum Fault<'a> {
     Entry { sender_fault: bool, code: &'a str, message: &'a str },
 }
 
-/// What the relay should act on.
+/// The kind of an error and whether an event caused it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
-    /// The event itself is refused. When that was said of several at once, each must be tried alone.
+    /// Whether an event caused the error. If a whole batch failed this way, its events must be resent individually.
     pub(crate) blames_event: bool,
 }
 
-/// What may stand before a code; the last two are those of the queue's key.
+/// Prefixes to strip from error codes. The last two mark errors from the queue's KMS key.
 const PREFIXES: [&str; 3] = ["AWS.SimpleQueueService.", "KMS.", "Kms"];
 
 const MISSING: [&str; 4] = ["QueueDoesNotExist", "NonExistentQueue", "QueueDeletedRecently", "InvalidAddress"];
-/// The login is known and may not do this, or the queue's key may not be used, or this is no SQS.
+/// Codes for missing permissions, an unusable KMS key, or a server that does not implement the SQS operation.
 const FORBIDDEN: [&str; 12] = [
     "AccessDenied",
     "UnauthorizedOperation",
@@ -67,7 +67,7 @@ const FORBIDDEN: [&str; 12] = [
     "InvalidState",
     "NotFound",
 ];
-/// The login is not known, or no longer: nothing of the destination can be told before it is.
+/// Codes for invalid or expired credentials. The state of the queue is unknown until authentication succeeds.
 const UNAUTHENTICATED: [&str; 14] = [
     "InvalidClientTokenId",
     "UnrecognizedClient",
@@ -98,17 +98,17 @@ const THROTTLED: [&str; 12] = [
     "SlowDown",
     "ServiceUnavailable",
 ];
-/// SQS itself failed.
+/// Codes for internal SQS errors.
 const INTERNAL: [&str; 4] = ["InternalError", "InternalFailure", "InternalServerError", "InternalServer"];
 const UNACCEPTABLE: [&str; 3] = ["InvalidMessageContents", "BatchRequestTooLong", "RequestEntityTooLarge"];
 
-/// The one place where faults become kinds.
+/// Maps a fault to its error kind.
 pub(crate) fn classify(fault: Fault<'_>, stage: Stage) -> Classification {
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
     let of_kind = |kind| Classification { kind, blames_event: false };
     let event_fault = |kind| match stage {
         Stage::Sending => Classification { kind, blames_event: true },
-        // A check carries no event that could be at fault.
+        // A health check sends no event, so the configuration must be at fault.
         Stage::Checking => of_kind(Misconfigured),
     };
     let no_response = match stage {
@@ -136,14 +136,15 @@ pub(crate) fn classify(fault: Fault<'_>, stage: Stage) -> Classification {
         return event_fault(Rejected);
     }
     match fault {
-        // SQS reports a server fault, so the event is not to blame, whatever the code.
+        // SQS reports a server-side fault, so the event is not the cause, whatever the code.
         Fault::Entry { sender_fault: false, .. } => of_kind(Throttled),
         Fault::Entry { .. } => event_fault(Failed),
         _ if is(&INTERNAL) => of_kind(no_response),
         Fault::Refused { status, .. } => match status {
             429 | 503 => of_kind(Throttled),
             413 => event_fault(Rejected),
-            // A refusal without a code is not from SQS: a proxy, a wrong address. No event is to pay for it.
+            // An error without a code comes from a proxy or a wrong address rather than SQS, so it must not count
+            // against the event.
             300..=499 if code.is_none() => of_kind(Misconfigured),
             401 | 403 | 404 => of_kind(Misconfigured),
             400..=499 => event_fault(Failed),
@@ -153,23 +154,24 @@ pub(crate) fn classify(fault: Fault<'_>, stage: Stage) -> Classification {
     }
 }
 
-/// The code without what differs between protocols and servers.
+/// Strips the protocol- and server-specific prefixes and suffixes from an error code.
 fn normalize_code(code: &str) -> &str {
     let code = code.rsplit_once('#').map_or(code, |(_, code)| code);
     let code = PREFIXES.iter().find_map(|prefix| code.strip_prefix(prefix)).unwrap_or(code);
     code.strip_suffix("Exception").unwrap_or(code)
 }
 
-/// `InvalidParameterValue` says by its text alone that a message is too large for the queue: `One or more parameters
-/// are invalid. Reason: Message must be shorter than 262144 bytes.`
+/// Whether the error message reports an oversized message. SQS uses the generic code `InvalidParameterValue` for this,
+/// so only the text identifies it:
+/// `One or more parameters are invalid. Reason: Message must be shorter than 262144 bytes.`
 fn is_about_size(message: &str) -> bool {
     message.contains("must be shorter than")
 }
 
-/// The longest part of a server's own words that is kept, in characters; it should not, but might, repeat data.
+/// The maximum number of characters kept from a server's error code or message, either of which could echo event data.
 const MAX_SERVER_MESSAGE_CHARS: usize = 300;
 
-/// What SQS said, for the operator.
+/// Formats an SQS error code and message for the operator, truncating both.
 pub(crate) fn server_message(code: &str, message: &str) -> String {
     let code: String = code.chars().take(MAX_SERVER_MESSAGE_CHARS).collect();
     match message {
@@ -178,7 +180,7 @@ pub(crate) fn server_message(code: &str, message: &str) -> String {
     }
 }
 
-/// The fault in an error of the SDK.
+/// Converts an SDK error to a fault.
 pub(crate) fn fault_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse>) -> Fault<'_> {
     match error {
         SdkError::ConstructionFailure(_) => Fault::Unbuildable,
@@ -187,20 +189,20 @@ pub(crate) fn fault_of<E: ProvideErrorMetadata>(error: &SdkError<E, HttpResponse
             Some(source) if lacks_credentials(source) => Fault::NoCredentials,
             _ => Fault::NoResponse,
         },
-        // A success that could not be read.
+        // The status was 2xx, but the body could not be parsed.
         SdkError::ServiceError(unparsed) if unparsed.raw().status().is_success() => Fault::NoResponse,
         SdkError::ServiceError(service) => Fault::Refused {
             status: service.raw().status().as_u16(),
             code: service.err().code(),
             message: service.err().message().unwrap_or_default(),
         },
-        // A time-out of the caller's own client, an answer that broke off or makes no sense, and what is yet to come.
+        // This covers a supplied client's own timeout, a truncated or malformed response, and future SDK variants.
         _ => Fault::NoResponse,
     }
 }
 
-/// Whether the HTTP client got no connection, and so sent nothing. It is said by the client's own error alone; where
-/// that is absent something may have been sent.
+/// Whether the HTTP client failed to connect and therefore sent nothing. Only hyper's connect error proves this; after
+/// any other error, the request may have been sent.
 fn never_connected(error: &(dyn StdError + 'static)) -> bool {
     chain(error).filter_map(|error| error.downcast_ref::<HttpClientError>()).any(HttpClientError::is_connect)
 }
@@ -213,12 +215,12 @@ fn chain<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (d
     std::iter::successors(Some(error), |&error| error.source())
 }
 
-/// What is behind an error of the SDK, without the answer's headers and body.
+/// The source of an SDK error, without the response headers and body.
 #[derive(Debug, Error)]
 #[error(transparent)]
 pub(crate) struct Cause(BoxError);
 
-/// The error of an event, or of a check, for a request that failed as a whole.
+/// Builds the error for a send or health check request that failed as a whole.
 pub(crate) fn request_error<E>(error: SdkError<E, HttpResponse>, kind: ErrorKind, context: &str) -> PublishError
 where
     E: StdError + ProvideErrorMetadata + Send + Sync + 'static,
@@ -238,7 +240,7 @@ where
     let refused = matches!(fault_of(&error), Fault::Refused { .. });
     let publish_error = PublishError::new(kind, detail);
     match error.into_source() {
-        // A refusal's own words are in the sentence already.
+        // For an error response, `detail` already includes the server's message, so the source is omitted.
         Ok(source) if !refused => publish_error.with_source(Cause(source)),
         _ => publish_error,
     }

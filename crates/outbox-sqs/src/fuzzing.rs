@@ -1,14 +1,15 @@
-//! A door for `fuzz/`: the answer to a batch. Only there with the feature `fuzzing`.
+//! Entry point for fuzzing the handling of batch responses. Compiled only with the `fuzzing` feature.
 
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchOutput;
 use aws_sdk_sqs::types::{BatchResultErrorEntry, SendMessageBatchResultEntry};
 
 use crate::response::{entry_id, outcomes};
 
-/// Reads an answer of lines such as `+ID` for a success, `-ID CODE MESSAGE` for a refusal.
+/// Builds a batch response from `text` and checks the outcomes. A line `+ID` is a successful entry, and
+/// `-ID CODE MESSAGE` is a failed one.
 ///
 /// # Panics
-/// When an event is confirmed that is not among the successes alone.
+/// Panics unless the confirmed entries are exactly those listed as successful and not as failed.
 pub fn answer(text: &str) {
     const SENT: usize = 10;
     let lines = |sign: char| text.lines().filter_map(move |line| line.strip_prefix(sign));

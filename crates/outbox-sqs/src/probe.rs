@@ -25,7 +25,7 @@ impl Probe {
         Self { client, overrides: request_overrides(config), warned: AtomicBool::new(false) }
     }
 
-    /// Asks whether the queue is there.
+    /// Checks that the queue exists and is accessible.
     pub(crate) async fn check(&self, config: &SqsConfig) -> Result<(), PublishError> {
         let context = "the queue could not be checked";
         let wanted = QueueAttributeName::MaximumMessageSize;
@@ -49,7 +49,7 @@ impl Probe {
         }
     }
 
-    /// Says once that the queue takes less than we would send.
+    /// Logs one warning if the queue's `MaximumMessageSize` is below `max_message_bytes`.
     fn warn_if_limit_is_lower(&self, limit: Option<usize>, config: &SqsConfig) {
         let allowed = config.max_message_bytes;
         if let Some(limit) = limit.filter(|limit| *limit < allowed)

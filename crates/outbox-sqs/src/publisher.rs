@@ -1,4 +1,4 @@
-//! The publisher: encode, cut, send side by side within a bound, report.
+//! The public publisher, which encodes events, splits them into batches and sends those with bounded concurrency.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -29,7 +29,7 @@ pub struct SqsPublisher {
     config: SqsConfig,
     transmitter: Transmitter,
     probe: Probe,
-    /// A permit for each request under way.
+    /// Limits concurrency: each request in flight holds one permit.
     slots: Semaphore,
     closed: AtomicBool,
 }
@@ -101,12 +101,12 @@ impl SqsPublisher {
         Self { transmitter, probe, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
     }
 
-    /// The longest that a publish takes: waiting for a slot, then for the answer.
+    /// The maximum duration of a publish: waiting for a request slot, then for the response.
     fn max_publish_time(&self) -> Duration {
         self.config.request_timeout.saturating_mul(2)
     }
 
-    /// Sends one batch when a slot is free.
+    /// Waits until `start_by` for a free request slot, then sends one batch.
     async fn send(&self, messages: &[Message], start_by: Instant) -> Vec<Outcome> {
         let all = |error: PublishError| vec![Err(error); messages.len()];
         let slot = match timeout_at(start_by, self.slots.acquire()).await {
@@ -120,7 +120,7 @@ impl SqsPublisher {
         };
         let outcomes = self.transmitter.send(messages, &self.config).await;
         drop(slot);
-        // `Failed` stands for an unknown error code, which SQS may return for every event.
+        // `Failed` means an unknown error code. It is ambiguous, because SQS might return it for every event.
         let mark = |error: PublishError| if error.kind() == ErrorKind::Failed { error.ambiguous() } else { error };
         outcomes.into_iter().map(|outcome| outcome.map_err(mark)).collect()
     }
@@ -159,7 +159,7 @@ impl Publisher for SqsPublisher {
             let messages = &messages[range.clone()];
             async move { (range, self.send(messages, start_by).await) }
         };
-        // All at once: the slots are the bound, and they are given out in this order.
+        // Start all batches together. The semaphore limits concurrency and grants permits in this order.
         let mut batches: FuturesUnordered<_> =
             split_into_batches(&sizes, self.config.max_message_bytes).into_iter().map(send).collect();
         while let Some((range, outcomes)) = batches.next().await {
@@ -180,9 +180,10 @@ impl Publisher for SqsPublisher {
 
     async fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        // Whoever waits for a slot gets it, sees that the publisher is closed, and gives it back; then all are free.
+        // Acquiring every permit waits for the requests in flight. Queued batches get their permits first, see that the
+        // publisher is closed and release them.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
-        // Each request is bounded, so this is a backstop for a runtime that is overloaded.
+        // Every request has a timeout, so this one expires only if the runtime is overloaded.
         if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the sqs publisher with requests still in flight");
         }

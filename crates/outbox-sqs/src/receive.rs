@@ -1,4 +1,4 @@
-//! From a message back to its event, for consumers. Pure.
+//! Decodes an SQS message into an event, for consumers.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 use crate::encode::CLOUDEVENTS_PREFIX;
 use crate::encode::attributes::{BASE64, CONTENT_ENCODING, HEADERS};
 
-/// Reads a message that a relay published in this format.
+/// Decodes a message that a relay published in the given format.
 ///
 /// SQS returns attributes only on request: `receive_message().message_attribute_names("All")`.
 ///
@@ -34,7 +34,7 @@ pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadabl
         let decoded = STANDARD.decode(body);
         body = decoded.map_err(|error| Unreadable::new("the body", "is not valid base64").with_source(error))?;
     }
-    // Their values are exact, those of attributes are encoded.
+    // Values in the `headers` JSON object are stored verbatim, whereas attribute values are percent-encoded.
     let rest = attributes.remove(HEADERS).map(serde_json::from_str::<BTreeMap<String, String>>).transpose();
     let rest = rest.map_err(|error| {
         Unreadable::new("the attribute `headers`", "is not a JSON object of strings").with_source(error)
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn events_come_back_as_they_were() {
+    fn events_round_trip() {
         round_trip::events_come_back(|format, event| {
             let config = SqsConfig::new("https://sqs.eu-west-1.amazonaws.com/123456789012/orders");
             let sent = encode(event, &config.with_format(format.clone())).ok()?;
@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_messages_are_read_or_refused() {
+    fn arbitrary_messages_do_not_panic() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let attributes = headers.into_iter().map(|(name, value)| (name, text(&value)));
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn decode_error_names_the_invalid_part() {
         let check = |name: &str, value: &str, problem: &str| {
             let message = message([(name.to_owned(), value.to_owned())], "?".to_owned());
             assert_eq!(receive(&Format::Plain, &message).unwrap_err().to_string(), problem);

@@ -1,19 +1,19 @@
-//! From the answer to a batch to one outcome for each of its entries. Pure.
+//! Derives the outcome of each entry from a `SendMessageBatch` response. Performs no I/O.
 //!
-//! SQS answers a batch with success when each of its entries may have failed: only an id in the list of the successful
-//! ones is a success. An id in no list, or in both, is unconfirmed; an id that was not sent speaks for nobody.
+//! SQS returns HTTP 200 even if every entry failed, so an entry succeeds only if its ID is listed as successful. An ID
+//! in neither list or in both is unconfirmed. IDs that were not sent are ignored.
 
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchOutput;
 use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 
 use crate::error::{Fault, Stage, classify, server_message};
 
-/// The id of an entry within its batch.
+/// Returns the ID of the entry at `index` within its batch.
 pub(crate) fn entry_id(index: usize) -> String {
     index.to_string()
 }
 
-/// One outcome for each of the `count` entries that were sent.
+/// Returns one outcome for each of the `count` entries that were sent.
 pub(crate) fn outcomes(count: usize, response: &SendMessageBatchOutput) -> Vec<Outcome> {
     let outcome = |index: usize| {
         let id = entry_id(index);
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_id_among_the_successful_is_a_success() {
+    fn entry_succeeds_only_if_listed_as_successful() {
         let mut response = SendMessageBatchOutput::builder();
         for id in ["0", "1", "4", "5", "7", "99", ""] {
             response = response.successful(succeeded(id));
@@ -80,8 +80,8 @@ mod tests {
             Err(ErrorKind::Throttled),
             ok(),
             ok(),
-            Err(ErrorKind::Unconfirmed), // in no list
-            Err(ErrorKind::Unconfirmed), // in both
+            Err(ErrorKind::Unconfirmed), // in neither list
+            Err(ErrorKind::Unconfirmed), // in both lists
             Err(ErrorKind::Failed),
         ];
         assert_eq!(kinds, expected);
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_answer_confirms_nothing() {
+    fn empty_response_confirms_no_entries() {
         let response = SendMessageBatchOutput::builder().set_successful(Some(vec![])).set_failed(Some(vec![]));
         assert!(outcomes(3, &response.build().unwrap()).iter().all(Result::is_err));
     }

@@ -1,4 +1,4 @@
-//! One request: a batch out, its answer in, within a deadline.
+//! Sends one batch with `SendMessageBatch` and waits for the response until a deadline.
 
 use std::collections::HashMap;
 
@@ -16,16 +16,16 @@ use crate::encode::attributes::STRING;
 use crate::error::{Classification, Fault, Stage, classify, fault_of, request_error};
 use crate::response::{entry_id, outcomes};
 
-/// The way to the queue.
+/// Sends batches to the configured queue.
 pub(crate) struct Transmitter {
     client: Client,
     overrides: Builder,
 }
 
-/// What became of a request.
+/// The result of one `SendMessageBatch` request.
 enum Reply {
     PerEntry(Vec<Outcome>),
-    /// All its events have one fate.
+    /// The request failed as a whole, so the error applies to every event.
     BatchFailed(Classification, PublishError),
 }
 
@@ -34,10 +34,10 @@ impl Transmitter {
         Self { client, overrides: request_overrides(config) }
     }
 
-    /// Sends a batch that fits and returns one outcome for each message.
+    /// Sends a batch that is within the SQS limits and returns one outcome for each message.
     ///
-    /// When SQS refuses the batch because of an event and does not say which, each is sent alone: a refused batch was
-    /// not taken, so nothing is sent twice.
+    /// If SQS rejects the whole batch because of an unidentified event, each message is resent individually. This
+    /// creates no duplicates, because SQS enqueued nothing from the rejected batch.
     pub(crate) async fn send(&self, messages: &[Message], config: &SqsConfig) -> Vec<Outcome> {
         let deadline = Instant::now() + config.request_timeout;
         match self.request(messages, config, deadline).await {

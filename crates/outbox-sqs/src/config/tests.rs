@@ -13,13 +13,13 @@ fn problems(config: &SqsConfig) -> Vec<String> {
 }
 
 #[test]
-fn a_queue_url_and_a_key_are_enough() {
+fn minimal_config_is_valid() {
     assert_eq!(problems(&config()), [""; 0]);
-    assert_eq!(problems(&SqsConfig::new(QUEUE)), [""; 0], "a provider may bring the key");
+    assert_eq!(problems(&SqsConfig::new(QUEUE)), [""; 0], "a credentials provider may supply the key");
 }
 
 #[test]
-fn each_problem_is_named_with_its_field_and_without_a_secret() {
+fn validation_errors_name_the_field_and_omit_secrets() {
     let check = |config: SqsConfig, expected: &[&str]| {
         let found = problems(&config);
         assert_eq!(found, expected);
@@ -82,7 +82,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
 }
 
 #[test]
-fn region_and_endpoint_are_read_from_the_queue_url() {
+fn region_and_endpoint_are_derived_from_the_queue_url() {
     let check = |config: SqsConfig, region: &str, endpoint: Option<&str>| {
         let destination = config.check_connecting().unwrap();
         assert_eq!((destination.region.as_str(), destination.endpoint.as_deref()), (region, endpoint));
@@ -96,7 +96,7 @@ fn region_and_endpoint_are_read_from_the_queue_url() {
     let balancer = SqsConfig::new("http://mq-1.eu-west-1.elb.amazonaws.com/1/q").with_region("r");
     check(balancer, "r", Some("http://mq-1.eu-west-1.elb.amazonaws.com"));
     check(config().with_endpoint_url("https://vpce"), "eu-west-1", Some("https://vpce"));
-    // Never to AWS when the queue is elsewhere.
+    // Requests for a queue outside AWS must never go to an AWS endpoint.
     let local = SqsConfig::new("http://localhost:4566/000000000000/q").with_region("r");
     check(local, "r", Some("http://localhost:4566"));
     let lookalike = SqsConfig::new("https://sqs.eu-west-1.amazonaws.com.example.org/1/q").with_region("r");
@@ -120,13 +120,13 @@ fn fips_dual_stack_and_vpc_hosts_are_used_over_tls() {
 }
 
 #[test]
-fn a_fifo_queue_is_known_by_its_url() {
+fn fifo_queue_is_detected_by_url_suffix() {
     assert!(SqsConfig::new(format!("{QUEUE}.fifo")).is_fifo());
     assert!(!config().is_fifo());
 }
 
 #[test]
-fn it_reads_units_and_refuses_unknown_keys() {
+fn deserialization_parses_units_and_rejects_unknown_keys() {
     let read = |json: &str| serde_json::from_str::<SqsConfig>(json);
     let config = read(r#"{"queue_url":"https://h/q","request_timeout":"2s","max_message_bytes":"256KiB"}"#).unwrap();
     assert_eq!((config.request_timeout, config.max_message_bytes), (Duration::from_secs(2), 262_144));

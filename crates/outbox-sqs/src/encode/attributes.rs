@@ -1,6 +1,6 @@
-//! The attributes of a message: at most ten, with narrow names and no empty values. Pure.
+//! Encodes headers as message attributes. SQS allows at most ten, restricts their names and rejects empty values.
 //!
-//! Emulators of SQS enforce none of this, so it is enforced and tested here.
+//! SQS emulators do not enforce these rules, so the unit tests of this module cover them.
 
 use std::collections::BTreeMap;
 
@@ -10,43 +10,43 @@ use outbox_core::wire::{Message, encode_header};
 use super::body::{escape_json, is_xml};
 use crate::error::rejected;
 
-/// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/SQSDeveloperGuide/sqs-message-metadata.html>, as all
-/// limits here.
+/// The maximum number of attributes per message. All limits in this module come from
+/// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/SQSDeveloperGuide/sqs-message-metadata.html>.
 pub(crate) const MAX_ATTRIBUTES: usize = 10;
 const MAX_NAME_BYTES: usize = 256;
 const RESERVED_PREFIXES: [&str; 2] = ["aws.", "amazon."];
 /// The data type of all attributes.
 pub(crate) const STRING: &str = "String";
 
-/// Holds the event's own headers as one JSON object when they don't all fit as attributes.
+/// The attribute that holds the event's custom headers as one JSON object when they do not all fit as attributes.
 pub(crate) const HEADERS: &str = "headers";
 const CONTENT_TYPE: &str = "content-type";
-/// Says that the body is in [`BASE64`].
+/// The attribute that marks a body as encoded in [`BASE64`].
 pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 pub(crate) const BASE64: &str = "base64";
-/// Tracing tools look for these as attributes: they stay out of [`HEADERS`] where there is room.
+/// Tracing tools expect these headers as attributes, so they are kept out of [`HEADERS`] if there is room.
 const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
 
-/// A name and a value that SQS takes.
+/// An attribute name and value that are valid in SQS.
 pub(crate) type Attribute = (String, String);
 
-/// The attributes of a message, those of the format first.
+/// Returns a message's attributes, with the format's system headers first.
 ///
-/// What does not fit travels in [`HEADERS`]: the event's own headers all together, and should the format alone need
-/// more than there are, its last ones. What tells how to read the body always stays.
+/// If any custom header does not fit, the custom headers move together into [`HEADERS`]. If the system headers alone
+/// exceed the limit, the last of them move there too. The content type and encoding always remain attributes.
 ///
 /// # Errors
-/// `Rejected` when the headers can't be written as JSON, which strings can.
+/// Returns `Rejected` if the headers cannot be serialized as JSON, which does not happen for strings.
 pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attribute>, PublishError> {
     let encoding = base64.then_some((CONTENT_ENCODING, BASE64));
-    // An absent attribute stands for an empty value, which SQS does not take.
+    // SQS rejects empty values, so an empty system header is represented by omitting its attribute.
     let present = |(_, value): &(&str, &str)| !value.is_empty();
     let body = [(CONTENT_TYPE, &*message.content_type)].into_iter().filter(present).chain(encoding);
     let body: Vec<Attribute> = body.map(attribute).collect();
     let system = message.system.iter().map(|(name, value)| (&**name, &**value)).filter(present);
     let mut system: Vec<(&str, &str)> = system.collect();
     let fits = |name: &str, value: &str| {
-        // What would tell a consumer to decode a body that we have not encoded stays out of its sight too.
+        // A custom `content-encoding` must not conflict with the base64 marker or be mistaken for it.
         let is_coding = name.eq_ignore_ascii_case(CONTENT_ENCODING) && (base64 || value.eq_ignore_ascii_case(BASE64));
         let reserved = name.eq_ignore_ascii_case(HEADERS) || is_coding;
         !reserved && !value.is_empty() && is_legal_name(name)
@@ -56,7 +56,7 @@ pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attr
         let own = message.own.iter().copied().map(attribute);
         return Ok(system.into_iter().map(attribute).chain(body).chain(own).collect());
     }
-    // One place is for the rest.
+    // Reserve one attribute for the `headers` JSON object.
     let room = MAX_ATTRIBUTES - 1 - body.len();
     let mut rest: BTreeMap<&str, &str> = system.split_off(room.min(system.len())).into_iter().collect();
     let mut attributes: Vec<Attribute> = system.into_iter().map(attribute).chain(body).collect();
@@ -74,17 +74,17 @@ pub(crate) fn attributes(message: &Message<'_>, base64: bool) -> Result<Vec<Attr
     Ok(attributes)
 }
 
-/// An attribute with a value that SQS carries.
+/// Builds an attribute, percent-encoding the characters that SQS forbids in a value.
 fn attribute((name, value): (&str, &str)) -> Attribute {
     (name.to_owned(), encode_header(name, value, is_xml).into_owned())
 }
 
-/// What the attributes count towards the size of their message, by the rules of SQS: names, types and values.
+/// Returns the size that SQS counts for the attributes: their names, types and values.
 pub(crate) fn bytes(attributes: &[Attribute]) -> usize {
     attributes.iter().map(|(name, value)| name.len() + STRING.len() + value.len()).sum()
 }
 
-/// Whether SQS takes the name of an attribute.
+/// Whether `name` is a valid SQS attribute name.
 fn is_legal_name(name: &str) -> bool {
     let lower = name.to_ascii_lowercase();
     (1..=MAX_NAME_BYTES).contains(&name.len())

@@ -1,4 +1,4 @@
-//! The body of a message: SQS takes text of the characters of XML 1.0, at least one. Pure.
+//! Encodes the message body. SQS accepts only non-empty text made of XML 1.0 characters.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -6,34 +6,34 @@ use outbox_core::PublishError;
 
 use crate::error::rejected;
 
-/// Whether SQS takes a character, in bodies as in the values of attributes:
+/// Whether SQS accepts the character in a body or an attribute value:
 /// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessage.html>.
 pub(crate) const fn is_xml(c: char) -> bool {
     matches!(c, '\t' | '\n' | '\r' | ' '..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..='\u{10ffff}')
 }
 
-/// A body as SQS takes it.
+/// A body in a form that SQS accepts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Body {
-    /// The text itself, but for what JSON can escape.
+    /// The original text. In JSON, characters that SQS forbids are escaped.
     Text(String),
-    /// What can't be text.
+    /// Base64 of content that cannot be sent as text.
     Base64(String),
 }
 
-/// What the bytes are, as far as it matters here.
+/// Whether the body may be rewritten to avoid base64.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Content {
-    /// The text of one JSON value: a character may be written as its escape.
+    /// A JSON value, in which a character may be replaced by its escape sequence.
     Json,
-    /// Byte for byte.
+    /// Content that must be preserved byte for byte.
     Opaque,
 }
 
-/// Makes a body.
+/// Encodes `bytes` as text if possible, and as base64 otherwise.
 ///
 /// # Errors
-/// `Rejected` for an empty one, which base64 can't mend.
+/// Returns `Rejected` for an empty body, which would also be empty in base64.
 pub(crate) fn body(bytes: &[u8], content: Content) -> Result<Body, PublishError> {
     if bytes.is_empty() {
         return Err(rejected("the payload is empty; SQS does not accept empty messages".to_owned()));
@@ -46,8 +46,8 @@ pub(crate) fn body(bytes: &[u8], content: Content) -> Result<Body, PublishError>
     Ok(text.map_or_else(|| Body::Base64(STANDARD.encode(bytes)), Body::Text))
 }
 
-/// Writes the two characters that JSON allows unescaped and XML does not as their escapes. In valid JSON they stand
-/// only inside strings, and never right after a backslash that escapes, so the value stays equal.
+/// Escapes U+FFFE and U+FFFF, which JSON allows unescaped but XML forbids. In valid JSON they occur only inside strings
+/// and never directly after an escaping backslash, so the value is unchanged.
 pub(crate) fn escape_json(text: &str) -> String {
     text.replace('\u{fffe}', "\\ufffe").replace('\u{ffff}', "\\uffff")
 }
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_text_stays_and_what_is_not_is_encoded() {
+    fn valid_text_is_kept_and_other_content_is_escaped_or_base64_encoded() {
         let check = |bytes: &[u8], content, expected: Body| assert_eq!(body(bytes, content).unwrap(), expected);
         let text = |text: &str| Body::Text(text.to_owned());
         let base64 = |text: &str| Body::Base64(text.to_owned());
@@ -75,15 +75,17 @@ mod tests {
     }
 
     #[test]
-    fn escaped_json_stays_equal() {
+    fn escaping_preserves_the_json_value() {
         let value = serde_json::json!({ "a\u{ffff}": ["\u{fffe}", "\\\u{ffff}", "\"\u{ffff}", 1.10] });
-        let Body::Text(escaped) = body(value.to_string().as_bytes(), Content::Json).unwrap() else { panic!("no text") };
+        let Body::Text(escaped) = body(value.to_string().as_bytes(), Content::Json).unwrap() else {
+            panic!("expected a text body")
+        };
         assert!(escaped.chars().all(is_xml));
         assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).unwrap(), value);
     }
 
     #[test]
-    fn an_empty_body_is_rejected() {
+    fn empty_body_is_rejected() {
         for content in [Content::Json, Content::Opaque] {
             let error = body(b"", content).unwrap_err();
             assert_eq!(error.to_string(), "rejected: the payload is empty; SQS does not accept empty messages");

@@ -25,7 +25,7 @@ fn fifo() -> SqsConfig {
     SqsConfig::new("https://sqs.eu-west-1.amazonaws.com/123456789012/orders.fifo")
 }
 
-/// What only SQS treats in its own way, beside [`golden::events`].
+/// Events that exercise SQS-specific encoding, in addition to [`golden::events`].
 fn sqs_specific_events() -> [(&'static str, Envelope); 2] {
     let mut few = event();
     few.headers = Headers::from([("tenant".into(), "100% \u{fc}".into()), ("Event-Id".into(), "forged".into())]);
@@ -34,9 +34,9 @@ fn sqs_specific_events() -> [(&'static str, Envelope); 2] {
     [("few headers", few), ("json with a character that sqs refuses", escaped)]
 }
 
-/// The contract with consumers: what stands in these files is what they read.
+/// The golden files define the wire format that consumers depend on.
 #[test]
-fn each_format_is_as_its_golden_file_says() {
+fn formats_match_golden_files() {
     for name in FORMATS {
         let config = fifo().with_format(name.parse().unwrap());
         let mut text = String::new();
@@ -59,7 +59,7 @@ fn each_format_is_as_its_golden_file_says() {
 }
 
 #[test]
-fn json_that_the_event_holds_as_bytes_stays_byte_for_byte() {
+fn json_stored_as_bytes_is_not_escaped() {
     let check = |payload: Payload, base64: bool| {
         let message = encode(&event().with_payload(payload), &standard()).unwrap();
         let marked = message.attributes.iter().any(|(name, value)| name == "content-encoding" && value == "base64");
@@ -72,13 +72,13 @@ fn json_that_the_event_holds_as_bytes_stays_byte_for_byte() {
 }
 
 #[test]
-fn group_ids_are_legal_and_stable() {
+fn group_ids_are_valid_and_stable() {
     let check = |aggregate_id: &str, expected: &str| {
         let found = group_id(aggregate_id);
         assert_eq!(found, expected);
         assert!(found.len() <= 128 && found.chars().all(|c| c.is_ascii_graphic()));
     };
-    // Of the one blank, by another implementation (`printf ' ' | sha256sum`).
+    // The hash of a single space, computed independently with `printf ' ' | sha256sum`.
     let hash_of_blank = "sha256-36a9e7f1c95b82ffb99743e0c5c4ce95d83c9a430aac59f84ef3cbfab6145068";
     check("42", "42");
     check("!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~", "!\"#$%&'()*+,-./:;<=>?@[\\]^_`{|}~");
@@ -93,14 +93,14 @@ fn group_ids_are_legal_and_stable() {
 }
 
 #[test]
-fn a_standard_queue_gets_neither_group_nor_deduplication_id() {
+fn only_fifo_messages_have_group_and_deduplication_ids() {
     assert_eq!(encode(&event(), &standard()).unwrap().fifo, None);
     let expected = Fifo { group_id: "42".into(), deduplication_id: ID.into() };
     assert_eq!(encode(&event(), &fifo()).unwrap().fifo, Some(expected));
 }
 
 #[test]
-fn body_and_attributes_count_together_and_the_figures_are_told() {
+fn size_limit_counts_body_and_attributes() {
     let max = 1024;
     let config = standard().with_max_message_bytes(max);
     let filled = |payload: Vec<u8>| event().with_payload(Payload::bytes(payload, "text/plain"));
@@ -121,6 +121,6 @@ fn body_and_attributes_count_together_and_the_figures_are_told() {
     };
     check(vec![b'x'; max - overhead + 1], max - overhead + 1, overhead);
     check(vec![b'x'; 5000], 5000, overhead);
-    // Base64 grows by a third, and its marker counts as well.
+    // Base64 adds a third to the body, and the `content-encoding` attribute counts too.
     check(vec![0xff; 612], 816, overhead + "content-encodingStringbase64".len());
 }

@@ -7,7 +7,7 @@ fn refused<'a>(status: u16, code: impl Into<Option<&'a str>>) -> Fault<'a> {
 }
 
 #[test]
-fn every_fault_has_its_kind() {
+fn faults_map_to_expected_error_kinds() {
     let check = |fault, stage, kind, blames_event| {
         assert_eq!(classify(fault, stage), Classification { kind, blames_event }, "{fault:?} {stage:?}");
     };
@@ -19,7 +19,7 @@ fn every_fault_has_its_kind() {
     check(Fault::NoResponse, Sending, Unconfirmed, false);
     check(Fault::NoResponse, Checking, Unavailable, false);
 
-    // Codes of a whole request, as the SDK hands them over: the query protocol's names win over the modelled ones.
+    // Request-level codes as the SDK reports them. It prefers the query protocol's names to the modelled ones.
     let whole = |code, kind, blames| check(refused(400, code), Sending, kind, blames);
     whole("AWS.SimpleQueueService.NonExistentQueue", Misconfigured, false);
     whole("QueueDoesNotExist", Misconfigured, false);
@@ -99,7 +99,7 @@ fn every_fault_has_its_kind() {
 }
 
 #[test]
-fn unknown_server_faults_do_not_blame_the_event() {
+fn unknown_server_faults_are_not_attributed_to_the_event() {
     let classify_entry = |sender_fault, code| classify(Fault::Entry { sender_fault, code, message: "why" }, Sending);
     for code in ["Strange", "KMS.KMSInternalException", ""] {
         assert_eq!(classify_entry(false, code), Classification { kind: Throttled, blames_event: false }, "{code}");
@@ -108,7 +108,7 @@ fn unknown_server_faults_do_not_blame_the_event() {
 }
 
 #[test]
-fn what_a_server_says_is_cut() {
+fn long_server_message_is_truncated() {
     assert_eq!(server_message("Code", ""), "Code");
     assert_eq!(server_message("Code", "why"), "Code: why");
     assert_eq!(server_message("Code", &"\u{fc}".repeat(1000)).chars().count(), "Code: ".len() + 300);

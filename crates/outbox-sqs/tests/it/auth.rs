@@ -1,4 +1,4 @@
-//! Credentials providers.
+//! Authentication with a credentials provider.
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_sqs::{SqsConfig, SqsPublisher};
@@ -6,7 +6,7 @@ use outbox_sqs::{SqsConfig, SqsPublisher};
 use crate::fixture::{KEY, SECRET, error, events, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_provider_without_credentials_is_an_outage() {
+async fn provider_without_credentials_is_unavailable() {
     #[derive(Debug)]
     struct NoCredentials;
     impl aws_sdk_sqs::config::ProvideCredentials for NoCredentials {

@@ -1,12 +1,12 @@
-//! Events at the edge of what SQS takes, among a hundred that it does.
+//! Events that SQS cannot accept unchanged must not affect the rest of their batch.
 
 use outbox_core::{ErrorKind, Payload};
 
 use crate::fixture::{Kind, Queue, error, events, ids, publish, read, url};
 
-/// One bad event of each kind.
+/// The batch of 100 contains one event for each kind of invalid content.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_events_are_rejected_or_encoded_and_their_neighbours_arrive() {
+async fn invalid_events_are_rejected_or_encoded_without_affecting_the_batch() {
     let Some(endpoint) = url() else { return };
     for kind in Kind::ALL {
         let queue = Queue::create(&endpoint, kind).await;
@@ -58,13 +58,13 @@ async fn bad_events_are_rejected_or_encoded_and_their_neighbours_arrive() {
             }
         }
         let escaped = arrived.iter().find(|message| message.event_id == batch[18].event_id.to_string()).unwrap();
-        assert_eq!(escaped.body, r#"{"note":"\uffff\ufffe"}"#, "equal JSON, in characters that SQS takes");
+        assert_eq!(escaped.body, r#"{"note":"\uffff\ufffe"}"#, "characters that SQS forbids must be escaped");
     }
 }
 
-/// What only a FIFO queue may get, as it comes out of one.
+/// Reads the IDs back from the queue. Messages in a standard queue must have neither.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn group_and_deduplication_ids_are_those_of_the_event() {
+async fn fifo_group_and_deduplication_ids_come_from_the_event() {
     use aws_sdk_sqs::types::MessageSystemAttributeName::{MessageDeduplicationId, MessageGroupId};
     let Some(endpoint) = url() else { return };
     let mut batch = events(2);

@@ -1,4 +1,4 @@
-//! The conformance suite, per kind of queue.
+//! Runs the publisher conformance suite against standard and FIFO queues.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,7 @@ mod fifo {
 }
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// Long enough for a healthy server on a busy machine, short enough for the suite.
+/// A timeout that is long enough for a healthy server on a busy machine but keeps the suite fast.
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn standard_queue() -> Option<Harness> {
@@ -84,7 +84,7 @@ impl PublisherHarness for Harness {
         connect(self.short_timeouts())
     }
 
-    /// The emulators never throttle, so a stub does.
+    /// Uses a stub server, because the emulators never throttle.
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
         Some(connect(
             self.stub.get_or_init(|| Stub::start(|_| Response::error(400, "RequestThrottled"))).await.config(),
@@ -117,7 +117,8 @@ impl PublisherHarness for Harness {
                 self.proxy.cut();
                 self.proxy.apply(Mode::Pass).await;
             }
-            // The client speaks first: behind a connection that is made and then reset it may have been heard.
+            // Close the port instead of resetting accepted connections. An HTTP client writes first, so after a reset
+            // it cannot know that nothing was sent.
             Fault::Refuse => self.proxy.apply(Mode::Closed).await,
             Fault::Blackhole => self.proxy.apply(Mode::Blackhole).await,
             Fault::CutReplies => self.proxy.apply(Mode::CutReplies).await,

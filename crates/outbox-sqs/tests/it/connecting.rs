@@ -8,7 +8,7 @@ use outbox_sqs::{SqsConfig, SqsPublisher};
 use crate::fixture::{Kind, Queue, client, error, events, ids, publish, until, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_the_users_own_is_used() {
+async fn supplied_client_is_used_until_closed() {
     let Some(endpoint) = url() else { return };
     let queue = Queue::create(&endpoint, Kind::Fifo).await;
     let publisher = SqsPublisher::from_client(client(&endpoint), SqsConfig::new(&queue.url)).unwrap();
@@ -20,9 +20,9 @@ async fn a_client_of_the_users_own_is_used() {
     assert_eq!(queue.taken_ids(batch.len()).await, ids(&batch));
 }
 
-/// The SDK would send three times by default, and wait as long as it likes.
+/// By default, the SDK makes three attempts and has no request timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_the_users_own_does_not_retry_either() {
+async fn supplied_client_does_not_retry() {
     let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
     let endpoint = format!("http://{}", listener.local_addr().unwrap());
     let options = SqsConfig::new(format!("{endpoint}/1/q")).with_request_timeout(Duration::from_secs(2));
@@ -31,11 +31,11 @@ async fn a_client_of_the_users_own_does_not_retry_either() {
     assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unconfirmed);
     listener.set_nonblocking(true).unwrap();
     assert!(listener.accept().is_ok());
-    assert!(listener.accept().is_err(), "one connection: it was sent once");
+    assert!(listener.accept().is_err(), "a second connection means that the request was retried");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_works_again_after_the_runtime_that_opened_the_connections_has_ended() {
+async fn publisher_reconnects_after_original_runtime_shuts_down() {
     let Some(endpoint) = url() else { return };
     let queue = Queue::create(&endpoint, Kind::Standard).await;
     let publisher = std::sync::Arc::new(queue.publisher());

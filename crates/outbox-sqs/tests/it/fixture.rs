@@ -1,4 +1,4 @@
-//! A queue under a name of its own, and what came into it, read as a consumer does.
+//! Test fixture: a uniquely named queue, and functions to publish and consume events.
 
 pub(crate) mod stub;
 
@@ -21,7 +21,7 @@ pub(crate) const KEY: &str = "AKIDOUTBOXTESTS";
 pub(crate) const SECRET: &str = "a-secret-that-must-not-be-shown";
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The kinds of queue that every promise must hold for.
+/// The queue types that the guarantees are tested against.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Standard,
@@ -32,12 +32,13 @@ impl Kind {
     pub(crate) const ALL: [Self; 2] = [Self::Standard, Self::Fifo];
 }
 
-/// The server's endpoint, or a visible skip. It may start a server, hence blocks.
+/// Returns the shared emulator's endpoint, or reports a skipped test and returns `None`. Blocks, because it may start
+/// the emulator.
 pub(crate) fn url() -> Option<String> {
     tokio::task::block_in_place(shared_or_skip)
 }
 
-/// A client of the tests' own.
+/// Creates an SDK client that is independent of the publisher.
 pub(crate) fn client(endpoint: &str) -> Client {
     let config = Config::builder()
         .behavior_version(BehaviorVersion::latest())
@@ -48,17 +49,17 @@ pub(crate) fn client(endpoint: &str) -> Client {
     Client::from_conf(config.build())
 }
 
-/// A name that no other test has.
+/// Generates a queue name that is unique to the calling test.
 pub(crate) fn unique_name(kind: Kind) -> String {
     let suffix = if kind == Kind::Fifo { ".fifo" } else { "" };
     format!("q-{}{suffix}", Uuid::now_v7().simple())
 }
 
-/// A queue, reached around any proxy.
+/// A test queue, with a client that bypasses any proxy.
 pub(crate) struct Queue {
     pub(crate) client: Client,
     pub(crate) url: String,
-    /// Set for each publisher: an emulator may name its queues by a host that no name server knows.
+    /// The endpoint override for publishers. An emulator may return queue URLs whose host does not resolve.
     endpoint: String,
 }
 
@@ -89,7 +90,7 @@ impl Queue {
         SqsPublisher::connect(self.config()).unwrap()
     }
 
-    /// Takes what the queue gives at once, as messages of SQS.
+    /// Receives and deletes up to ten messages, and returns them undecoded.
     pub(crate) async fn take_raw(&self) -> Vec<Message> {
         let request = self.client.receive_message().queue_url(&self.url).max_number_of_messages(10);
         let request =
@@ -107,7 +108,7 @@ impl Queue {
         messages
     }
 
-    /// Takes everything that is in the queue.
+    /// Consumes and decodes all messages in the queue.
     pub(crate) async fn take(&self) -> Vec<Arrived> {
         let mut taken = Vec::new();
         loop {
@@ -119,7 +120,7 @@ impl Queue {
         }
     }
 
-    /// Takes messages until there are `count` of them in `arrived`, and whatever else is there.
+    /// Drains the queue into `arrived` until it holds at least `count` messages or the timeout expires.
     pub(crate) async fn take_until(&self, arrived: &mut Vec<Arrived>, count: usize) {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         let mut ticker = tokio::time::interval(POLL_INTERVAL);
@@ -132,7 +133,7 @@ impl Queue {
         }
     }
 
-    /// The ids of everything in the queue, sorted, once there are `count`.
+    /// Waits for at least `count` messages and returns the sorted event IDs of all that were consumed.
     pub(crate) async fn taken_ids(&self, count: usize) -> Vec<String> {
         let mut arrived = Vec::new();
         self.take_until(&mut arrived, count).await;
@@ -140,7 +141,7 @@ impl Queue {
     }
 }
 
-/// Reads a message as the documentation tells consumers to.
+/// Decodes a message by following the documented steps for consumers.
 pub(crate) fn read(message: &Message) -> Arrived {
     let attributes = message.message_attributes().unwrap();
     let value = |name: &str| attributes.get(name).and_then(|value| value.string_value());
@@ -176,7 +177,7 @@ fn percent_decoded(value: &str) -> String {
     String::from_utf8(bytes).unwrap()
 }
 
-/// Events of as many aggregates.
+/// Creates `count` events, each for a different aggregate.
 pub(crate) fn events(count: i64) -> Vec<Envelope> {
     let event = |number: i64| {
         Envelope::new(
@@ -199,7 +200,7 @@ pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> V
     report.expect("publish did not return").into_outcomes(events.len())
 }
 
-/// Asks again and again until it is so; panics after [`PATIENCE`].
+/// Polls until the condition holds. Panics after [`PATIENCE`].
 pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
     let mut ticker = tokio::time::interval(POLL_INTERVAL);
     let wait = async {
@@ -207,7 +208,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
             ticker.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, wait).await.expect("it never came to be so");
+    tokio::time::timeout(PATIENCE, wait).await.expect("timed out waiting for the condition");
 }
 
 pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
@@ -224,5 +225,5 @@ pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
 
 #[track_caller]
 pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("it can't have been confirmed")
+    outcome.as_ref().expect_err("expected the publish to fail")
 }

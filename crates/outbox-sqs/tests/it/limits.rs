@@ -10,9 +10,9 @@ use outbox_sqs::SqsPublisher;
 use crate::fixture::stub::{Response, Stub};
 use crate::fixture::{Kind, Queue, error, events, ids, publish, unique_name, until, url};
 
-/// The queue's own limit is lower than ours: SQS refuses that one with its figure.
+/// When the queue's size limit is below `max_message_bytes`, SQS rejects the oversized event and states the limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_over_the_queues_own_limit_is_rejected_alone() {
+async fn only_the_event_over_the_queue_size_limit_is_rejected() {
     let Some(endpoint) = url() else { return };
     let limit = [(QueueAttributeName::MaximumMessageSize, "2048")];
     let queue = Queue::create_named(&endpoint, &unique_name(Kind::Standard), &limit).await;
@@ -28,7 +28,7 @@ async fn an_event_over_the_queues_own_limit_is_rejected_alone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn requests_in_flight_are_bounded_over_all_calls() {
+async fn max_in_flight_applies_across_publish_calls() {
     let stub = Stub::start(|_| Response::Held).await;
     let publisher = Arc::new(SqsPublisher::connect(stub.config().with_max_in_flight(3)).unwrap());
     let calls: Vec<_> = (0..4)
@@ -46,7 +46,7 @@ async fn requests_in_flight_are_bounded_over_all_calls() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_call_that_gets_no_slot_in_time_is_throttled() {
+async fn batch_is_throttled_when_no_request_slot_frees_up() {
     let stub = Stub::start(|_| Response::Hang).await;
     let timeout = Duration::from_secs(3);
     let config = stub.config().with_max_in_flight(1).with_request_timeout(timeout).with_connect_timeout(timeout);
@@ -54,7 +54,7 @@ async fn a_call_that_gets_no_slot_in_time_is_throttled() {
     let outcomes = publish(&publisher, &events(40)).await;
     let kinds: Vec<_> = outcomes.iter().map(|outcome| error(outcome).kind()).collect();
     assert_eq!(kinds[..10], [ErrorKind::Unconfirmed; 10]);
-    // The slot may be free at the last moment for the second batch.
+    // The second batch is not checked, because the slot may become free just before its deadline.
     assert_eq!(kinds[20..], [ErrorKind::Throttled; 20]);
     assert!(error(&outcomes[39]).report().contains("nothing was sent"));
 }

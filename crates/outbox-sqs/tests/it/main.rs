@@ -1,6 +1,6 @@
-//! The publisher against servers that speak SQS.
+//! Integration tests of the publisher against SQS emulators and a stub server.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
 mod auth;
 mod bad_events;

@@ -1,4 +1,4 @@
-//! A server that goes away and comes back.
+//! Server restarts and hangs.
 
 use std::time::Duration;
 
@@ -8,10 +8,10 @@ use outbox_testkit::services::sqs::{Emulator, Sqs};
 
 use crate::fixture::{Kind, Queue, error, events, ids, publish, until};
 
-/// The emulator that keeps what it had over a polite stop.
+/// Uses Ministack, the emulator that keeps its queues across a graceful stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn own_broker_that_is_stopped_again_and_again_loses_nothing_that_was_confirmed() {
+async fn own_broker_repeated_restarts_lose_no_confirmed_events() {
     let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Ministack)));
     let Some(mut server) = server else { return };
     for kind in Kind::ALL {
@@ -34,9 +34,9 @@ async fn own_broker_that_is_stopped_again_and_again_loses_nothing_that_was_confi
     }
 }
 
-/// A server that hangs: the answer is missing, and nothing is a success.
+/// A paused server sends no response, so no publish may be reported as successful.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn own_broker_that_hangs_is_unconfirmed_and_is_used_again_afterwards() {
+async fn own_broker_hang_is_unconfirmed_and_publishing_resumes() {
     let server = tokio::task::block_in_place(|| require_or_skip("sqs", Sqs::start(Emulator::Fauxqs)));
     let Some(server) = server else { return };
     let queue = Queue::create(&server.url(), Kind::Fifo).await;
@@ -51,6 +51,6 @@ async fn own_broker_that_hangs_is_unconfirmed_and_is_used_again_afterwards() {
     }
     tokio::task::block_in_place(|| server.resume()).unwrap();
     until(|| async { publish(&publisher, &batch[20..]).await.iter().all(Result::is_ok) }).await;
-    // The server took the first copies when it went on; FIFO drops the others.
+    // The server enqueued the original requests when it resumed, and the FIFO queue deduplicated the retries.
     assert_eq!(queue.taken_ids(batch.len()).await, ids(&batch));
 }

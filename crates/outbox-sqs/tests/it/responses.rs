@@ -1,4 +1,4 @@
-//! What the publisher makes of answers, and how it bounds itself.
+//! Handling of partial failures, error responses and missing responses.
 
 use std::time::Duration;
 
@@ -10,9 +10,10 @@ use crate::fixture::{error, events, publish};
 
 const SHORT: Duration = Duration::from_millis(800);
 
-/// Of ten, two failed, one is in no list, one id is unknown; the second batch gets no answer.
+/// In the first batch of ten, two entries fail, one is not listed, and the response includes an unknown ID. The second
+/// batch gets no response.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_partial_failure_is_told_entry_by_entry() {
+async fn partial_failure_is_reported_per_entry() {
     let stub = Stub::start(|request| {
         let ids = entry_ids(request);
         if ids.len() == 3 {
@@ -41,11 +42,11 @@ async fn a_partial_failure_is_told_entry_by_entry() {
         .collect();
     assert_eq!(kinds, expected);
     assert!(error(&outcomes[1]).report().contains("InvalidMessageContents: not these characters"));
-    assert_eq!(stub.requests(), 2, "nothing is sent again");
+    assert_eq!(stub.requests(), 2, "no request may be retried");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_request_is_called_by_its_code_and_never_sent_again() {
+async fn failed_request_is_classified_by_code_and_not_retried() {
     let check = async |response: Response, kind: ErrorKind, at_check: ErrorKind, expected_text: &str| {
         let shown = format!("{response:?}");
         let is_silent = matches!(response, Response::Hang);
@@ -70,7 +71,7 @@ async fn a_refused_request_is_called_by_its_code_and_never_sent_again() {
         (Response::error(403, "AccessDeniedException"), both(Misconfigured), "AccessDenied"),
         (Response::error(403, "InvalidClientTokenId"), both(Unavailable), "InvalidClientTokenId"),
         (Response::error(403, "ExpiredTokenException"), both(Unavailable), "ExpiredToken"),
-        (Response::error(400, "ThrottlingException"), both(Throttled), "as the test says"),
+        (Response::error(400, "ThrottlingException"), both(Throttled), "scripted error"),
         (Response::error(400, "com.amazonaws.sqs#RequestThrottled"), both(Throttled), "RequestThrottled"),
         (Response::error(503, "ServiceUnavailable"), both(Throttled), "ServiceUnavailable"),
         (Response::Status(503, "<html>".into()), both(Throttled), "503"),
@@ -85,9 +86,9 @@ async fn a_refused_request_is_called_by_its_code_and_never_sent_again() {
     }
 }
 
-/// Some servers refuse a whole batch for one entry. Nothing of it was taken, so each is tried alone.
+/// Some servers reject a whole batch because of one entry. Nothing was enqueued, so each event is resent individually.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_batch_that_is_refused_for_one_event_is_sent_one_by_one() {
+async fn batch_rejected_for_one_event_is_resent_individually() {
     let stub = Stub::start(|request| {
         let entries = request["Entries"].as_array().unwrap();
         if entries.iter().any(|entry| entry["MessageBody"] == "poison") {

@@ -1,4 +1,4 @@
-//! TLS: the emulator behind a listener with a certificate.
+//! TLS tests, with the emulator behind a TLS-terminating proxy.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -18,10 +18,10 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::fixture::{Kind, Queue, error, events, ids, publish, url};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// An authority of one test, and its file.
+/// A certificate authority for one test, with its certificate in a temporary file.
 struct Authority {
     issuer: CertifiedIssuer<'static, KeyPair>,
     dir: TempDir,
@@ -42,7 +42,7 @@ impl Authority {
         self.dir.path().join("ca.pem")
     }
 
-    /// A server's certificate for a name, valid until a year.
+    /// Builds a server configuration with a certificate for `name` that expires at the start of the year `until`.
     fn server(&self, name: &str, until: i32) -> ServerConfig {
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
@@ -58,7 +58,7 @@ impl Authority {
     }
 }
 
-/// Takes TLS off in front of a server; ends when dropped.
+/// A TLS-terminating proxy. It stops when dropped.
 struct Terminator {
     url: String,
     _tasks: JoinSet<()>,
@@ -76,10 +76,10 @@ impl Terminator {
             while let Ok((socket, _)) = listener.accept().await {
                 let (acceptor, upstream) = (acceptor.clone(), upstream.clone());
                 connections.spawn(async move {
-                    // A client that refuses the certificate ends here, which is what most tests are about.
+                    // The handshake fails if the client rejects the certificate, which several tests expect.
                     let Ok(mut client) = acceptor.accept(socket).await else { return };
                     let mut server = TcpStream::connect(upstream).await.unwrap();
-                    // Ends as the client ends.
+                    // Ignore the error from a client that disconnects.
                     let _ = copy_bidirectional(&mut client, &mut server).await;
                 });
             }
@@ -89,7 +89,7 @@ impl Terminator {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_of_ones_own_is_trusted() {
+async fn custom_ca_is_trusted() {
     let Some(endpoint) = url() else { return };
     let authority = Authority::new("ours");
     let terminator = Terminator::start(authority.server("localhost", 2100), &endpoint).await;
@@ -103,7 +103,7 @@ async fn an_authority_of_ones_own_is_trusted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_wrong_certificate_is_refused_in_time_with_its_cause() {
+async fn invalid_server_certificate_fails_promptly_with_cause() {
     let Some(endpoint) = url() else { return };
     let (authority, other) = (Authority::new("ours"), Authority::new("other"));
     let queue = Queue::create(&endpoint, Kind::Standard).await;
@@ -127,9 +127,9 @@ async fn a_wrong_certificate_is_refused_in_time_with_its_cause() {
     assert_eq!(queue.take().await, []);
 }
 
-/// A listener that accepts and never shakes hands: nothing was sent.
+/// The listener never completes the TLS handshake. Nothing was sent, so the error is `Unavailable`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handshake_that_hangs_is_given_up_at_connect_timeout() {
+async fn stalled_handshake_fails_at_connect_timeout() {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let endpoint = format!("https://localhost:{}", listener.local_addr().unwrap().port());
     let authority = Authority::new("ours");
@@ -141,10 +141,9 @@ async fn a_handshake_that_hangs_is_given_up_at_connect_timeout() {
     assert_eq!(error(&outcomes[0]).kind(), ErrorKind::Unavailable, "{}", error(&outcomes[0]).report());
 }
 
-/// An application that has installed a provider of its own is no reason to panic, nor is one that
-/// has not (the other tests).
+/// The publisher must work when the application has installed a crypto provider. The other tests run without one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_provider_that_the_application_installed_is_left_alone() {
+async fn publisher_works_with_installed_crypto_provider() {
     let installed = rustls::crypto::ring::default_provider().install_default().is_ok();
     let Some(endpoint) = url() else { return };
     let authority = Authority::new("ours");

@@ -1,11 +1,11 @@
-//! Queues that come and go, their own limits, and clients that the user brings.
+//! Missing and deleted queues.
 
 use outbox_core::{ErrorKind, Publisher};
 
 use crate::fixture::{Kind, Queue, error, events, ids, publish, unique_name, url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_queue_stops_the_destination_until_it_is_there() {
+async fn missing_queue_is_misconfigured_until_created() {
     let Some(endpoint) = url() else { return };
     for kind in Kind::ALL {
         let name = unique_name(kind);

@@ -9,14 +9,14 @@ fn message<'a>(system: usize, own: &[(&'a str, &'a str)]) -> Message<'a> {
     message
 }
 
-/// Names with values, without those of the format.
+/// Returns the attributes other than system headers and content metadata.
 fn own_of(attributes: &[Attribute]) -> Vec<(&str, &str)> {
     let own = attributes.iter().map(|(name, value)| (name.as_str(), value.as_str()));
     own.filter(|(name, _)| !(name.starts_with('s') || name.starts_with("content-"))).collect()
 }
 
 #[test]
-fn names_follow_the_rules_of_aws() {
+fn attribute_names_follow_aws_rules() {
     let check = |name: &str, legal: bool| assert_eq!(is_legal_name(name), legal, "{name}");
     for name in ["a", "A-b_c.d9", "tenant", "aws", "awsome.x", "amazonia", "x.aws.y", &"n".repeat(256)] {
         check(name, true);
@@ -30,7 +30,7 @@ fn names_follow_the_rules_of_aws() {
 }
 
 #[test]
-fn own_headers_are_attributes_when_all_fit_else_one_json_object() {
+fn custom_headers_move_to_json_object_unless_all_fit() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], expected: &[(&str, &str)]| {
         let attributes = attributes(&message(system, own), base64).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
@@ -38,13 +38,13 @@ fn own_headers_are_attributes_when_all_fit_else_one_json_object() {
     };
     check(5, false, &[], &[]);
     check(5, false, &[("a", "1"), ("b", "2")], &[("a", "1"), ("b", "2")]);
-    // Ten in all: five of the format, the content type, four of the event's own; one more does not fit.
+    // Five system headers, the content type and four custom headers reach the limit of ten; a fifth does not fit.
     let own = [("a", "1"), ("b", "2"), ("c", "3"), ("d", "4"), ("e", "5")];
     check(5, false, &own[..4], &own[..4]);
     check(5, false, &own, &[("headers", r#"{"a":"1","b":"2","c":"3","d":"4","e":"5"}"#)]);
     check(5, true, &own[..4], &[("headers", r#"{"a":"1","b":"2","c":"3","d":"4"}"#)]);
     check(5, true, &own[..3], &own[..3]);
-    // One that can't be an attribute takes the others with it, so that a consumer looks in one place.
+    // One header that is invalid as an attribute moves all custom headers, so consumers find them in one place.
     let together = |bad: (&str, &str), json: &str| {
         check(2, false, &[("a", "1"), (bad.0, bad.1)], &[("headers", json)]);
     };
@@ -54,14 +54,14 @@ fn own_headers_are_attributes_when_all_fit_else_one_json_object() {
     together(("headers", "{}"), r#"{"a":"1","headers":"{}"}"#);
     together(("Headers", "{}"), r#"{"Headers":"{}","a":"1"}"#);
     together(("ü", "\u{ffff}\u{7}\"%"), r#"{"a":"1","ü":"\uffff\u0007\"%"}"#);
-    // A coding of the event's own must not be taken for ours.
+    // A custom `content-encoding` header must not be mistaken for the publisher's base64 marker.
     check(2, false, &[("content-encoding", "gzip")], &[]);
     check(2, false, &[("content-encoding", "base64")], &[("headers", r#"{"content-encoding":"base64"}"#)]);
     check(2, true, &[("Content-Encoding", "gzip")], &[("headers", r#"{"Content-Encoding":"gzip"}"#)]);
 }
 
 #[test]
-fn the_trace_context_stays_out_of_the_json_object_where_there_is_room() {
+fn trace_context_remains_an_attribute_when_there_is_room() {
     let own = [("a", ""), ("traceparent", "00-1"), ("tracestate", "x=1")];
     let check = |system: usize, expected: &[(&str, &str)]| {
         assert_eq!(own_of(&attributes(&message(system, &own), false).unwrap()), expected);
@@ -72,7 +72,7 @@ fn the_trace_context_stays_out_of_the_json_object_where_there_is_room() {
 }
 
 #[test]
-fn the_format_comes_first_and_loses_its_empty_values() {
+fn system_headers_come_first_and_empty_ones_are_omitted() {
     let mut message = message(2, &[("own", "50%\u{7}\u{ffff}")]);
     message.system[0].1 = "".into();
     message.system[1].1 = "a\u{0}b".into();
@@ -88,9 +88,9 @@ fn the_format_comes_first_and_loses_its_empty_values() {
     assert_eq!(bytes(&found), "s1a%00bown50%25%07%EF%BF%BF".len() + 2 * "String".len());
 }
 
-/// CloudEvents needs eight of the ten places.
+/// Overflow is realistic, because CloudEvents uses eight of the ten attributes.
 #[test]
-fn what_the_format_has_no_place_for_travels_with_the_own_headers() {
+fn excess_system_headers_move_to_json_object() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], last: (&str, &str), rest: Option<&str>| {
         let attributes = attributes(&message(system, own), base64).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
