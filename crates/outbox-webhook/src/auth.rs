@@ -19,9 +19,10 @@ use tokio::time::{Instant, timeout_at};
 use self::grant::{Grant, parse_response};
 use crate::connection::Connector;
 
-/// The longest wait for a token. It is part of a publish's 8 s queue wait, so OAuth does not lengthen a publish.
+/// The maximum wait for a token. It counts toward the 8 s wait for a request slot, so OAuth does not lengthen a
+/// publish.
 const MAX_WAIT: Duration = Duration::from_secs(5);
-/// The pause after a refresh that did not help: it failed while the old token was valid, or the new token got 401 too.
+/// The delay before the next refresh, after one failed while the old token was valid or the new token also got a 401.
 const REFRESH_BACKOFF: Duration = Duration::from_secs(10);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
@@ -52,13 +53,13 @@ impl Token {
     }
 }
 
-/// Decides when to replace the current token. Takes the time as input.
+/// Caches the current token and decides when to replace it. Callers pass in the current time.
 #[derive(Default)]
 struct Cache(Option<Entry>);
 
 struct Entry {
     token: Arc<Token>,
-    /// Until then, a 401 does not cause a refresh.
+    /// Before this time, a 401 does not trigger a refresh.
     keep_until: Instant,
     refresh_at: Instant,
     expires_at: Instant,

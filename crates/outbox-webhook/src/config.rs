@@ -1,4 +1,4 @@
-//! What can be set about the publisher, with the reason for each default.
+//! Publisher configuration, its defaults and its validation.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,14 +21,15 @@ use crate::encode::{Rules, fixed_headers, is_control};
 use crate::sign::Keys;
 use crate::topic::Endpoint;
 
-/// Standard Webhooks recommends 15 to 30 seconds. With the connection wait, this stays below the relay's 30 s publish
-/// timeout.
+/// The default request timeout. Standard Webhooks recommends 15 to 30 seconds. Together with the wait for a connection,
+/// this stays below the relay's publish timeout of 30 s.
 pub const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(15);
-/// Allows for slow DNS resolution as well as the handshake.
+/// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Each request uses one connection. Suits a modest receiver and allows 640 events per second at 50 ms per request.
+/// The default limit on concurrent requests, each of which uses one connection. It suits a modest receiver and allows
+/// 640 events per second at 50 ms per request.
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 32;
-/// nginx's default for `client_max_body_size`.
+/// The default body size limit, equal to nginx's default `client_max_body_size`.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -52,7 +53,8 @@ pub enum Signing {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum PrivateAddresses {
-    /// Allows them. The default, because the operator chooses the host and it is usually internal.
+    /// Allows non-public addresses. This is the default, because the operator chooses the host and it is usually
+    /// internal.
     #[default]
     Allow,
     /// Refuses loopback, private, link-local (metadata services), shared, multicast and reserved addresses in IPv4,
@@ -159,7 +161,7 @@ impl Default for WebhookConfig {
     }
 }
 
-/// Shows no secret: neither keys nor values of headers, nor the URL's path, which is a secret with some services.
+/// Omits signing keys, header values and the URL's path, which some services use as a secret.
 impl fmt::Debug for WebhookConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let url = Endpoint::parse(&self.url).map_or_else(|_| "not valid".to_owned(), |endpoint| endpoint.redacted());
@@ -297,7 +299,7 @@ impl WebhookConfig {
         self
     }
 
-    /// Checks what concerns requests. No error text shows a secret.
+    /// Validates the request settings and parses the signing keys. Error messages never include a secret.
     pub(crate) fn check_requests(&self) -> Result<(Rules, Option<Keys>), Vec<ConfigError>> {
         let mut errors = Vec::new();
         let endpoint = Endpoint::parse(&self.url).map_err(|problem| reject(&mut errors, "url", problem));
@@ -458,7 +460,7 @@ impl WebhookConfig {
             if is_set_by_publisher(parsed.as_str()) {
                 return Err(format!("`{name}` is set by the publisher"));
             }
-            // Gateways (CGI, WSGI) give both forms to an application under one name.
+            // CGI and WSGI gateways map `_` and `-` in header names to the same variable.
             let dashed = parsed.as_str().replace('_', "-");
             if dashed == "authorization" || is_set_by_publisher(&dashed) {
                 return Err(format!("many receivers treat `{name}` as `{dashed}`, which the publisher sets"));

@@ -31,17 +31,19 @@ use self::proxy::Proxy;
 use crate::tls::{Tls, TlsSource};
 use crate::topic::Endpoint;
 
-/// RFC 8305, section 5: the recommended delay before the next address is tried beside the one that does not answer.
+/// The delay before the next address is tried in parallel with a pending attempt, as recommended by RFC 8305, section
+/// 5.
 const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// A name with more addresses is served well enough by the first ones.
+/// The maximum number of resolved addresses to try.
 const MAX_ADDRESSES: usize = 8;
-/// TLS 1.3 tells a client that its certificate was refused only after the handshake has ended for the client. A server
-/// that takes it sends session tickets, mostly; one that sends none costs this much for each connection.
+/// How long to wait for the server to reject a client certificate. In TLS 1.3, the rejection arrives only after the
+/// client has finished its handshake. Most servers signal acceptance by sending session tickets; with a server that
+/// sends none, each new connection is delayed by this long.
 const CLIENT_CERT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(crate) type Lookup = Arc<dyn Fn(String, u16) -> BoxFuture<'static, io::Result<Vec<SocketAddr>>> + Send + Sync>;
 
-/// Why there is no connection. Nothing was sent.
+/// The reason that a connection attempt failed. No request was sent.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConnectError {
     #[error("can't resolve {host}")]
@@ -71,7 +73,7 @@ pub(crate) struct Network {
     pub(crate) timeout: Duration,
 }
 
-/// Makes connections to one endpoint's host.
+/// Opens connections to one endpoint's host.
 #[derive(Clone)]
 pub(crate) struct Connector(Arc<Setup>);
 
@@ -85,17 +87,18 @@ struct Setup {
 struct Hop {
     host: String,
     port: u16,
-    /// `None` for `http://`.
+    /// The TLS configuration, or `None` for `http://`.
     tls: Option<TlsSource>,
     policy: AddressPolicy,
     lookup: Lookup,
 }
 
 impl Connector {
-    /// `reach` applies to direct connections only. The configuration rejects a proxy together with a restriction.
+    /// Creates a connector. `policy` applies only to direct connections; validation rejects a proxy combined with an
+    /// address restriction.
     pub(crate) fn new(endpoint: &Endpoint, policy: AddressPolicy, network: &Network) -> Self {
         let proxy = network.proxy.clone().map(|proxy| {
-            // The client certificate is not meant for the proxy.
+            // Present the client certificate only to the target, never to the proxy.
             let files = Files { ca: network.files.ca.clone(), identity: None };
             let hop = Hop::new(&proxy.endpoint, AddressPolicy::Anywhere, files);
             (proxy, hop)
@@ -104,14 +107,14 @@ impl Connector {
         Self(Arc::new(Setup { target, proxy, timeout: network.timeout }))
     }
 
-    /// Connects within the timeout.
+    /// Opens a connection within the connect timeout.
     pub(crate) async fn connect(&self) -> Result<Socket, ConnectError> {
         let after = self.0.timeout;
         let late = |_| ConnectError::TimedOut { host: self.peer(), after };
         timeout(after, Box::pin(self.0.open())).await.map_err(late)?
     }
 
-    /// Names the host and the proxy, for errors.
+    /// Describes the host and the proxy, if any, for error messages.
     pub(crate) fn peer(&self) -> String {
         let host = &self.0.target.host;
         match &self.0.proxy {
@@ -143,30 +146,31 @@ impl Hop {
         Self { host: endpoint.host().to_owned(), port: endpoint.port(), tls, policy, lookup }
     }
 
-    /// `host:port`, with an IPv6 address in brackets.
+    /// Formats `host:port`, with an IPv6 address in brackets.
     fn authority(&self) -> String {
         let Self { host, port, .. } = self;
         if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
     }
 
-    /// Called before connecting, so that an unreadable file does not cost the server a connection.
+    /// Loads the TLS configuration. This happens before connecting, so that an unreadable file does not waste a
+    /// connection.
     async fn load_tls(&self) -> Result<Option<Tls>, ConnectError> {
         let Some(source) = &self.tls else { return Ok(None) };
         source.get().await.map(Some).map_err(|source| ConnectError::Setup { source })
     }
 
-    /// Connects directly.
+    /// Connects to this server without a proxy.
     async fn open(&self) -> Result<Socket, ConnectError> {
         let tls = self.load_tls().await?;
         let found = (self.lookup)(self.host.clone(), self.port).await;
         let found = found.map_err(|source| ConnectError::Lookup { host: self.host.clone(), source })?;
         let tcp = connect_first(self.allowed_addresses(found)?).await?;
-        // When a request takes several writes, the later ones must not wait for an acknowledgement.
+        // Disable Nagle's algorithm, which would delay the later writes of a request until the first is acknowledged.
         tcp.set_nodelay(true).map_err(|source| ConnectError::Setup { source })?;
         self.encrypt(Socket::Plain(tcp), tls).await
     }
 
-    /// The addresses that may be connected to.
+    /// Filters resolved addresses by the address policy. Fails if none is allowed.
     fn allowed_addresses(&self, found: Vec<SocketAddr>) -> Result<Vec<SocketAddr>, ConnectError> {
         let mut refused = None;
         let mut allowed = Vec::new();
@@ -203,7 +207,7 @@ impl Hop {
     }
 }
 
-/// Connects to the first address that answers; the next one is tried when one fails or is slow.
+/// Connects to the first address that accepts. The next attempt starts when one fails or exceeds [`ATTEMPT_DELAY`].
 async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, ConnectError> {
     let mut rest = addresses.into_iter();
     let mut attempts = FuturesUnordered::new();
@@ -225,11 +229,11 @@ async fn connect_first(addresses: Vec<SocketAddr>) -> Result<TcpStream, ConnectE
             () = sleep(ATTEMPT_DELAY), if rest.len() > 0 => {}
         }
     }
-    // There was one address at least, and each attempt that ended without a stream left its error.
+    // `last` is always set, because there is at least one address and every failed attempt records its error.
     Err(last.unwrap_or_else(|| ConnectError::NoAddress { host: "the endpoint".to_owned() }))
 }
 
-/// Waits until a server that asked for a certificate has said what it thinks of it.
+/// Waits for a server that requested a client certificate to accept or reject it.
 async fn await_client_cert_result(stream: &mut TlsStream<Socket>) -> io::Result<()> {
     let mut result = pin!(std::future::poll_fn(|context| {
         let mut byte = [0];
@@ -244,7 +248,7 @@ async fn await_client_cert_result(stream: &mut TlsStream<Socket>) -> io::Result<
             Poll::Pending => Poll::Pending,
         }
     }));
-    // No word within the time is no refusal.
+    // If the server sends nothing before the timeout, assume that it accepted the certificate.
     timeout(CLIENT_CERT_TIMEOUT, result.as_mut()).await.unwrap_or(Ok(()))
 }
 
@@ -263,15 +267,15 @@ impl tower_service::Service<Uri> for Connector {
     }
 }
 
-/// Goes with a connection: whether it has had a request.
+/// Connection metadata that records whether the connection has carried a request.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Used(pub(crate) Arc<AtomicBool>);
 
-/// A connection, encrypted or not.
+/// A plain TCP or TLS connection.
 #[derive(Debug)]
 pub(crate) enum Socket {
     Plain(TcpStream),
-    /// Nested when the tunnel through an `https://` proxy carries TLS.
+    /// A TLS stream. It wraps another TLS stream when an `https://` endpoint is reached through an `https://` proxy.
     Tls(Box<TlsStream<Self>>),
 }
 

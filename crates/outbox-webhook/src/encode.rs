@@ -1,4 +1,4 @@
-//! From an envelope to a request. Pure: no clock, no connection.
+//! Encodes an event as an HTTP request. Performs no I/O and does not read the clock.
 
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
@@ -8,29 +8,30 @@ use outbox_core::{Envelope, ErrorKind, PublishError};
 
 use crate::topic::Endpoint;
 
-/// Request line and headers together. Node.js takes 16 KiB by default (`--max-http-header-size`), Apache and nginx 8 KiB
-/// a line; one that takes less answers 431 or 400.
+/// The maximum combined size of the request line and headers. Node.js accepts 16 KiB by default
+/// (`--max-http-header-size`); Apache and nginx accept 8 KiB per line. A server with a lower limit responds with 431 or
+/// 400.
 pub(crate) const MAX_HEADER_BYTES: usize = 16 * 1024;
-/// Apache takes 100 by default (`LimitRequestFields`), and so do many libraries.
+/// The maximum number of headers. Apache (`LimitRequestFields`) and many libraries accept 100 by default.
 pub(crate) const MAX_HEADERS: usize = 100;
-/// What is added when the request is sent: method and version, `host`, `content-length`, `webhook-timestamp`, and a
-/// signature of 48 bytes for each of 8 keys.
+/// Bytes reserved for the parts added at send time: the method and version, `host`, `content-length`,
+/// `webhook-timestamp`, and a 48-byte signature for each of up to 8 keys.
 const ADDED_BYTES: usize = 1024;
-/// Of the same: how many headers.
+/// The number of headers added at send time.
 const ADDED_HEADERS: usize = 4;
 
 pub(crate) const WEBHOOK_ID: HeaderName = HeaderName::from_static("webhook-id");
 pub(crate) const WEBHOOK_TIMESTAMP: HeaderName = HeaderName::from_static("webhook-timestamp");
 pub(crate) const WEBHOOK_SIGNATURE: HeaderName = HeaderName::from_static("webhook-signature");
 
-/// Stands before the names of CloudEvents attributes, by its binding for HTTP.
+/// The prefix of CloudEvents attribute names in the HTTP binding.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "ce-";
 
-/// Who sends, when the config says nothing else.
+/// The default `user-agent`.
 const AGENT: &str = concat!("outbox-webhook/", env!("CARGO_PKG_VERSION"));
 
-/// What steers a connection, a request on its way, or whom a receiver takes the sender for. It is the publisher's and
-/// the operator's; an event that has such a header is sent without it.
+/// Headers that control the connection, request routing or the sender's identity. Only the publisher and the operator
+/// may set them, so they are dropped from an event's headers.
 const CONTROL: [&str; 20] = [
     "authorization",
     "connection",
@@ -53,15 +54,15 @@ const CONTROL: [&str; 20] = [
     "x-method-override",
     "x-real-ip",
 ];
-/// The same, by how the names begin.
+/// Header name prefixes that are reserved like the names in [`CONTROL`].
 const CONTROL_PREFIXES: [&str; 4] = ["webhook-", "proxy-", "sec-", "x-forwarded-"];
 
-/// Whether only the publisher may set a header. The name is in lower case.
+/// Whether the header is reserved and cannot be set by an event. `name` must be lowercase.
 pub(crate) fn is_control(name: &str) -> bool {
     CONTROL.contains(&name) || CONTROL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
-/// A request without its signature, which is made when it is sent.
+/// An unsigned request. The timestamp and signature are added at send time.
 #[derive(Debug, Clone)]
 pub(crate) struct Outgoing {
     pub(crate) uri: Uri,
@@ -70,16 +71,16 @@ pub(crate) struct Outgoing {
     pub(crate) body: Bytes,
 }
 
-/// What the config says about every request.
+/// The validated settings that apply to every request.
 pub(crate) struct Rules {
     pub(crate) endpoint: Endpoint,
     pub(crate) format: Format,
     pub(crate) max_message_bytes: usize,
-    /// The config's own headers, `authorization` included.
+    /// The headers from the configuration, including `authorization`.
     pub(crate) fixed: HeaderMap,
 }
 
-/// The headers that the config adds to each request.
+/// Builds the headers that the configuration adds to every request.
 pub(crate) fn fixed_headers(authorization: Option<HeaderValue>, own: HeaderMap) -> HeaderMap {
     let mut fixed = HeaderMap::new();
     fixed.insert(USER_AGENT, HeaderValue::from_static(AGENT));
@@ -93,8 +94,8 @@ pub(crate) fn fixed_headers(authorization: Option<HeaderValue>, own: HeaderMap) 
 /// Encodes one event.
 ///
 /// # Errors
-/// `Rejected`, with the figures: no URL, a header name that HTTP can't carry, too many or too long headers, a body over
-/// `max_message_bytes`.
+/// Returns `Rejected` if the URL cannot be rendered, a header name is invalid in HTTP, the headers exceed the count or
+/// size limit, or the body exceeds `max_message_bytes`. Size errors state the size and the limit.
 pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, PublishError> {
     let message = rules.format.render(event, ATTRIBUTE_PREFIX);
     if message.body.len() > rules.max_message_bytes {
@@ -111,7 +112,7 @@ pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, Publis
     for (system, text) in &message.system {
         headers.insert(name(system)?, value(&percent_encode(text, is_plain_in_http))?);
     }
-    // What the operator wants in each request wins over the event, and the format over both.
+    // The format's headers take precedence over configured headers, which take precedence over the event's.
     for (fixed, text) in &rules.fixed {
         headers.entry(fixed).or_insert_with(|| text.clone());
     }
@@ -121,7 +122,7 @@ pub(crate) fn encode(event: &Envelope, rules: &Rules) -> Result<Outgoing, Publis
     let mut own_headers = HeaderMap::new();
     for (own, text) in &message.own {
         let own = name(own)?;
-        // Gateways (CGI, WSGI) give both forms to an application under one name.
+        // CGI and WSGI gateways map `_` and `-` in header names to the same variable.
         let dashed = own.as_str().replace('_', "-");
         if !is_control(&dashed) && !headers.contains_key(&own) && !headers.contains_key(&*dashed) {
             own_headers.append(own, value(&encode_header(&dashed, text, is_plain_in_http))?);
@@ -154,7 +155,7 @@ fn name(name: &str) -> Result<HeaderName, PublishError> {
 }
 
 fn value(text: &str) -> Result<HeaderValue, PublishError> {
-    // Everything that could fail has been encoded before.
+    // Callers percent-encode invalid characters first, so this is not expected to fail.
     HeaderValue::from_str(text)
         .map_err(|error| rejected("a header value is not valid in HTTP".into()).with_source(error))
 }

@@ -1,15 +1,15 @@
-//! Classifies the result of one request. The relay compares the results of several.
+//! Classifies the result of a single request. Comparing the results of several requests is left to the relay.
 
 use outbox_core::ErrorKind;
 
 /// How a request ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RequestEnd {
-    /// No connection: nothing was sent.
+    /// The connection failed, so nothing was sent.
     NotConnected,
-    /// The host has no permitted address: nothing was sent.
+    /// The host has no permitted address, so nothing was sent.
     Forbidden,
-    /// Sent, in whole or in part, without an HTTP response.
+    /// The request was fully or partly sent, but no HTTP response arrived.
     NoResponse,
     Responded {
         status: u16,
@@ -18,17 +18,18 @@ pub(crate) enum RequestEnd {
     },
 }
 
-/// What one failed request proves.
+/// The kind and scope of a failure, as far as one request can show them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
-    /// Other URLs of the endpoint may still work.
+    /// Whether the error is limited to this URL; other URLs of the endpoint may still work.
     pub(crate) only_url: bool,
-    /// The response does not show how far the fault extends.
+    /// Whether the response leaves open if the event, the URL or the whole endpoint is at fault.
     pub(crate) is_ambiguous: bool,
 }
 
-/// Returns `None` for an acknowledgement. `is_template` means that the endpoint has several URLs.
+/// Classifies a request's result, or returns `None` for a 2xx response. `is_template` means that the URL has
+/// placeholders.
 pub(crate) fn classify(end: RequestEnd, is_template: bool) -> Option<Classification> {
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
     let proven = |kind| Classification { kind, only_url: false, is_ambiguous: false };
@@ -41,7 +42,7 @@ pub(crate) fn classify(end: RequestEnd, is_template: bool) -> Option<Classificat
     };
     Some(match status {
         200..=299 => return None,
-        // A wrong URL, or one unknown customer.
+        // The URL may be wrong for all events, or may refer to a single unknown resource, such as one customer.
         403 | 404 | 410 => Classification { only_url: true, ..ambiguous(Misconfigured) },
         // The address, credentials, method or protocol is wrong for every event of this URL.
         0..=199 | 300..=399 | 401 | 402 | 405 | 407 | 421 | 426 | 501 | 505 | 511 => {
@@ -69,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn each_result_has_its_kind_and_scope() {
+    fn results_map_to_expected_kind_and_scope() {
         let check = |ends: Vec<RequestEnd>, is_template, kind, only_url, is_ambiguous| {
             for end in ends {
                 assert_eq!(
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn only_2xx_is_success_and_only_a_size_limit_blames_the_event() {
+    fn only_2xx_succeeds_and_only_size_errors_are_attributed_to_the_event() {
         for status in 0..=999 {
             let classification = classify(responded(status), false);
             assert_eq!(classification.is_none(), (200..300).contains(&status), "{status}");

@@ -1,4 +1,4 @@
-//! Whether what listens at the endpoint speaks HTTP: one question about the server itself, no event.
+//! Verifies that the endpoint speaks HTTP, without sending an event.
 
 use std::time::Duration;
 
@@ -13,10 +13,11 @@ use tokio::time::timeout;
 
 use crate::connection::Socket;
 
-/// A server answers this question by itself, without the application behind it.
+/// The timeout for `OPTIONS *`. It can be short, because the server responds without calling the application.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Asks `OPTIONS *` (RFC 9110, section 9.3.7: a "ping" of the server). Any answer of HTTP will do, a refusal as well.
+/// Sends `OPTIONS *`, which RFC 9110, section 9.3.7, describes as a "ping". Any HTTP response is a success, whatever
+/// its status.
 pub(crate) async fn verify_http(socket: Socket, authority: &str, origin: &str) -> Result<(), PublishError> {
     let round_trip = async {
         let (mut sender, connection) = handshake(TokioIo::new(socket)).await?;

@@ -1,4 +1,4 @@
-//! The publisher: encode, sign, send side by side, judge each answer by itself.
+//! The public publisher, which encodes and signs events, sends them concurrently and classifies each response.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -28,11 +28,13 @@ use crate::retry_after::Delays;
 use crate::sign::Keys;
 use crate::transmit::{RequestResult, Transmitter};
 
-/// How long an event waits for a request slot. This plus both timeouts bounds a publish. It fits the relay's 30 s
-/// publish timeout and lets a typical receiver process a full window.
+/// The maximum time that an event waits for a free request slot. A publish takes at most this plus the connect and
+/// request timeouts. The value fits within the relay's publish timeout of 30 s and lets a typical receiver process a
+/// full window of events.
+#[doc(alias = "slot_wait_timeout")]
 pub const TURN_PATIENCE: Duration = Duration::from_secs(8);
-/// Servers close idle connections after five seconds and more (Node.js: `keepAliveTimeout`). A request that meets such
-/// a close is unconfirmed, so the connection is given up before.
+/// How long an idle connection stays in the pool. Servers close idle connections after five seconds or more
+/// (`keepAliveTimeout` in Node.js). A request that races with such a close is unconfirmed, so the client closes first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Publishes to one endpoint. See the [crate's documentation](crate) for its guarantees.
@@ -41,11 +43,11 @@ pub struct WebhookPublisher {
     rules: Rules,
     keys: Option<Keys>,
     tokens: Option<Tokens>,
-    /// The topic of every event, when the URL holds no field.
+    /// The topic of every event, if the URL has no placeholders.
     topic: Option<String>,
-    /// `None` over a client that makes connections by itself.
+    /// `None` if the application supplied the HTTP client.
     connector: Option<Connector>,
-    /// `None` once closed.
+    /// `None` after the publisher is closed.
     transmitter: Mutex<Option<Transmitter>>,
     slots: Semaphore,
     delays: Mutex<Delays>,
@@ -136,6 +138,7 @@ impl WebhookPublisher {
     ///
     /// # Errors
     /// Returns the errors of the check, or `Misconfigured` if the response is not HTTP.
+    #[doc(alias = "probe")]
     pub async fn examine(&self) -> Result<(), PublishError> {
         self.check().await?;
         let (Some(connector), endpoint) = (&self.connector, &self.rules.endpoint) else { return Ok(()) };
@@ -143,14 +146,14 @@ impl WebhookPublisher {
             Ok(socket) => {
                 verify_http(socket, &format!("{}:{}", endpoint.host(), endpoint.port()), &endpoint.origin()).await
             }
-            // The check has just connected, so this is one that comes and goes.
+            // The health check has just connected, so this failure is intermittent.
             Err(error) => {
                 Err(RequestResult::connect_error(error).into_error(ErrorKind::Unavailable, &endpoint.origin(), None))
             }
         }
     }
 
-    /// The longest that a publish takes: waiting for a turn, for a connection, for the answer.
+    /// The maximum duration of a publish: waiting for a request slot, a connection and the response.
     fn max_publish_time(&self) -> Duration {
         let timeouts = self.config.connect_timeout.saturating_add(self.config.request_timeout);
         timeouts.saturating_add(TURN_PATIENCE)
@@ -176,7 +179,7 @@ impl WebhookPublisher {
         self.ensure_open()?;
         let outgoing = encode(event, &self.rules)?;
         let slot = timeout_at(batch.start_by, self.slots.acquire()).await;
-        // A turn that is free at once is given however late it is.
+        // `timeout_at` succeeds even after the deadline if a slot is immediately free, so check the time as well.
         let (Ok(slot), true) = (slot, Instant::now() < batch.start_by) else {
             let detail = format!(
                 "max_in_flight ({}) was reached for {TURN_PATIENCE:?}; nothing was sent",
@@ -184,7 +187,7 @@ impl WebhookPublisher {
             );
             return Err(PublishError::new(ErrorKind::Throttled, detail));
         };
-        // The semaphore is never closed; without a turn there is no bound on what is under way.
+        // The semaphore is never closed. If it were, sending without a permit would exceed `max_in_flight`.
         let _slot = slot.map_err(|_| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))?;
         let transmitter = self.ensure_open()?;
         if let Some(connect_error) = batch.connect_error() {
@@ -212,7 +215,7 @@ impl WebhookPublisher {
         Err(if is_ambiguous { error.ambiguous() } else { error })
     }
 
-    /// The figures of a request that was too large for the endpoint.
+    /// Describes the body and header sizes of a request that the endpoint rejected as too large.
     fn sizes(&self, event: &Envelope) -> Option<String> {
         let request = encode(event, &self.rules).ok()?;
         let headers: usize = request.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
@@ -220,10 +223,10 @@ impl WebhookPublisher {
     }
 }
 
-/// What the events of one call share.
+/// State shared by the events of one publish call.
 struct Batch {
     start_by: Instant,
-    /// What comes of an event that is sent alone may be held against it.
+    /// Whether the call has a single event. The relay may count a failure of such a call against the event.
     is_isolated: bool,
     token: Option<Arc<Token>>,
     connect_error: Mutex<Option<PublishError>>,
@@ -235,7 +238,7 @@ impl Batch {
         Self { start_by, is_isolated: events.len() == 1, token: None, connect_error: Mutex::default() }
     }
 
-    /// Why no connection could be made. The events after it need not wait for the same each.
+    /// Returns the batch's first connection error. Later events fail with it instead of each waiting for a timeout.
     fn connect_error(&self) -> Option<PublishError> {
         self.connect_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -252,7 +255,7 @@ impl Publisher for WebhookPublisher {
         let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
         match self.topic {
             Some(_) => capabilities.with_max_requests(requests),
-            // A URL that starts to hang under full load leaves a quarter of the connections to the others.
+            // Limit each URL to three quarters of the request slots, so that one hung URL cannot starve the others.
             None => capabilities.with_max_requests(requests).with_max_requests_per_topic((requests * 3 / 4).max(1)),
         }
     }
@@ -302,8 +305,8 @@ impl Publisher for WebhookPublisher {
 
     async fn close(&self) {
         self.transmitter.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // Whoever waits for a turn is ahead in the queue and finds the publisher closed; whoever sends gives its turn
-        // back within the time-outs.
+        // Acquiring every permit waits for the requests in flight, which their timeouts bound. Queued events get their
+        // permits first, see that the publisher is closed and release them.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
         if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the webhook publisher with requests still in flight");

@@ -1,4 +1,4 @@
-//! From a request back to its event, for receivers. Pure.
+//! Decodes a webhook request into an event, for receivers.
 
 use bytes::Bytes;
 use hyper::HeaderMap;
@@ -43,7 +43,7 @@ mod tests {
     use crate::topic::Endpoint;
 
     #[test]
-    fn events_come_back_as_they_were() {
+    fn events_round_trip() {
         round_trip::events_come_back(|format, event| {
             let rules = Rules {
                 endpoint: Endpoint::parse("https://h/").unwrap(),
@@ -57,7 +57,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_requests_are_read_or_refused() {
+    fn arbitrary_requests_do_not_panic() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let valid = |(name, value): (String, Vec<u8>)| {
                 Some((HeaderName::from_bytes(name.as_bytes()).ok()?, HeaderValue::from_bytes(&value).ok()?))

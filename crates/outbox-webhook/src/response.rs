@@ -1,4 +1,4 @@
-//! What an answer tells beside its status: when to come again, and a sentence for the operator. Pure.
+//! Extracts the `Retry-After` delay and a redacted body excerpt from a response. Performs no I/O.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
@@ -6,17 +6,17 @@ use std::time::{Duration, SystemTime};
 use hyper::HeaderMap;
 use hyper::header::{DATE, RETRY_AFTER};
 
-/// As much of an answer's body as stands in an error: a sentence and its context.
+/// The maximum length of the response body excerpt in an error message.
 pub(crate) const MAX_EXCERPT_BYTES: usize = 1024;
-/// A text that repeats this many bytes of the event shows a part of its payload. Shorter ones are names and numbers
-/// that an error must be able to name.
+/// A response that shares this many consecutive bytes with the event is considered to echo the payload. Shorter matches
+/// are usually field names or numbers that a useful error message needs.
 const ECHO_BYTES: usize = 12;
-/// Shorter pieces of config and headers are words that stand in any text.
+/// The minimum length of a value to redact. Shorter values would match ordinary words.
 pub(crate) const MIN_SECRET_BYTES: usize = 8;
 
-/// How long the endpoint asks to wait, by `Retry-After`: seconds, or a date.
+/// Parses `Retry-After`, which is either a number of seconds or an HTTP date.
 ///
-/// A date is measured from the answer's own `Date`, so that two clocks need not agree.
+/// A date is interpreted relative to the response's `Date` header, if valid, so clock skew does not matter.
 pub(crate) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
     if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
@@ -27,12 +27,13 @@ pub(crate) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Durati
     Some(until.duration_since(date.unwrap_or(now)).unwrap_or_default())
 }
 
-/// What of an answer's body may be shown: at most 1 KiB on one line, without a secret, and nothing when it repeats the
-/// event. Headers of the event count as secrets.
+/// Returns an excerpt of the response body that is safe to log: one line of at most 1 KiB, with `secrets` redacted. If
+/// the body echoes the event's payload, returns a placeholder instead. Callers include event header values in
+/// `secrets`.
 pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<Item = &'a String>) -> Option<String> {
     let text = String::from_utf8_lossy(body);
     let text = text.replace(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER, " ");
-    // As it will be shown: more blanks than were sent would hide a secret from the search, and not from readers.
+    // Collapse whitespace before searching. Extra whitespace would hide a secret from the search but not from a reader.
     let mut line = collapse_whitespace(&text);
     if contains_event_data(text.as_bytes(), event) || contains_event_data(line.as_bytes(), event) {
         return Some("response body omitted because it contains event data".to_owned());
@@ -41,14 +42,14 @@ pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<
         secrets.into_iter().map(|secret| collapse_whitespace(secret)).filter(|text| text.len() >= MIN_SECRET_BYTES)
     {
         line = line.replace(&secret, "***");
-        // The body was read up to a limit, which may lie within the secret.
+        // The body was read only up to a limit, so it may end with the first part of a secret.
         let begins = |end: &usize| secret.get(..*end).is_some_and(|start| line.ends_with(start));
         if let Some(bytes) = (MIN_SECRET_BYTES..secret.len()).rev().find(begins) {
             line.truncate(line.len() - bytes);
             line.push_str("***");
         }
     }
-    // Cut last: half a secret would not be recognised.
+    // Truncate after redacting, because a partial secret would not be recognized.
     line.truncate(line.floor_char_boundary(MAX_EXCERPT_BYTES));
     (!line.is_empty()).then(|| format!("\"{line}\""))
 }
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn retry_after_is_seconds_or_a_date() {
+    fn retry_after_parses_seconds_and_dates() {
         let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
         let check = |value: &str, date: Option<&str>, expected: Option<u64>| {
             let mut headers = HeaderMap::new();
@@ -84,7 +85,7 @@ mod tests {
         check("99999999999999999999999", None, Some(u64::MAX));
         check("Sun, 06 Nov 1994 08:50:37 GMT", None, Some(60));
         check("Sun, 06 Nov 1994 08:49:36 GMT", None, Some(0));
-        // The receiver's clock is a year ahead: its own date counts.
+        // The receiver's clock is a year ahead, so the delay must be relative to its `Date` header.
         check("Mon, 06 Nov 1995 08:50:37 GMT", Some("Mon, 06 Nov 1995 08:50:07 GMT"), Some(30));
         check("Sun, 06 Nov 1994 08:50:37 GMT", Some("nonsense"), Some(60));
         check("-1", None, None);
@@ -95,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn an_excerpt_shows_neither_secrets_nor_the_event() {
+    fn excerpt_omits_secrets_and_event_data() {
         let secrets = ["sk-hunter2hunter2", "v1", "Bearer hunter2"].map(str::to_owned);
         let check = |body: &[u8], event: &[u8], expected: Option<&str>| {
             assert_eq!(excerpt(body, event, &secrets).as_deref(), expected);

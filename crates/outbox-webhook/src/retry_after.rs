@@ -1,4 +1,4 @@
-//! The delays that the endpoint has requested with `Retry-After`, per URL. Pure.
+//! Tracks the delay that the endpoint has requested with `Retry-After` for each URL. Performs no I/O.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -6,10 +6,11 @@ use std::time::Duration;
 use outbox_core::{ErrorKind, PublishError};
 use tokio::time::Instant;
 
-/// The longest delay that is honoured at a time, so that a mistaken value or a daily quota cannot hide a recovery.
+/// The maximum delay per response, so that a wrong value or a daily quota cannot keep the relay from noticing a
+/// recovery.
 const MAX_DELAY: Duration = Duration::from_secs(300);
 
-/// The relay pauses at most this many URLs individually.
+/// The maximum number of URLs to track, equal to the number that the relay can pause individually.
 const MAX_URLS: usize = 10_000;
 
 #[derive(Debug, Default)]
@@ -27,7 +28,7 @@ impl Delays {
         }
     }
 
-    /// Fails while the URL must not be contacted.
+    /// Returns `Throttled` while the URL's delay is in effect.
     pub(crate) fn check(&self, url: &str, now: Instant) -> Result<(), PublishError> {
         let Some(until) = self.0.get(url).filter(|until| **until > now) else { return Ok(()) };
         let detail = format!("the endpoint requested a delay (Retry-After); paused for another {:.0?}", *until - now);

@@ -1,22 +1,22 @@
-//! Signatures as [Standard Webhooks](https://www.standardwebhooks.com) has them.
+//! Signs requests according to the [Standard Webhooks](https://www.standardwebhooks.com) specification.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac;
 
-/// What a secret begins with.
+/// The required prefix of a symmetric secret.
 const PREFIX: &str = "whsec_";
-/// Standard Webhooks: "between 24 bytes (192 bits) and 64 bytes (512 bits)".
+/// The key lengths that Standard Webhooks allows: "between 24 bytes (192 bits) and 64 bytes (512 bits)".
 const KEY_BYTES: std::ops::RangeInclusive<usize> = 24..=64;
-/// Two are in use while a secret is being replaced; each costs a hash over the body and 48 bytes of header.
+/// The maximum number of keys. Rotation needs two; each key adds an HMAC over the body and 48 header bytes.
 const MAX_KEYS: usize = 8;
 
-/// The keys that requests are signed with. Shows none of them.
+/// The signing keys. Deliberately does not implement `Debug`.
 #[derive(Clone)]
 pub(crate) struct Keys(Vec<hmac::Key>);
 
 impl Keys {
-    /// Reads secrets that are separated by white space. A problem is told without showing a secret.
+    /// Parses whitespace-separated secrets. Errors never include a secret.
     pub(crate) fn parse(secrets: &str) -> Result<Self, String> {
         let keys: Vec<_> = secrets.split_whitespace().map(key).collect::<Result<_, _>>()?;
         if keys.is_empty() || keys.len() > MAX_KEYS {
@@ -25,7 +25,7 @@ impl Keys {
         Ok(Self(keys))
     }
 
-    /// The value of `webhook-signature`: one signature for each key, in their order.
+    /// Returns the value of `webhook-signature`: one signature per key, in the configured order.
     pub(crate) fn sign(&self, id: &str, timestamp: u64, body: &[u8]) -> String {
         let timestamp = timestamp.to_string();
         let signatures = self.0.iter().map(|key| {
@@ -58,17 +58,17 @@ mod tests {
     const SECRET: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     const OTHER: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 
-    /// The vector that the reference libraries of Standard Webhooks test themselves with.
+    /// The Standard Webhooks reference libraries use the same test vector.
     #[test]
-    fn the_published_vector() {
+    fn signature_matches_published_test_vector() {
         let keys = Keys::parse(SECRET).unwrap();
         let signature = keys.sign("msg_p5jXN8AQM9LWM0D4loKWxJek", 1_614_265_330, br#"{"test": 2432232314}"#);
         assert_eq!(signature, "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE=");
     }
 
-    /// The reference library in Rust, which shares no code with this one.
+    /// Verifies with the Rust reference library, which shares no code with this module.
     #[test]
-    fn the_reference_library_accepts_each_secret() {
+    fn reference_library_verifies_signature_for_each_secret() {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_secs();
         let signature = Keys::parse(&format!(" {SECRET}\n{OTHER}\n")).unwrap().sign("id", now, b"body");
         let mut headers = hyper::HeaderMap::new();
@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_secrets_are_refused_without_being_shown() {
+    fn invalid_secrets_are_rejected_without_quoting_them() {
         let check = |secrets: &str, problem: &str| {
             assert_eq!(Keys::parse(secrets).err().as_deref(), Some(problem), "{secrets}");
         };

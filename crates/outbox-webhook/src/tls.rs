@@ -12,19 +12,19 @@ use tokio_rustls::rustls::client::ResolvesClientCert;
 use tokio_rustls::rustls::sign::CertifiedKey;
 use tokio_rustls::rustls::{ClientConfig, SignatureScheme};
 
-/// How long files that were read are used for new connections: renewed certificates are taken up within a minute, and
-/// a burst of connections reads them once.
+/// How long the loaded TLS files are cached. Renewed certificates take effect within a minute, and a burst of
+/// connections reads the files only once.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a handshake needs.
+/// A loaded TLS client configuration.
 #[derive(Clone)]
 pub(crate) struct Tls {
     pub(crate) config: Arc<ClientConfig>,
-    /// Whether the server has asked for a client certificate, in any handshake so far.
+    /// Whether the server has requested a client certificate in any handshake with this configuration.
     pub(crate) client_cert_requested: Arc<AtomicBool>,
 }
 
-/// Reads the files when they are needed, so that a publisher is made without I/O.
+/// Loads the TLS files on demand, so that creating a publisher needs no I/O.
 pub(crate) struct TlsSource {
     files: Files,
     cached: Mutex<Option<(Instant, Tls)>>,
@@ -35,10 +35,10 @@ impl TlsSource {
         Self { files, cached: Mutex::default() }
     }
 
-    /// What was read, at most a minute ago.
+    /// Returns the cached configuration, reloading it if it is older than [`RELOAD_INTERVAL`].
     ///
     /// # Errors
-    /// A file that can't be read or used, with its name; no CA certificates at all.
+    /// Fails if a file is unreadable or invalid, naming the file, or if there are no CA certificates.
     pub(crate) async fn get(&self) -> io::Result<Tls> {
         let mut cached = self.cached.lock().await;
         if let Some((at, tls)) = &*cached

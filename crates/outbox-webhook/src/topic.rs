@@ -1,4 +1,4 @@
-//! The URL that events go to: one host, and a path that may hold fields of the event.
+//! The endpoint URL template and the topics derived from it. The host is fixed; the path may contain event fields.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -9,11 +9,13 @@ use outbox_core::wire::percent_encode;
 use outbox_core::{Envelope, TopicSyntax, TopicTemplate};
 use tokio_rustls::rustls::pki_types::ServerName;
 
-/// RFC 9110, section 4.1: recipients should take at least 8000 octets; more is each receiver's own choice.
+/// The maximum length of the path and query. RFC 9110, section 4.1, recommends that recipients support at least 8000
+/// octets; longer URLs are not portable.
 const MAX_PATH_BYTES: usize = 8000;
 
-/// For one placeholder: every ASCII character is encoded that is not `unreserved` by RFC 3986. White space, control
-/// characters and `%` are encoded by the template itself, other characters by [`percent_encode`].
+/// Escaping rules for a placeholder's value: every ASCII character that is not `unreserved` in RFC 3986 is
+/// percent-encoded. The template always encodes whitespace, control characters and `%`; [`percent_encode`] handles
+/// non-ASCII characters.
 const SEGMENT_SYNTAX: TopicSyntax = TopicSyntax::new(MAX_PATH_BYTES).with_separator('/').with_wildcards(&[
     '!', '"', '#', '$', '&', '\'', '(', ')', '*', '+', ',', ':', ';', '<', '=', '>', '?', '@', '[', '\\', ']', '^',
     '`', '{', '|', '}',
@@ -35,7 +37,7 @@ enum Part {
 }
 
 impl Endpoint {
-    /// Parses a URL. A problem is told without showing the URL, whose path and query may be secret.
+    /// Parses a URL template. Errors never quote the URL, whose path and query may be secret.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         const SHAPE: &str = "must look like https://host/path";
         let (scheme, rest) = url.split_once("://").ok_or(SHAPE)?;
@@ -57,7 +59,7 @@ impl Endpoint {
         if ServerName::try_from(endpoint.host()).is_err() {
             return Err("must name a host or its address".to_owned());
         }
-        // The parser takes anything for a port, and none for one that is no number.
+        // The authority parser accepts any text as a port and reports a non-numeric port as absent.
         let port = endpoint.authority.as_str().strip_prefix(endpoint.authority.host()).unwrap_or_default();
         if !port.is_empty() && endpoint.authority.port_u16().is_none_or(|port| port == 0) {
             return Err("must have a port of 1 to 65535, or none".to_owned());
@@ -95,13 +97,13 @@ impl Endpoint {
         self.scheme == Scheme::HTTPS
     }
 
-    /// The host as the name server takes it: without the brackets of an IPv6 address.
+    /// Returns the host in the form that a resolver expects, without the brackets of an IPv6 address.
     pub(crate) fn host(&self) -> &str {
         let host = self.authority.host();
         host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host)
     }
 
-    /// The host as an address, when it is one.
+    /// Returns the host as an IP address if it is an IP literal.
     pub(crate) fn address(&self) -> Option<IpAddr> {
         self.host().parse().ok()
     }
@@ -110,12 +112,12 @@ impl Endpoint {
         self.authority.port_u16().unwrap_or(if self.is_https() { 443 } else { 80 })
     }
 
-    /// Scheme, host and port: what may be shown of the URL.
+    /// Returns the scheme, host and port, which are safe to log.
     pub(crate) fn origin(&self) -> String {
         format!("{}://{}", self.scheme, self.authority)
     }
 
-    /// Everything of the URL that may be secret, in pieces: it must not stand in a text.
+    /// Returns the literal path segments and query components, which may be secret and must be redacted from errors.
     pub(crate) fn secrets(&self) -> Vec<String> {
         let literals = self.path.iter().filter_map(|part| match part {
             Part::Literal(text) => Some(text.as_str()),
@@ -129,10 +131,10 @@ impl Endpoint {
         self.path.iter().all(|part| matches!(part, Part::Literal(_)))
     }
 
-    /// The URL of one event.
+    /// Renders the URL for an event.
     ///
     /// # Errors
-    /// Why this event can't have one.
+    /// Fails if a placeholder cannot be rendered, or if the path is too long, invalid or contains a dot segment.
     pub(crate) fn uri(&self, event: &Envelope) -> Result<Uri, String> {
         let path = self.join_path(|field| {
             field.render(event).map(|value| Cow::Owned(encode_non_ascii(&value))).map_err(|error| error.to_string())
@@ -148,14 +150,14 @@ impl Endpoint {
         uri.build().map_err(|_| "its path is not valid in a URL".to_owned())
     }
 
-    /// What the relay pauses when the endpoint refuses: the URL with `*` for each text of its path that is the
-    /// operator's own, since some services put a secret there. Events with the same URL have the same topic, others
-    /// another.
+    /// Returns the event's topic, which is the unit that the relay pauses after a URL-specific error. It is the URL
+    /// with each literal part of the path replaced by `*`, because some services put a secret there. Events have the
+    /// same topic exactly when they have the same URL.
     pub(crate) fn topic(&self, event: &Envelope) -> String {
         self.masked(|field| field.render(event).map_or_else(|_| "*".to_owned(), |value| encode_non_ascii(&value)))
     }
 
-    /// The topic of a template: placeholders as they were written.
+    /// Returns the URL template with literal path parts masked and placeholders unexpanded.
     pub(crate) fn redacted(&self) -> String {
         self.masked(|field| field.as_str().to_owned())
     }
@@ -192,7 +194,7 @@ impl Endpoint {
     }
 }
 
-/// Cuts a path into its own text and its placeholders.
+/// Splits a path into literal text and placeholders.
 fn parts(path: &str) -> Result<Vec<Part>, String> {
     let mut parts = Vec::new();
     let mut rest = path;
@@ -212,12 +214,13 @@ fn parts(path: &str) -> Result<Vec<Part>, String> {
     Ok(parts)
 }
 
-/// Encodes what the template left: characters beyond ASCII. `%` is there already, as the sign of what is encoded.
+/// Percent-encodes the non-ASCII characters of a rendered value. Each `%` already starts an escape and is left
+/// unchanged.
 fn encode_non_ascii(value: &str) -> String {
     value.split('%').map(|piece| percent_encode(piece, |c| c.is_ascii())).collect::<Vec<_>>().join("%")
 }
 
-/// Whether a text of the operator's own consists of what RFC 3986 allows in a path or query.
+/// Whether literal URL text contains only characters and escapes that RFC 3986 allows in a path or query.
 fn is_encoded(text: &str) -> bool {
     let bytes = text.as_bytes();
     bytes.iter().enumerate().all(|(at, byte)| match byte {
@@ -226,7 +229,7 @@ fn is_encoded(text: &str) -> bool {
     })
 }
 
-/// Whether a segment of the path is a step to itself or up, also when encoded.
+/// Whether the path contains a `.` or `..` segment, including percent-encoded forms.
 fn has_dot_segment(path: &str) -> bool {
     let path = path.split('?').next().unwrap_or(path);
     path.split('/').any(|segment| {

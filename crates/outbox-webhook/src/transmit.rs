@@ -1,4 +1,4 @@
-//! One request and its answer: signed as it is sent, bounded in time and bytes, told apart by how far it came.
+//! Signs and sends one request, reads the response within time and size limits, and records how far the request got.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -23,20 +23,24 @@ use crate::error::RequestEnd;
 use crate::response::{MAX_EXCERPT_BYTES, excerpt, retry_after};
 use crate::sign::Keys;
 
-/// An answer that is read to its end leaves its connection open for the next request; a longer one costs it.
+/// The maximum number of response body bytes to read. A connection is reusable only if the body is read to its end, so
+/// a longer body closes the connection.
 const MAX_RESPONSE_BYTES: usize = 16 * 1024;
-/// Enough that a secret at the excerpt's end is recognised before it is cut.
+/// The number of body bytes to keep. It exceeds the excerpt so that a secret at the cutoff can still be redacted.
 const READ_FOR_EXCERPT_BYTES: usize = 2 * MAX_EXCERPT_BYTES;
-/// The status is the answer. Its body is waited for only this long, since a turn is taken meanwhile.
+/// The maximum wait for the response body. It is short, because the status already determines the outcome and the
+/// request still holds its slot.
 const BODY_TIMEOUT: Duration = Duration::from_secs(1);
-/// A close that crossed a request is seen after the way to the endpoint and back. One that comes later answers it.
+/// How soon a reused connection must close for the request to be resent. A close that raced with the request is seen
+/// within one round trip; a later one is treated as the endpoint's reaction to the request.
 const STALE_CONNECTION_WINDOW: Duration = Duration::from_secs(1);
-/// The connector keeps its own time-out; a client that has none is given up a little later.
+/// Added to the connect timeout, so that the connector's own timeout expires first. The longer timeout covers a
+/// supplied client that has none.
 const CONNECT_MARGIN: Duration = Duration::from_millis(500);
 
 type Send = dyn Fn(Request<Full<Bytes>>) -> ResponseFuture + std::marker::Send + Sync;
 
-/// Sends requests over a client.
+/// Sends requests through an HTTP client.
 #[derive(Clone)]
 pub(crate) struct Transmitter {
     send: Arc<Send>,
@@ -45,7 +49,7 @@ pub(crate) struct Transmitter {
     secrets: Arc<[String]>,
 }
 
-/// What came of a request.
+/// The result of one request.
 pub(crate) struct RequestResult {
     pub(crate) end: RequestEnd,
     delay: Option<Duration>,
@@ -72,8 +76,8 @@ impl Transmitter {
         Self { send, connect_timeout, request_timeout, secrets: secrets.into() }
     }
 
-    /// Posts one event. `own` are its own headers, which an error must not show. `is_judged`: the event would pay for a
-    /// connection that ends without an answer.
+    /// Signs and posts one event. The values of `event_headers` are redacted from errors. `is_isolated` means that the
+    /// event is sent alone, so a connection that closes without a response could count against it.
     pub(crate) async fn post(
         &self,
         outgoing: Outgoing,
@@ -83,8 +87,8 @@ impl Transmitter {
         is_isolated: bool,
     ) -> RequestResult {
         let Outgoing { uri, id, mut headers, body } = outgoing;
-        // A receiver refuses what is older than minutes, so each sending has its own time. A clock before 1970 is
-        // refused by every receiver in any case.
+        // Receivers reject timestamps that are more than a few minutes old, so each delivery attempt gets a new one. A
+        // clock before 1970 yields 0, which receivers also reject.
         let timestamp = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
         headers.insert(WEBHOOK_TIMESTAMP, timestamp.into());
         if let Some(signature) = keys.map(|keys| keys.sign(&id, timestamp, &body)) {
@@ -97,7 +101,7 @@ impl Transmitter {
             headers.insert(AUTHORIZATION, token.header.clone());
         }
         if body.is_empty() {
-            // The client tells the length of a body only where there is one, and some servers answer 411 then.
+            // hyper omits `Content-Length` for an empty body, and some servers then respond with 411.
             headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
         let mut request = Request::new(Full::new(body.clone()));
@@ -112,8 +116,9 @@ impl Transmitter {
             let was_reused = mark_used(&connection);
             match sent {
                 Ok(response) => return self.read(response, &body, event_headers, token).await,
-                // An endpoint may close a connection after an answer without having said so, while the next request is on
-                // its way. That is not the event's fault; each time uses up one such connection, until there is a new one.
+                // An endpoint may close a keep-alive connection without notice while the next request is in transit.
+                // The event is not at fault, so resend it. Each iteration discards one stale connection, and the loop
+                // ends at the first new one.
                 Err(result)
                     if is_isolated
                         && was_reused
@@ -124,7 +129,7 @@ impl Transmitter {
         }
     }
 
-    /// Sends a request and waits for the head of its answer.
+    /// Sends a request and waits for the response headers.
     async fn send(
         &self,
         request: Request<Full<Bytes>>,
@@ -176,8 +181,8 @@ impl Transmitter {
     }
 }
 
-/// Whether the connection of a request has had one before, and that it has from now on. A client of the caller's own does
-/// not tell.
+/// Marks the request's connection as used and returns whether it had been used before. Always returns `false` for a
+/// supplied client, whose connections lack the marker.
 fn mark_used(connection: &CaptureConnection) -> bool {
     let mut extras = Extensions::new();
     if let Some(connected) = connection.connection_metadata().as_ref() {
@@ -186,13 +191,13 @@ fn mark_used(connection: &CaptureConnection) -> bool {
     extras.get::<Used>().is_some_and(|Used(before)| before.swap(true, Ordering::Relaxed))
 }
 
-/// Reads the beginning of a body, and the rest as far as that is cheap.
+/// Returns the start of the body, and drains the rest within the size and time limits.
 async fn read_body_prefix(mut body: Incoming) -> Vec<u8> {
     let mut prefix = Vec::new();
     let reading = async {
         let mut bytes = 0;
         while bytes < MAX_RESPONSE_BYTES && !body.is_end_stream() {
-            // A body that breaks off changes nothing about the status, which has come.
+            // A truncated body does not change the outcome, because the status has already arrived.
             let Some(Ok(frame)) = body.frame().await else { break };
             if let Some(data) = frame.data_ref() {
                 bytes += data.len();
@@ -201,13 +206,13 @@ async fn read_body_prefix(mut body: Incoming) -> Vec<u8> {
             }
         }
     };
-    // What has come by then is the beginning; the rest is not needed.
+    // On timeout, use the bytes received so far.
     let _ = tokio::time::timeout(BODY_TIMEOUT, reading).await;
     prefix
 }
 
 impl RequestResult {
-    /// No connection could be made.
+    /// Builds the result for a failed connection attempt.
     pub(crate) fn connect_error(error: ConnectError) -> Self {
         let end = if matches!(error, ConnectError::Forbidden { .. }) {
             RequestEnd::Forbidden
@@ -225,20 +230,20 @@ impl RequestResult {
         let end = match (error.is_connect(), is_forbidden(&error)) {
             (true, true) => RequestEnd::Forbidden,
             (true, false) => RequestEnd::NotConnected,
-            // The client tells nothing more that could be relied on: it may have been sent.
+            // hyper does not reliably report whether the request was written, so assume that it may have been.
             (false, _) => RequestEnd::NoResponse,
         };
         Self { end, delay: None, detail: Detail::Cause(Box::new(error)) }
     }
 
-    /// The connection ended instead of an answer.
+    /// Whether the connection closed before a response arrived.
     fn was_closed(&self) -> bool {
         matches!((self.end, &self.detail), (RequestEnd::NoResponse, Detail::Cause(_)))
     }
 
-    /// How long the endpoint asked to be left alone.
+    /// Returns the `Retry-After` delay if the status indicates throttling or overload.
     pub(crate) fn delay(&self) -> Option<Duration> {
-        // In other answers, such as redirects, it means something else.
+        // `Retry-After` has a different meaning with other statuses, such as redirects.
         matches!(self.end, RequestEnd::Responded { status: 429 | 503 | 425 | 507 | 509 | 529, .. })
             .then_some(self.delay)
             .flatten()
@@ -289,7 +294,7 @@ fn is_forbidden(error: &hyper_util::client::legacy::Error) -> bool {
     false
 }
 
-/// A boxed error that is an error again.
+/// Wraps a boxed error so that it implements `Error`.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
 struct Cause(#[from] Box<dyn Error + std::marker::Send + Sync>);

@@ -1,4 +1,4 @@
-//! The messages of the OAuth 2.0 client credentials grant (RFC 6749, section 4.4). Pure.
+//! Builds and parses the messages of the OAuth 2.0 client credentials grant (RFC 6749, section 4.4). Performs no I/O.
 
 use std::time::Duration;
 
@@ -14,9 +14,9 @@ use serde_json::Value;
 use crate::encode::fixed_headers;
 use crate::topic::Endpoint;
 
-/// Assumed when the response has no `expires_in`, which is optional.
+/// The token lifetime to assume when the response omits the optional `expires_in`.
 const DEFAULT_LIFETIME: Duration = Duration::from_secs(300);
-/// Keeps deadline arithmetic from overflowing.
+/// Caps the token lifetime so that deadline arithmetic cannot overflow.
 const MAX_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// The error codes of RFC 6749, section 5.2. No other part of a response is shown, because it may contain secrets.
@@ -44,7 +44,7 @@ impl Grant {
             return Err(SHAPE.to_owned());
         }
         let endpoint = Endpoint::parse(url)?;
-        // Section 2.3.1: both parts are form-encoded before they are joined.
+        // RFC 6749, section 2.3.1, requires the ID and secret to be form-encoded before they are joined.
         let credentials = STANDARD.encode(format!("{}:{}", form_encode(id), form_encode(secret)));
         let mut authorization = HeaderValue::from_str(&format!("Basic {credentials}")).map_err(|_| SHAPE)?;
         authorization.set_sensitive(true);
@@ -89,7 +89,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lifetime_is_optional_and_bounded() {
+    fn token_lifetime_is_optional_and_capped() {
         for (expires_in, expected) in [
             ("60", Duration::from_secs(60)),
             ("\"60\"", Duration::from_secs(60)),

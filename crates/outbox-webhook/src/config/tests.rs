@@ -13,7 +13,7 @@ fn valid() -> WebhookConfig {
 }
 
 #[test]
-fn each_problem_is_named_with_its_field_and_without_a_secret() {
+fn validation_errors_name_the_field_and_omit_secrets() {
     let check = |config: WebhookConfig, expected: &[&str]| {
         let found = problems(&config);
         assert_eq!(found, expected);
@@ -83,7 +83,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
 }
 
 #[test]
-fn http_is_for_this_machine_unless_it_is_allowed() {
+fn plain_http_is_limited_to_loopback_by_default() {
     let http = |url: &str| WebhookConfig::new(url, SECRET);
     let check = |config: WebhookConfig, expected: &[&str], policy: Option<AddressPolicy>| {
         assert_eq!(problems(&config), expected);
@@ -107,7 +107,7 @@ fn http_is_for_this_machine_unless_it_is_allowed() {
 }
 
 #[test]
-fn an_address_that_is_refused_is_refused_at_the_start() {
+fn forbidden_ip_literal_fails_validation() {
     let check = |url: &str, problem: Option<&str>| {
         let config = WebhookConfig::new(url, SECRET).with_private_addresses(PrivateAddresses::Refuse);
         assert_eq!(problems(&config), Vec::from_iter(problem), "{url}");
@@ -122,7 +122,7 @@ fn an_address_that_is_refused_is_refused_at_the_start() {
 }
 
 #[test]
-fn it_reads_units_and_words_and_refuses_unknown_keys() {
+fn deserialization_parses_units_and_enums_and_rejects_unknown_keys() {
     let read = |json: &str| serde_json::from_str::<WebhookConfig>(json);
     let config = read(
         r#"{"url":"https://h","request_timeout":"2s","max_message_bytes":"64KiB","private_addresses":"refuse",

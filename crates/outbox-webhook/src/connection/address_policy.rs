@@ -1,24 +1,24 @@
-//! Which addresses may be connected to. Pure.
+//! Decides which IP addresses the publisher may connect to, as a defence against server-side request forgery (SSRF).
 //!
-//! A name that someone else answers for can point anywhere: at this machine, at the neighbours, at the cloud's metadata
-//! service. So the addresses are judged after the name was resolved, and the address that was judged is the one that
-//! is connected to; a second answer of the name server is never asked for.
+//! A hostname controlled by a third party can resolve to loopback, the internal network or a cloud metadata service.
+//! Addresses are therefore checked after resolution, and the connection uses the checked address without a second DNS
+//! lookup.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Where connections may go.
+/// The set of IP addresses that connections are allowed to use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AddressPolicy {
-    /// Anywhere.
+    /// Any address.
     Anywhere,
-    /// Only to addresses of the public Internet.
+    /// Only public Internet addresses.
     Public,
-    /// Only to this machine.
+    /// Only loopback addresses.
     Loopback,
 }
 
 impl AddressPolicy {
-    /// What an address is, when it may not be connected to.
+    /// Returns a description of the address if the policy forbids it, or `None` if it is allowed.
     pub(crate) fn rejection_reason(self, address: IpAddr) -> Option<&'static str> {
         match self {
             Self::Anywhere => None,
@@ -28,13 +28,14 @@ impl AddressPolicy {
     }
 }
 
-/// Whether an address means this machine.
+/// Whether the address is a loopback address, including the IPv4-mapped form.
 pub(crate) fn is_loopback(address: IpAddr) -> bool {
     address.to_canonical().is_loopback()
 }
 
-/// What an address is, unless it is one of the public Internet by IANA's registries of special addresses.
-/// <https://www.iana.org/assignments/iana-ipv4-special-registry>, <https://www.iana.org/assignments/iana-ipv6-special-registry>
+/// Describes a non-public address according to IANA's special-purpose registries. Returns `None` for a public address.
+/// <https://www.iana.org/assignments/iana-ipv4-special-registry>,
+/// <https://www.iana.org/assignments/iana-ipv6-special-registry>
 pub(crate) fn not_public(address: IpAddr) -> Option<&'static str> {
     match address {
         IpAddr::V4(address) => not_public_v4(address),
@@ -42,7 +43,7 @@ pub(crate) fn not_public(address: IpAddr) -> Option<&'static str> {
     }
 }
 
-/// A public address by the registries, at which Azure serves each of its machines with its configuration and secrets.
+/// The Azure platform address. IANA lists it as public, but it serves each virtual machine's configuration and secrets.
 /// <https://learn.microsoft.com/azure/virtual-network/what-is-ip-address-168-63-129-16>
 const AZURE_PLATFORM: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
 
@@ -75,7 +76,7 @@ fn not_public_v6(address: Ipv6Addr) -> Option<&'static str> {
     match (a, b, c, d, e, f) {
         _ if address.is_loopback() => Some("a loopback address"),
         _ if address.is_unspecified() => Some("the unspecified address"),
-        // IPv4 in IPv6 (mapped) and behind a translator (NAT64) is judged as IPv4.
+        // IPv4-mapped and NAT64 addresses are classified by the embedded IPv4 address.
         (0, 0, 0, 0, 0, 0xffff) | (0x64, 0xff9b, 0, 0, 0, 0) => embedded(g, h),
         // 6to4 carries the IPv4 address after its prefix.
         (0x2002, ..) => embedded(b, c).or(Some("a protocol-reserved address (2002::/16)")),
@@ -84,7 +85,7 @@ fn not_public_v6(address: Ipv6Addr) -> Option<&'static str> {
         (0xff00.., ..) => Some("a multicast address"),
         (0x2001, 0..=0x01ff, ..) => Some("a protocol-reserved address (2001::/23)"),
         (0x2001, 0x0db8, ..) | (0x3fff, 0..=0x0fff, ..) => Some("a documentation address"),
-        // Only 2000::/3 is given to the public Internet.
+        // Only 2000::/3 is allocated for global unicast.
         (0x2000..=0x3fff, ..) => None,
         _ => Some("a reserved address"),
     }
@@ -95,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_public_internet_is_public() {
+    fn special_purpose_addresses_are_not_public() {
         let check = |address: &str, refused: Option<&str>| {
             let found = not_public(address.parse().unwrap());
             assert_eq!(found.is_some(), refused.is_some(), "{address}: {found:?}");
@@ -166,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_means_this_machine_only() {
+    fn loopback_policy_allows_only_loopback_addresses() {
         let check = |address: &str, ok: bool| {
             assert_eq!(AddressPolicy::Loopback.rejection_reason(address.parse().unwrap()).is_none(), ok, "{address}");
         };

@@ -71,13 +71,13 @@ impl Proxy {
             // A connection error also fails the request.
             _ = connection.with_upgrades() => upgrade.await,
         }?;
-        // The client speaks first in both TLS and HTTP, so nothing from the target can be buffered yet.
+        // The client sends first in both TLS and HTTP, so no data from the target can be buffered yet.
         let parts = upgraded.downcast::<TokioIo<S>>().map_err(|_| io::Error::other("unexpected stream type"))?;
         Ok(parts.io.into_inner())
     }
 }
 
-/// Omits the response body, in which a proxy may echo the credentials.
+/// Builds the error for a refused `CONNECT`. Omits the response body, in which a proxy may echo the credentials.
 fn refusal(status: StatusCode) -> io::Error {
     let remedy = match status.as_u16() {
         401 | 407 => "; check the user and password in proxy_url",

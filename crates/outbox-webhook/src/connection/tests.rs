@@ -5,7 +5,7 @@ use tokio::net::TcpListener;
 
 use super::*;
 
-/// A name server that gives one answer after the other, and then the last one again.
+/// A fake resolver that returns each answer in turn, then repeats the last.
 fn answers(answers: Vec<Vec<SocketAddr>>) -> Lookup {
     let rest = Mutex::new(answers);
     Arc::new(move |_, _| {
@@ -28,14 +28,14 @@ async fn listener() -> (TcpListener, SocketAddr) {
 }
 
 async fn has_no_connections(listener: &TcpListener) -> bool {
-    // Connections to this machine are in the queue when `connect` returns: one look is enough.
+    // A loopback connection is in the accept queue by the time `connect` returns, so one poll is enough.
     let mut accept = Box::pin(listener.accept());
     std::future::poll_fn(|context| Poll::Ready(accept.as_mut().poll(context).is_pending())).await
 }
 
-/// DNS rebinding: the name was harmless when it was looked at, and points to this machine when it is used.
+/// Guards against DNS rebinding: a hostname that passed validation resolves to loopback at connection time.
 #[tokio::test]
-async fn each_connection_judges_the_addresses_that_it_uses() {
+async fn address_policy_is_checked_on_every_connection() {
     let (listener, local) = listener().await;
     let mapped = SocketAddr::new(Ipv4Addr::LOCALHOST.to_ipv6_mapped().into(), local.port());
     let connector = connector(AddressPolicy::Public, answers(vec![vec![local], vec![mapped], vec![mapped, local]]));
@@ -44,12 +44,11 @@ async fn each_connection_judges_the_addresses_that_it_uses() {
         assert!(matches!(error, ConnectError::Forbidden { .. }), "{error}");
         assert!(error.to_string().contains("a loopback address"), "{error}");
     }
-    assert!(has_no_connections(&listener).await, "nothing was connected to");
+    assert!(has_no_connections(&listener).await, "no connection may be opened");
 }
 
-/// Of several addresses only those that are allowed are tried, in any order.
 #[tokio::test]
-async fn a_refused_address_among_others_is_left_out() {
+async fn forbidden_addresses_are_filtered_in_any_order() {
     let (refused, local) = listener().await;
     let public: SocketAddr = "203.0.114.1:80".parse().unwrap();
     let connector = connector(AddressPolicy::Public, answers(vec![vec![local, public]]));
@@ -59,7 +58,7 @@ async fn a_refused_address_among_others_is_left_out() {
 }
 
 #[tokio::test]
-async fn plain_http_to_loopback_stays_there() {
+async fn loopback_policy_rejects_non_loopback_dns_result() {
     let (_listener, local) = listener().await;
     let connector =
         connector(AddressPolicy::Loopback, answers(vec![vec![local], vec!["192.0.2.1:80".parse().unwrap()]]));
@@ -72,7 +71,7 @@ async fn plain_http_to_loopback_stays_there() {
 }
 
 #[tokio::test]
-async fn a_name_without_an_address_and_a_failed_lookup_are_told() {
+async fn empty_failed_and_stalled_lookups_have_distinct_errors() {
     let error = connector(AddressPolicy::Anywhere, answers(vec![vec![]])).connect().await.unwrap_err();
     assert_eq!(error.to_string(), "example.com has no address");
     let failing: Lookup = Arc::new(|_, _| Box::pin(std::future::ready(Err(io::Error::other("no name server")))));
@@ -84,9 +83,8 @@ async fn a_name_without_an_address_and_a_failed_lookup_are_told() {
     assert_eq!(error.to_string(), "no connection to example.com within 10s");
 }
 
-/// The first address refuses; the second one answers.
 #[tokio::test]
-async fn the_next_address_is_tried() {
+async fn refused_connection_falls_back_to_the_next_address() {
     let (gone, refused) = listener().await;
     drop(gone);
     let (_listener, local) = listener().await;

@@ -42,15 +42,14 @@ fn with(name: &str, value: &str) -> Envelope {
     event
 }
 
-/// The contract with receivers: what stands in these files is what they read, beside what is added to each request when
-/// it is sent.
+/// The golden files define the wire format that receivers depend on, except for the headers added at send time.
 #[test]
-fn each_format_is_as_its_golden_file_says() {
+fn formats_match_golden_files() {
     for name in FORMATS {
         let rules = Rules { format: name.parse().unwrap(), ..rules() };
         let mut text = String::new();
         for (title, mut event) in golden::events() {
-            // Such a name makes an event rejected on HTTP, see below.
+            // A header name with `:` is invalid in HTTP and would cause the event to be rejected.
             event.headers.retain(|name, _| !name.contains(':'));
             let outgoing = encode(&event, &rules).unwrap();
             let mut parts = vec![("(url)", outgoing.uri.to_string())];
@@ -63,7 +62,7 @@ fn each_format_is_as_its_golden_file_says() {
 }
 
 #[test]
-fn a_content_type_keeps_its_parameters_and_starts_no_line() {
+fn content_type_keeps_parameters_and_cannot_inject_headers() {
     let check = |content_type: &str, expected: &str| {
         let mut event = event();
         event.payload = Payload::bytes("x", content_type);
@@ -75,9 +74,8 @@ fn a_content_type_keeps_its_parameters_and_starts_no_line() {
     check("text/ü", "text/%C3%BC");
 }
 
-/// A value of any characters stays a value.
 #[test]
-fn a_value_starts_no_header_line() {
+fn header_value_cannot_inject_headers() {
     let check = |value: &str, expected: &str| {
         let event = with("note", value);
         let outgoing = encode(&event, &rules()).unwrap();
@@ -92,9 +90,8 @@ fn a_value_starts_no_header_line() {
     check(&"v".repeat(10_000), &"v".repeat(10_000));
 }
 
-/// A name that HTTP can't carry makes the event a dead letter, with the reason.
 #[test]
-fn a_name_that_http_cant_carry_is_rejected() {
+fn invalid_header_name_is_rejected() {
     for name in ["bad name", "a:b", "ключ", "", "a\r\nb", "a\0", "(a)"] {
         let error = encode(&with(name, "v"), &rules()).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected);
@@ -103,9 +100,9 @@ fn a_name_that_http_cant_carry_is_rejected() {
     assert!(encode(&with(&"n".repeat(300), "v"), &rules()).is_ok());
 }
 
-/// What the publisher and the operator set can't be set by an event, in any case of the letters.
+/// An event cannot override the publisher's or the operator's headers, regardless of letter case.
 #[test]
-fn an_event_sets_no_header_that_is_not_its_own() {
+fn event_cannot_set_reserved_headers() {
     let plain = encode(&event().with_headers(Headers::new()), &rules()).unwrap();
     for name in [
         "Authorization",
@@ -137,12 +134,12 @@ fn an_event_sets_no_header_that_is_not_its_own() {
         let outgoing = encode(&with(name, "forged"), &rules()).unwrap();
         assert_eq!(outgoing.headers, plain.headers, "{name}");
     }
-    // Names of other brokers are an event's own here.
+    // Header names that are reserved only for other brokers pass through.
     assert!(encode(&with("Nats-Msg-Id", "x"), &rules()).unwrap().headers.contains_key("nats-msg-id"));
 }
 
 #[test]
-fn what_can_never_pass_is_rejected_with_the_figures() {
+fn unsendable_events_are_rejected_with_details() {
     let check = |change: &dyn Fn(&mut Envelope), report: &str| {
         let mut event = event();
         event.headers = Headers::new();

@@ -12,7 +12,7 @@ fn event(aggregate_id: &str) -> Envelope {
 }
 
 #[test]
-fn data_never_leaves_its_segment() {
+fn event_fields_cannot_escape_their_path_segment() {
     let check = |url: &str, aggregate_id: &str, expected: &str| {
         let endpoint = Endpoint::parse(url).unwrap();
         assert_eq!(endpoint.uri(&event(aggregate_id)).unwrap().to_string(), expected);
@@ -33,7 +33,7 @@ fn data_never_leaves_its_segment() {
 }
 
 #[test]
-fn an_event_without_a_url_is_told_why() {
+fn url_rendering_errors_state_the_cause() {
     let check = |url: &str, aggregate_id: &str, problem: &str| {
         let endpoint = Endpoint::parse(url).unwrap();
         assert_eq!(endpoint.uri(&event(aggregate_id)).unwrap_err(), problem);
@@ -47,7 +47,7 @@ fn an_event_without_a_url_is_told_why() {
 }
 
 #[test]
-fn bad_urls_are_refused_without_being_shown() {
+fn invalid_urls_are_rejected_without_quoting_them() {
     let check = |url: &str, problem: &str| {
         let found = Endpoint::parse(url).err();
         assert_eq!(found.as_deref(), Some(problem), "{url}");
@@ -78,7 +78,7 @@ fn bad_urls_are_refused_without_being_shown() {
 }
 
 #[test]
-fn a_topic_hides_what_may_be_a_secret_and_tells_urls_apart() {
+fn topic_masks_literal_segments_and_keeps_event_fields() {
     let check = |url: &str, topic: &str, shown: &str| {
         let endpoint = Endpoint::parse(url).unwrap();
         assert_eq!((endpoint.topic(&event("7/8")).as_str(), endpoint.redacted().as_str()), (topic, shown));

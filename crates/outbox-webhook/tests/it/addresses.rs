@@ -1,4 +1,4 @@
-//! Where connections may go.
+//! Address restrictions, DNS failures and proxy environment variables.
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_webhook::{PlainHttp, PrivateAddresses, WebhookPublisher};
@@ -6,9 +6,9 @@ use outbox_webhook::{PlainHttp, PrivateAddresses, WebhookPublisher};
 use crate::fixture::receiver::Receiver;
 use crate::fixture::{config, event, events, kinds, publish, publish_one};
 
-/// A name that points to this machine is refused when addresses must be public; nothing is connected to.
+/// With `private_addresses = "refuse"`, a hostname that resolves to loopback fails before any connection is opened.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_resolves_to_loopback_is_refused() {
+async fn hostname_resolving_to_loopback_is_refused() {
     let receiver = Receiver::start().await;
     let refuse = config(receiver.url("/")).with_private_addresses(PrivateAddresses::Refuse);
     let publisher = WebhookPublisher::connect(refuse).unwrap();
@@ -25,15 +25,15 @@ async fn a_name_that_resolves_to_loopback_is_refused() {
     publish_one(&allow, &event(1)).await.unwrap();
 }
 
-/// Numbers that resolvers read as addresses are judged as what they are resolved to.
+/// Resolvers accept decimal, hexadecimal and octal address forms, so the policy must check the resolved address.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn odd_ways_to_write_an_address_change_nothing() {
+async fn alternative_ip_notations_do_not_bypass_the_address_policy() {
     let receiver = Receiver::start().await;
     for host in ["2130706433", "0x7f000001", "127.1", "0177.0.0.1", "0", "localhost.", "[::ffff:127.0.0.1]", "[::]"] {
         let config = config(format!("http://{host}:{}/", receiver.addr.port()))
             .with_plain_http(PlainHttp::Anywhere)
             .with_private_addresses(PrivateAddresses::Refuse);
-        // Refused by the config, or by the address, or not resolved at all.
+        // Each host must fail validation, the address check or DNS resolution.
         if let Ok(publisher) = WebhookPublisher::connect(config) {
             let kind = publish_one(&publisher, &event(1)).await.unwrap_err().kind();
             assert!(matches!(kind, ErrorKind::Misconfigured | ErrorKind::Unavailable), "{host}: {kind}");
@@ -43,16 +43,16 @@ async fn odd_ways_to_write_an_address_change_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_name_that_does_not_exist_is_unavailable_with_the_cause() {
+async fn unresolvable_hostname_is_unavailable_with_cause() {
     let publisher = WebhookPublisher::connect(config("https://no-such-host.invalid/")).unwrap();
     let error = publish_one(&publisher, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.report().contains("no-such-host.invalid"), "{}", error.report());
 }
 
-/// The environment's proxies are not used: events go where the config says.
+/// Runs itself in a child process with the proxy environment variables set.
 #[test]
-fn proxies_of_the_environment_are_not_used() {
+fn proxy_environment_variables_are_ignored() {
     const CHILD: &str = "OUTBOX_WEBHOOK_PROXY_CHILD";
     let runtime = tokio::runtime::Runtime::new().unwrap();
     if std::env::var_os(CHILD).is_some() {
@@ -64,7 +64,7 @@ fn proxies_of_the_environment_are_not_used() {
         return;
     }
     let test = std::process::Command::new(std::env::current_exe().unwrap())
-        .args(["--exact", "addresses::proxies_of_the_environment_are_not_used", "--nocapture"])
+        .args(["--exact", "addresses::proxy_environment_variables_are_ignored", "--nocapture"])
         .env(CHILD, "1")
         .envs(
             ["HTTP_PROXY", "http_proxy", "HTTPS_PROXY", "ALL_PROXY", "all_proxy"]

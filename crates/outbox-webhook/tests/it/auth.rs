@@ -75,7 +75,7 @@ async fn rejected_token_is_redacted_and_replaced() {
 }
 
 #[tokio::test]
-async fn failing_token_endpoint_is_an_outage_that_the_check_explains() {
+async fn token_endpoint_failure_is_unavailable_with_cause() {
     let (receiver, issuer, config) = start(3600).await;
     let publisher = WebhookPublisher::connect(config).unwrap();
     let invalid_client = format!(r#"{{"error":"invalid_client","error_description":"{CLIENT_SECRET}"}}"#);
@@ -101,7 +101,7 @@ async fn failing_token_endpoint_is_an_outage_that_the_check_explains() {
 }
 
 #[tokio::test]
-async fn silent_token_endpoint_times_out() {
+async fn unresponsive_token_endpoint_times_out() {
     let (_receiver, issuer, config) = start(3600).await;
     issuer.respond_to_all(Reply::Hang);
     let publisher = WebhookPublisher::connect(config.with_request_timeout(Duration::from_millis(100))).unwrap();

@@ -1,14 +1,14 @@
-//! One bad event of each kind among good ones.
+//! Invalid events and forged headers must not affect other events or the request's own headers.
 
 use outbox_core::{ErrorKind, Payload};
 
 use crate::fixture::receiver::{Receiver, Reply, SECRET};
 use crate::fixture::{events, id, kinds, publish, publisher};
 
-/// Invalid headers and the kinds that only webhooks have: the bad ones are told with their figures, all others arrive, and nobody
-/// sees a header that the event made up.
+/// Covers invalid headers and webhook-specific failures. Each error states its cause, all other events arrive, and no
+/// event can inject a header.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_others_of_a_batch_of_100_arrive() {
+async fn invalid_events_do_not_affect_the_rest_of_the_batch() {
     let receiver = Receiver::start().await;
     let mut batch = events(100);
     batch[10].payload = Payload::bytes(vec![b'x'; (1 << 20) + 1], "text/plain");
@@ -52,9 +52,9 @@ async fn the_others_of_a_batch_of_100_arrive() {
     }
 }
 
-/// An event can't take the place of what identifies or secures a request.
+/// An event cannot override the headers that identify or authenticate a request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn forged_headers_do_not_arrive() {
+async fn forged_headers_are_dropped() {
     let receiver = Receiver::start().await;
     let mut batch = events(1);
     for name in [

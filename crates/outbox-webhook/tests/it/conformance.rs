@@ -1,4 +1,4 @@
-//! The conformance suite, over http and https.
+//! Runs the publisher conformance suite over HTTP and HTTPS.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +21,7 @@ mod https {
 }
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// Long enough for a healthy endpoint on a busy machine, short enough for the suite.
+/// A timeout that is long enough for a healthy endpoint on a busy machine but keeps the suite fast.
 const SHORT: Duration = Duration::from_millis(2500);
 const AUTHORIZATION: &str = "Bearer token-that-must-not-be-shown";
 const SECRET_PATH: &str = "path-that-must-not-be-shown";
@@ -72,7 +72,7 @@ impl Harness {
     }
 }
 
-/// One path exists; others are told so with everything that was sent, as debugging servers do.
+/// Accepts requests for the secret path. Other paths get a 404 that echoes the whole request, as debug servers do.
 fn default_reply(received: &crate::fixture::receiver::Received) -> Reply {
     if received.path.starts_with(&format!("/{SECRET_PATH}")) {
         return Reply::status(204);
@@ -127,7 +127,7 @@ impl PublisherHarness for Harness {
         let arrived = received.into_iter().filter(|received| received.path.starts_with(&format!("/{SECRET_PATH}")));
         arrived
             .map(|received| {
-                // The reference library takes a body for text, so it can't say anything about other bytes.
+                // The reference library requires a UTF-8 body, so it cannot verify binary payloads.
                 let is_text = std::str::from_utf8(&received.body).is_ok();
                 assert!(!is_text || received.is_signed_by(SECRET), "{received:?}");
                 Arrived { event_id: received.id().to_owned(), headers: received.decoded(), body: received.body }
@@ -136,11 +136,11 @@ impl PublisherHarness for Harness {
     }
 
     async fn set_fault(&self, fault: Fault) -> bool {
-        // Behind TLS a connection that is made during the fault ends in the handshake, where nothing was sent yet. What
-        // these faults are about is a request whose answer is missing: there the endpoint itself misbehaves.
+        // With TLS, a proxy fault would interrupt the handshake before any request is sent. These faults must lose the
+        // response to a request that was sent, so the receiver injects them instead.
         match (fault, &self.ca) {
             (Fault::None, _) => self.heal().await,
-            // A real refusal: no socket listens. An accepted connection that is reset could have been written to.
+            // Close the port instead of resetting accepted connections, to which the client may already have written.
             (Fault::Refuse, _) => self.proxy.apply(Mode::Closed).await,
             (Fault::Blackhole, Some(_)) => self.receiver.respond_to_all(Reply::Hang),
             (Fault::CutReplies, Some(_)) => self.receiver.respond_to_all(Reply::Cut),

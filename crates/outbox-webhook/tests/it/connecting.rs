@@ -1,4 +1,4 @@
-//! Over a client of the caller's own.
+//! Publishing through an HTTP client supplied by the application.
 
 use bytes::Bytes;
 use http_body_util::Full;
@@ -16,7 +16,7 @@ fn client() -> Client<HttpConnector, Full<Bytes>> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_is_used_for_every_request() {
+async fn supplied_client_sends_signed_requests() {
     let receiver = Receiver::start().await;
     let publisher = WebhookPublisher::from_client(client(), config(receiver.url("/"))).unwrap();
     publisher.check().await.unwrap();
@@ -24,7 +24,7 @@ async fn it_is_used_for_every_request() {
     assert!(receiver.received().iter().all(|request| request.is_signed_by(SECRET)));
     drop(receiver);
     let mut kinds = Vec::new();
-    // A connection that was open may still be served once.
+    // A pooled connection may still serve a request after the receiver is dropped.
     while kinds.last() != Some(&Some(ErrorKind::Unavailable)) {
         kinds.push(publish_one(&publisher, &event(1)).await.err().map(|error| error.kind()));
         assert!(kinds.len() < 100, "{kinds:?}");
@@ -34,7 +34,7 @@ async fn it_is_used_for_every_request() {
 }
 
 #[test]
-fn what_it_cant_keep_is_refused() {
+fn supplied_client_rejects_invalid_and_unenforceable_settings() {
     let options = WebhookConfig::new("https://h", SECRET).with_private_addresses(PrivateAddresses::Refuse);
     let errors = WebhookPublisher::from_client(client(), options.with_max_in_flight(0)).unwrap_err();
     let fields: Vec<_> = errors.iter().map(|error| &error.field).collect();

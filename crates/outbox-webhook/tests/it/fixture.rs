@@ -1,4 +1,4 @@
-//! Events, and what became of them.
+//! Test fixture: functions to create events and publishers, publish events and inspect the outcomes.
 
 pub(crate) mod receiver;
 
@@ -23,7 +23,7 @@ pub(crate) fn events(count: i64) -> Vec<Envelope> {
     (1..=count).map(event).collect()
 }
 
-/// Short time-outs, long enough for a busy machine.
+/// Returns a configuration with timeouts that are short but sufficient on a busy machine.
 pub(crate) fn config(url: impl Into<String>) -> WebhookConfig {
     let short = Duration::from_secs(3);
     WebhookConfig::new(url, SECRET).with_request_timeout(short).with_connect_timeout(short)
@@ -35,7 +35,7 @@ pub(crate) fn publisher(url: impl Into<String>) -> WebhookPublisher {
 
 pub(crate) async fn publish(publisher: &WebhookPublisher, events: &[Envelope]) -> Vec<Outcome> {
     let report = tokio::time::timeout(Duration::from_secs(60), publisher.publish(events)).await;
-    report.expect("a publish is bounded").into_outcomes(events.len())
+    report.expect("publish did not return").into_outcomes(events.len())
 }
 
 pub(crate) async fn publish_one(publisher: &WebhookPublisher, event: &Envelope) -> Outcome {

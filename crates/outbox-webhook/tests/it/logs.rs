@@ -1,4 +1,4 @@
-//! No payload and no secret in the log of the process, whatever its level.
+//! Payloads and secrets must not appear in logs at any level.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -39,6 +39,6 @@ async fn neither_payload_nor_secret_is_logged() {
         publish(&publisher, &batch).await;
     }
     let text = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();
-    assert!(text.contains("hyper_util"), "the client's own lines are looked at too: {text}");
+    assert!(text.contains("hyper_util"), "expected the HTTP client's log lines: {text}");
     assert!(!text.contains("7788") && !text.contains(&SECRET[6..]), "{text}");
 }

@@ -1,6 +1,6 @@
-//! The publisher against a real HTTP server.
+//! Integration tests of the publisher against a real HTTP server.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
 mod addresses;
 mod auth;

@@ -20,7 +20,8 @@ use tokio::net::TcpListener;
 use crate::fixture::receiver::{Receiver, Reply};
 use crate::fixture::{config, events, kinds, publish, publish_one, publisher};
 
-/// The relay decides from other events' outcomes, so earlier failures must not change a classification or the check.
+/// The relay resolves ambiguous failures by comparing events, so the publisher must classify each response on its own.
+/// Earlier failures must not affect later results or the health check.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn failures_that_an_outage_could_cause_are_ambiguous() {
     let replies = [400, 403, 404, 408, 410, 422, 500, 502, 504].map(Reply::status);
@@ -54,8 +55,8 @@ async fn retry_after_delays_only_its_url() {
     assert_eq!(receiver.received().len(), 3);
 }
 
-/// Serves one request for each connection, and closes it when the next one has come: so it looks when the end of the
-/// connection and a request cross. Tells how many it served.
+/// Serves one request per connection and closes the connection when the second arrives, which simulates a keep-alive
+/// close that races with a request. Counts the served requests in `served`.
 async fn serve_once_per_connection(listener: TcpListener, served: Arc<AtomicUsize>) {
     loop {
         let (stream, _) = listener.accept().await.unwrap();
@@ -73,15 +74,15 @@ async fn serve_once_per_connection(listener: TcpListener, served: Arc<AtomicUsiz
                     Ok(Response::new(Empty::<Bytes>::new()))
                 }
             });
-            // It ends with the error above.
+            // The error above ends the connection, as intended.
             let _ = http1::Builder::new().serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
 
-/// No event that is sent alone, as a suspect, pays for a connection that ended with the one before it.
+/// An event that the relay sends in isolation must not fail because the endpoint closed a previously used connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_used_connection_that_is_closed_late_charges_nobody() {
+async fn isolated_event_is_resent_when_reused_connection_closes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let publisher = publisher(format!("http://{}/", listener.local_addr().unwrap()));
     let served = Arc::new(AtomicUsize::new(0));
@@ -93,9 +94,9 @@ async fn a_used_connection_that_is_closed_late_charges_nobody() {
     endpoint.abort();
 }
 
-/// With the endpoint away a large batch ends soon: one connection that can't be made answers for all.
+/// The first connection error applies to the rest of the batch, so events do not each wait for a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_large_batch_without_an_endpoint_ends_soon() {
+async fn large_batch_fails_fast_when_endpoint_is_unreachable() {
     let receiver = Receiver::start().await;
     let proxy = FaultProxy::start(receiver.addr.to_string()).await.unwrap();
     proxy.set_mode(Mode::Blackhole);
@@ -115,9 +116,9 @@ async fn a_large_batch_without_an_endpoint_ends_soon() {
     assert_eq!(proxy.accepted(), 1, "one connection attempt for the whole batch");
 }
 
-/// A slow endpoint: what can't begin in time is throttled and was not sent.
+/// With a hung endpoint, events that get no request slot in time are throttled without being sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_publish_is_bounded_whatever_the_batch() {
+async fn publish_duration_is_bounded_when_endpoint_hangs() {
     let receiver = Receiver::start().await;
     receiver.respond_to_all(Reply::Hang);
     let config = config(receiver.url("/")).with_max_in_flight(1).with_request_timeout(Duration::from_secs(9));

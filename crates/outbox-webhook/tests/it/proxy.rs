@@ -18,7 +18,7 @@ use crate::fixture::{config, event, events, publish, publish_one};
 const CREDENTIALS: &str = "cmVsYXk6cEBzc3cwcmQ=";
 const ESTABLISHED: &str = "HTTP/1.1 200 Connection established\r\n\r\n";
 
-/// Answers each `CONNECT` with a fixed response, then forwards to one loopback address.
+/// A mock proxy that sends a fixed response to each `CONNECT`, then forwards to one loopback address.
 struct Proxy {
     port: u16,
     heads: Arc<Mutex<Vec<String>>>,
@@ -66,7 +66,8 @@ fn plain(receiver: &Receiver, proxy_url: String) -> WebhookConfig {
     config(receiver.url("/")).with_plain_http(PlainHttp::Anywhere).with_proxy_url(proxy_url)
 }
 
-/// The check and every event fail as an outage that names `cause` and no credentials.
+/// Asserts that the health check and every event fail as `Unavailable`, with `cause` and without credentials in the
+/// error.
 async fn assert_outage(config: WebhookConfig, cause: &str) {
     let publisher = WebhookPublisher::connect(config).unwrap();
     let check = publisher.examine().await.unwrap_err();
@@ -106,7 +107,7 @@ async fn token_requests_use_the_proxy() {
 }
 
 #[tokio::test]
-async fn refused_tunnel_is_an_outage_with_a_remedy() {
+async fn refused_tunnel_is_unavailable_with_a_hint() {
     let receiver = Receiver::start().await;
     for (response, cause) in [
         ("HTTP/1.1 407 p@ssw0rd\r\n\r\n", "407 Proxy Authentication Required; check the user and password"),
@@ -121,7 +122,7 @@ async fn refused_tunnel_is_an_outage_with_a_remedy() {
 }
 
 #[tokio::test]
-async fn silent_proxy_times_out_and_is_not_bypassed() {
+async fn unresponsive_proxy_times_out_and_is_not_bypassed() {
     let receiver = Receiver::start().await;
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());

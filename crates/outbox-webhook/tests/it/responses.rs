@@ -1,4 +1,4 @@
-//! What each answer means.
+//! Handling of HTTP statuses, response bodies and malformed responses.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ async fn error_for_reply(reply: Reply) -> (PublishError, WebhookPublisher) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_2xx_confirms_and_only_that() {
+async fn only_2xx_status_confirms_an_event() {
     for status in [200, 201, 202, 204, 299] {
         let receiver = Receiver::start().await;
         receiver.respond_to_all(Reply::status(status));
@@ -48,7 +48,7 @@ async fn any_2xx_confirms_and_only_that() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_redirect_is_not_followed() {
+async fn redirect_is_not_followed() {
     let elsewhere = Receiver::start().await;
     for status in [301, 302, 303, 307, 308] {
         let (error, _) = error_for_reply(Reply::with(status, "location", elsewhere.url("/secret-place?t=1"))).await;
@@ -61,7 +61,7 @@ async fn a_redirect_is_not_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_reason_is_shown_cleaned_and_short() {
+async fn response_body_in_error_is_sanitized_and_truncated() {
     let (error, _) = error_for_reply(Reply::text(422, "total must\r\nbe positive\u{7}")).await;
     let report = error.report();
     assert!(report.ends_with("returned 422 Unprocessable Entity: \"total must be positive\""), "{report}");
@@ -71,7 +71,7 @@ async fn the_reason_is_shown_cleaned_and_short() {
     assert!(error.report().ends_with("response body omitted because it contains event data"), "{}", error.report());
 }
 
-/// The endpoint asks to wait: nothing more is sent, and each event says so, until the time is over.
+/// Until the `Retry-After` delay expires, no request is sent and every event fails as `Throttled`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn retry_after_is_honoured() {
     for status in [429, 503] {
@@ -80,12 +80,12 @@ async fn retry_after_is_honoured() {
         let publisher = WebhookPublisher::connect(config(receiver.url("/")).with_max_in_flight(1)).unwrap();
         let outcomes = publish(&publisher, &events(50)).await;
         assert!(outcomes.iter().all(|outcome| outcome.as_ref().unwrap_err().kind() == ErrorKind::Throttled));
-        assert_eq!(receiver.received().len(), 1, "one was sent, the others were held back");
+        assert_eq!(receiver.received().len(), 1, "only the first event may be sent");
         let held = outcomes[1].as_ref().unwrap_err().report();
         assert!(held.contains("requested a delay (Retry-After)"), "{held}");
         assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Throttled);
 
-        // A short delay shows the resumption.
+        // Use a short delay to verify that publishing resumes.
         let receiver = Receiver::start().await;
         receiver.respond_to_all(Reply::with(status, "retry-after", "2"));
         let publisher = WebhookPublisher::connect(config(receiver.url("/"))).unwrap();
@@ -106,9 +106,9 @@ async fn retry_after_is_honoured() {
     }
 }
 
-/// Without `Retry-After` the relay paces by itself: nothing is held back here.
+/// Without `Retry-After`, backoff is left to the relay, so the publisher sends every request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bare_429_holds_nothing_back() {
+async fn status_429_without_retry_after_does_not_delay_requests() {
     let receiver = Receiver::start().await;
     receiver.respond_to_all(Reply::status(429));
     let publisher = publisher(receiver.url("/"));
@@ -118,16 +118,16 @@ async fn a_bare_429_holds_nothing_back() {
     assert_eq!(receiver.received().len(), 3);
 }
 
-/// The endpoint's own limit is lower than ours.
+/// The endpoint's size limit is below `max_message_bytes`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn too_large_for_the_endpoint_is_rejected_with_our_size() {
+async fn status_413_rejects_the_event_and_reports_its_size() {
     let (error, _) = error_for_reply(Reply::status(413)).await;
     assert_eq!(error.kind(), ErrorKind::Rejected);
     assert!(error.report().contains("returned 413 Payload Too Large (the body has 12 bytes"), "{}", error.report());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_template_pauses_only_the_url_that_refuses() {
+async fn url_template_limits_404_to_the_failing_url() {
     let receiver = Receiver::start().await;
     receiver.respond_with(|received| Reply::status(if received.path == "/order/2" { 404 } else { 204 }));
     let publisher = publisher(receiver.url("/{aggregate_type}/{aggregate_id}"));
@@ -139,7 +139,7 @@ async fn a_template_pauses_only_the_url_that_refuses() {
     assert_ne!(topic, publisher.topic(&batch[0]));
 }
 
-/// Answers with raw bytes, once each, and closes.
+/// Starts a server that responds to one request with raw bytes, and returns a publisher for it.
 async fn raw_endpoint(response: &'static [u8]) -> (WebhookPublisher, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
@@ -150,22 +150,22 @@ async fn raw_endpoint(response: &'static [u8]) -> (WebhookPublisher, tokio::task
             assert!(stream.read_buf(&mut request).await.unwrap() > 0);
         }
         stream.write_all(response).await.unwrap();
-        // Open until the publisher has made up its mind: what it answers must not depend on the end.
+        // Keep the connection open until the publisher closes it, so that the outcome cannot depend on end of file.
         let _ = stream.read_buf(&mut request).await;
     });
     (publisher(url), serve)
 }
 
-/// A port that was mistaken: what listens there greets, or hangs up on what it does not understand.
+/// Simulates a wrong port: the server sends another protocol's greeting, or closes the connection on unknown input.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closer_look_tells_a_server_of_another_protocol() {
+async fn examine_detects_non_http_server() {
     for greeting in [b"".as_slice(), b"INFO {\"server_id\":\"N\"}\r\n", b"SSH-2.0-OpenSSH_9.2\r\n"] {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let url = format!("http://{}/hooks/secret-path-7788", listener.local_addr().unwrap());
         let serve = tokio::spawn(async move {
             loop {
                 let (mut stream, _) = listener.accept().await.unwrap();
-                // The one who checks may have gone.
+                // Ignore I/O errors: the health check disconnects immediately.
                 let _ = stream.write_all(greeting).await;
                 let _ = stream.read_buf(&mut Vec::new()).await;
             }
@@ -188,9 +188,8 @@ async fn a_closer_look_tells_a_server_of_another_protocol() {
     }
 }
 
-/// The status is the answer, whatever comes of the body after it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_body_that_hangs_or_breaks_off_changes_nothing() {
+async fn status_determines_outcome_despite_incomplete_body() {
     let (succeeding, _serve) = raw_endpoint(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart").await;
     publish_one(&succeeding, &event(1)).await.unwrap();
     let (bad, _serve) =
@@ -200,9 +199,8 @@ async fn a_body_that_hangs_or_breaks_off_changes_nothing() {
     assert!(error.report().ends_with("\"part\""), "{}", error.report());
 }
 
-/// What is no HTTP, or ends early, is no answer: unconfirmed, and no panic.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nonsense_is_no_answer() {
+async fn malformed_or_truncated_response_is_unconfirmed() {
     for malformed in [
         b"SSH-2.0-OpenSSH_9.2\r\n".as_slice(),
         b"HTTP/1.1 2",

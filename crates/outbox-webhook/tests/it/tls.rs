@@ -1,4 +1,4 @@
-//! Certificates: each refusal in time, with its cause, and with nothing sent.
+//! Certificate verification. Each failure must be prompt, state its cause and send no request.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tempfile::TempDir;
 use crate::fixture::receiver::{Receiver, SECRET};
 use crate::fixture::{config, event, events, publish, publish_one};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
 
 struct Files(TempDir);
@@ -34,7 +34,7 @@ impl Files {
     }
 }
 
-/// Publish and check both fail with `cause`, and no request is sent.
+/// Asserts that publishing and the health check both fail with `cause`, and that no request is sent.
 async fn assert_refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
     let publisher = WebhookPublisher::connect(config.with_request_timeout(HOUR)).unwrap();
     for _ in 0..2 {
@@ -49,7 +49,7 @@ async fn assert_refused(config: WebhookConfig, receiver: &Receiver, cause: &str)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_of_ones_own_is_trusted_once_it_is_named() {
+async fn custom_ca_is_trusted_only_when_configured() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     assert_refused(config(receiver.url("/")), &receiver, "UnknownIssuer").await;
@@ -65,7 +65,7 @@ async fn an_authority_of_ones_own_is_trusted_once_it_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_for_another_host_is_refused() {
+async fn reject_certificate_for_another_host() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("example.com", Validity::Valid), None).await;
     let ca = files.write("ca.pem", &authority.pem());
@@ -77,16 +77,17 @@ async fn a_certificate_for_another_host_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_is_refused() {
+async fn reject_expired_server_certificate() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Expired), None).await;
     let ca = files.write("ca.pem", &authority.pem());
     assert_refused(config(receiver.url("/")).with_ca_file(ca), &receiver, "certificate expired").await;
 }
 
-/// With TLS 1.3 a client learns only after its handshake that it was refused; the event must not be sent into that.
+/// With TLS 1.3, the client learns of a rejected certificate only after its handshake. It must not send an event before
+/// then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_certificate_is_required() {
+async fn mutual_tls_requires_valid_client_certificate() {
     let (authority, clients, files) = (Authority::new(), Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), Some(&clients)).await;
     let ca = files.write("ca.pem", &authority.pem());
@@ -105,7 +106,7 @@ async fn a_client_certificate_is_required() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_that_cant_be_used_are_named() {
+async fn tls_file_errors_name_the_file() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let config = config(receiver.url("/"));
@@ -117,9 +118,9 @@ async fn files_that_cant_be_used_are_named() {
     assert_refused(config.with_client_certificate(cert, empty), &receiver, "empty.pem: ").await;
 }
 
-/// A peer that says nothing, and one that speaks no TLS.
+/// Covers a peer that does not speak TLS and one that never responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handshake_that_hangs_or_fails_is_unavailable() {
+async fn stalled_or_failed_handshake_is_unavailable() {
     let plain = Receiver::start().await;
     let port = plain.addr.port();
     assert_refused(config(format!("https://localhost:{port}/")), &plain, "the TLS handshake with localhost failed")
@@ -131,18 +132,18 @@ async fn a_handshake_that_hangs_or_fails_is_unavailable() {
     assert_refused(short, &plain, "no connection to localhost within 500ms").await;
 }
 
-/// The publisher brings its own provider; whether the process has installed one makes no difference.
+/// The publisher always uses `ring`, whether or not the process has a default crypto provider.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_processs_own_provider_does_not_matter() {
+async fn process_default_crypto_provider_is_ignored() {
     use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let ca = files.write("ca.pem", &authority.pem());
     let config = config(receiver.url("/")).with_ca_file(ca);
     publish_one(&WebhookPublisher::connect(config.clone()).unwrap(), &event(1)).await.unwrap();
-    assert!(CryptoProvider::get_default().is_none(), "the library installs none");
+    assert!(CryptoProvider::get_default().is_none(), "the publisher must not install a provider");
 
-    // One that can do nothing: using it would fail.
+    // Install a provider without cipher suites, so that any handshake that used it would fail.
     let useless = CryptoProvider { cipher_suites: Vec::new(), kx_groups: Vec::new(), ..ring::default_provider() };
     useless.install_default().unwrap();
     publish_one(&WebhookPublisher::connect(config).unwrap(), &event(2)).await.unwrap();

@@ -1,4 +1,4 @@
-//! What stands on the wire, byte for byte.
+//! The exact HTTP requests that the publisher sends.
 
 use std::net::Ipv4Addr;
 
@@ -13,9 +13,9 @@ use crate::fixture::{config, event, publish_one, publisher};
 
 const OTHER_SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 
-/// The request as it leaves the socket, but for what differs each time: port, time and signature.
+/// Compares the raw request with a golden file, after normalizing the port, timestamp and signature.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_plain_request() {
+async fn plain_request_matches_golden_file() {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let serve = tokio::spawn(async move {
@@ -54,9 +54,9 @@ async fn the_plain_request() {
     assert_eq!(found, golden.trim_end_matches('\n'), "\n--- found ---\n{found}\n---");
 }
 
-/// Some servers answer 411 to a request that does not tell how long its body is.
+/// Some servers respond with 411 to a request without `Content-Length`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_body_has_its_length_too() {
+async fn empty_body_has_content_length_zero() {
     let receiver = Receiver::start().await;
     let mut event = event(1);
     event.payload = Payload::Bytes { data: Bytes::new(), content_type: None };
@@ -64,9 +64,9 @@ async fn an_empty_body_has_its_length_too() {
     assert_eq!(receiver.received()[0].headers["content-length"], "0");
 }
 
-/// Both signatures are there while a secret is replaced, and a copy is signed anew.
+/// During secret rotation, every request carries both signatures, including a redelivery.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_secret_signs_each_request() {
+async fn every_request_is_signed_with_all_secrets() {
     let receiver = Receiver::start().await;
     let mut config = config(receiver.url("/"));
     config.secret = format!("{OTHER_SECRET}\n{SECRET}\n");
@@ -86,7 +86,7 @@ async fn each_secret_signs_each_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unsigned_request_has_an_id_and_no_signature() {
+async fn unsigned_request_has_id_but_no_signature() {
     let receiver = Receiver::start().await;
     let mut config = config(receiver.url("/")).unsigned();
     config.secret = String::new();
@@ -96,12 +96,12 @@ async fn an_unsigned_request_has_an_id_and_no_signature() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn connections_are_kept() {
+async fn connections_are_reused() {
     let receiver = Receiver::start().await;
     let publisher = publisher(receiver.url("/"));
     for number in 1..=20 {
         publish_one(&publisher, &event(number)).await.unwrap();
     }
-    // The client may not have taken one back yet when the next request comes.
+    // Allow a few extra connections: the previous one may not be back in the pool when the next request starts.
     assert!(receiver.connections() <= 3, "{}", receiver.connections());
 }
