@@ -142,7 +142,8 @@ impl Transmitter {
             ended = &mut response => return ended.map_err(RequestResult::from_client_error),
             _ = connection.wait_for_connection_metadata() => {}
             () = sleep(waited) => {
-                return Err(RequestResult { end: RequestEnd::NotConnected, delay: None, detail: Detail::TimedOut(waited) });
+                let detail = Detail::TimedOut(waited);
+                return Err(RequestResult { end: RequestEnd::NotConnected, delay: None, detail });
             }
         }
         match timeout_at(Instant::now() + self.request_timeout, response).await {
