@@ -1,4 +1,4 @@
-//! Sends a group of messages on one channel and waits for the broker's answers.
+//! Sends a group of messages on one channel and waits for their confirms.
 
 use std::pin::Pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -15,21 +15,21 @@ use tokio::time::{Instant, interval, sleep_until};
 use crate::config::RabbitMqConfig;
 use crate::connection::Session;
 use crate::encode::Message;
-use crate::verdict::{Answer, Answers, End};
+use crate::response::{Response, Responses, WaitEnd};
 
-/// How often a wait looks whether the broker has blocked the connection; the library reports it only in a status.
+/// How often to check whether the broker has blocked the connection. lapin exposes this only as a status flag.
 const BLOCKED_POLL: Duration = Duration::from_millis(100);
-/// How long confirms may still come in after the broker has blocked the connection: those of messages that it had
-/// read before.
+/// How long to keep waiting after the broker blocks the connection. Messages that it had already read can still be
+/// confirmed.
 const BLOCKED_GRACE: Duration = Duration::from_millis(500);
 
-/// Sends a group and gives one outcome for each message, in order.
+/// Sends a group of messages and returns one outcome for each, in order.
 ///
-/// The channel goes back to the session only when every message was answered; otherwise it is dropped, so that no
-/// late confirm meets a later message.
+/// The channel returns to the pool only if every message was acked or nacked. Otherwise it is dropped, so that a late
+/// confirm cannot be attributed to a later message.
 ///
 /// # Cancel safety
-/// Dropping the future drops the channel. What was sent may still arrive.
+/// Dropping the future drops the channel. Messages already sent may still be delivered.
 pub(crate) async fn transmit(
     session: &Session,
     channel: Channel,
@@ -37,17 +37,18 @@ pub(crate) async fn transmit(
     messages: &[Message],
     config: &RabbitMqConfig,
 ) -> Vec<Outcome> {
-    let (mut answers, unsent) = (Answers::new(messages.len()), AtomicUsize::new(0));
+    let (mut responses, unsent) = (Responses::new(messages.len()), AtomicUsize::new(0));
     let mut waiting = FuturesUnordered::new();
     for (index, message) in messages.iter().enumerate() {
         if !channel.status().connected() {
             break;
         }
-        answers.sent(index);
+        responses.sent(index);
         let mut publish = Box::pin(publish(session, &unsent, &channel, exchange.clone(), index, message));
-        // The first poll takes the delivery tag and queues the frames: all are on their way before any is awaited.
+        // The first poll assigns the delivery tag and queues the frames, so the whole group is pipelined before any
+        // confirm is awaited.
         match poll_once(publish.as_mut()).await {
-            Poll::Ready((index, result)) => answers.note(index, result),
+            Poll::Ready((index, result)) => responses.record(index, result),
             Poll::Pending => waiting.push(publish),
         }
     }
@@ -58,44 +59,45 @@ pub(crate) async fn transmit(
     let mut end = loop {
         tokio::select! {
             next = waiting.next() => match next {
-                Some((index, result)) => answers.note(index, result),
-                None => break End::Answered,
+                Some((index, result)) => responses.record(index, result),
+                None => break WaitEnd::Complete,
             },
-            () = sleep_until(deadline) => break End::TimedOut,
+            () = sleep_until(deadline) => break WaitEnd::TimedOut,
             _ = tick.tick() => {
                 let since = session.blocked().then(|| blocked_at.unwrap_or_else(Instant::now));
                 blocked_at = since;
                 if since.is_some_and(|since| since.elapsed() >= BLOCKED_GRACE) {
-                    break End::Blocked;
+                    break WaitEnd::Blocked;
                 }
             }
         }
     };
-    // On a slow link the question waits behind this group's own messages, and their confirms may come meanwhile.
-    if end == End::TimedOut && session.check_exchange(config, unsent.load(Ordering::Relaxed)).await.is_ok() {
-        end = End::Silent;
+    // Check whether the broker itself still responds. On a slow link, the check queues behind this group's messages,
+    // and their confirms may arrive in the meantime.
+    if end == WaitEnd::TimedOut && session.check_exchange(config, unsent.load(Ordering::Relaxed)).await.is_ok() {
+        end = WaitEnd::QueueUnresponsive;
     }
-    let waiting = scan(waiting.into_iter().collect(), |index, result| answers.note(index, result));
-    answers.trust_what_came();
-    drop(scan(waiting, |index, result| answers.note(index, result)));
+    let waiting = scan(waiting.into_iter().collect(), |index, result| responses.record(index, result));
+    responses.mark_trusted();
+    drop(scan(waiting, |index, result| responses.record(index, result)));
 
-    if answers.complete() && end == End::Answered {
-        session.give_back(channel);
+    if responses.complete() && end == WaitEnd::Complete {
+        session.release_channel(channel);
     }
-    answers.outcomes(messages, end, config)
+    responses.outcomes(messages, end, config)
 }
 
 type Published = (usize, lapin::Result<Confirmation>);
 
 async fn publish(
     session: &Session,
-    of_group: &AtomicUsize,
+    group_unsent: &AtomicUsize,
     channel: &Channel,
     exchange: ShortString,
     index: usize,
     message: &Message,
 ) -> Published {
-    let unsent = session.unsent(of_group);
+    let unsent = session.unsent(group_unsent);
     let options = BasicPublishOptions { mandatory: true, immediate: false };
     let sent = channel.basic_publish(
         exchange,
@@ -107,7 +109,7 @@ async fn publish(
     let sent = sent.await;
     drop(unsent);
     match sent {
-        Ok(confirm) => (index, confirm.await.inspect(|_| session.note_confirm())),
+        Ok(confirm) => (index, confirm.await.inspect(|_| session.record_confirm())),
         Err(error) => (index, Err(error)),
     }
 }
@@ -116,29 +118,29 @@ async fn poll_once<F: Future>(mut future: Pin<&mut F>) -> Poll<F::Output> {
     std::future::poll_fn(|cx| Poll::Ready(future.as_mut().poll(cx))).await
 }
 
-/// Polls each future once, for the last or last but one time, and keeps those without an answer.
+/// Polls each future once, records the finished ones and returns those still pending.
 ///
-/// Once is enough to move from "written" to "confirmed" when both have happened.
-fn scan<F>(futures: Vec<Pin<Box<F>>>, mut note: impl FnMut(usize, lapin::Result<Confirmation>)) -> Vec<Pin<Box<F>>>
+/// One poll is enough to advance a future through both the write and the confirm if both have completed.
+fn scan<F>(futures: Vec<Pin<Box<F>>>, mut record: impl FnMut(usize, lapin::Result<Confirmation>)) -> Vec<Pin<Box<F>>>
 where
     F: Future<Output = Published>,
 {
     let mut pending = Vec::new();
     for mut future in futures {
         match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready((index, result)) => note(index, result),
+            Poll::Ready((index, result)) => record(index, result),
             Poll::Pending => pending.push(future),
         }
     }
     pending
 }
 
-impl From<lapin::Result<Confirmation>> for Answer {
+impl From<lapin::Result<Confirmation>> for Response {
     fn from(result: lapin::Result<Confirmation>) -> Self {
         match result {
             Ok(Confirmation::Ack(returned)) => Self::Ack(returned.map(Into::into)),
             Ok(Confirmation::Nack(returned)) => Self::Nack(returned.map(Into::into)),
-            // The channel is in confirm mode; what confirms nothing is no answer.
+            // This should not occur in confirm mode. It is treated as a missing confirm.
             Ok(Confirmation::NotRequested) => Self::None,
             Err(error) => Self::Error(error),
         }

@@ -1,18 +1,19 @@
-//! A door for `fuzz/`: the answer to a batch. Only there with the feature `fuzzing`.
+//! Entry point for fuzzing the handling of batch responses. Compiled only with the `fuzzing` feature.
 
 use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchOutput;
 use aws_sdk_sqs::types::{BatchResultErrorEntry, SendMessageBatchResultEntry};
 
-use crate::verdict::{entry_id, outcomes};
+use crate::response::{entry_id, outcomes};
 
-/// Reads an answer of lines such as `+ID` for a success, `-ID CODE MESSAGE` for a refusal.
+/// Builds a batch response from `text` and checks the outcomes. A line `+ID` is a successful entry, and
+/// `-ID CODE MESSAGE` is a failed one.
 ///
 /// # Panics
-/// When an event is confirmed that is not among the successes alone.
+/// Panics unless the confirmed entries are exactly those listed as successful and not as failed.
 pub fn answer(text: &str) {
     const SENT: usize = 10;
     let lines = |sign: char| text.lines().filter_map(move |line| line.strip_prefix(sign));
-    let taken = lines('+').filter_map(|id| {
+    let succeeded = lines('+').filter_map(|id| {
         let entry = SendMessageBatchResultEntry::builder().id(id).message_id("m").md5_of_message_body("0");
         entry.build().ok()
     });
@@ -23,14 +24,14 @@ pub fn answer(text: &str) {
         entry.sender_fault(line.len() % 2 == 0).build().ok()
     });
     let answer = SendMessageBatchOutput::builder()
-        .set_successful(Some(taken.collect()))
+        .set_successful(Some(succeeded.collect()))
         .set_failed(Some(refused.collect()))
         .build();
     let Ok(answer) = answer else { return };
-    for (place, outcome) in outcomes(SENT, &answer).iter().enumerate() {
-        let id = entry_id(place);
-        let is_taken = lines('+').any(|taken| taken == id);
+    for (index, outcome) in outcomes(SENT, &answer).iter().enumerate() {
+        let id = entry_id(index);
+        let is_success = lines('+').any(|succeeded| succeeded == id);
         let is_refused = lines('-').any(|line| line.split(' ').next() == Some(id.as_str()));
-        assert_eq!(outcome.is_ok(), is_taken && !is_refused, "entry {id}");
+        assert_eq!(outcome.is_ok(), is_success && !is_refused, "entry {id}");
     }
 }

@@ -1,4 +1,4 @@
-//! The publisher: encode, cut, send side by side within a bound, report.
+//! The public publisher, which encodes events, splits them into batches and sends those with bounded concurrency.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -17,17 +17,19 @@ use outbox_core::{
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use crate::client;
+use crate::batch::split_into_batches;
 use crate::config::SqsConfig;
-use crate::cut::cut;
+use crate::connection;
 use crate::encode::{Message, encode};
-use crate::request::Queue;
+use crate::probe::Probe;
+use crate::transmit::Transmitter;
 
 /// Publishes to one SQS queue. See the [crate's documentation](crate) for its guarantees.
 pub struct SqsPublisher {
     config: SqsConfig,
-    queue: Queue,
-    /// A permit for each request under way.
+    transmitter: Transmitter,
+    probe: Probe,
+    /// Limits concurrency: each request in flight holds one permit.
     slots: Semaphore,
     closed: AtomicBool,
 }
@@ -39,8 +41,8 @@ impl SqsPublisher {
     /// # Errors
     /// Returns all validation errors, each naming its field. A missing access key is an error.
     pub fn connect(config: SqsConfig) -> Result<Self, Errors<ConfigError>> {
-        let credentials = client::credentials(&config);
-        Self::over(config, credentials)
+        let credentials = connection::credentials(&config);
+        Self::with_credentials(config, credentials)
     }
 
     /// Like [`connect`](Self::connect), with a credentials provider such as a role, a profile or instance credentials.
@@ -56,7 +58,7 @@ impl SqsPublisher {
             let problem = "must not be set when a credentials provider is used".to_owned();
             return Err(vec![ConfigError::new("access_key_id", problem)].into());
         }
-        Self::over(config, Some(SharedCredentialsProvider::new(credentials)))
+        Self::with_credentials(config, Some(SharedCredentialsProvider::new(credentials)))
     }
 
     /// Uses an existing client with its own TLS, credentials, proxy or endpoint.
@@ -71,11 +73,14 @@ impl SqsPublisher {
         if errors.is_empty() { Ok(Self::new(client, options)) } else { Err(errors.into()) }
     }
 
-    fn over(config: SqsConfig, credentials: Option<SharedCredentialsProvider>) -> Result<Self, Errors<ConfigError>> {
+    fn with_credentials(
+        config: SqsConfig,
+        credentials: Option<SharedCredentialsProvider>,
+    ) -> Result<Self, Errors<ConfigError>> {
         let mut errors = config.check_publishing();
         match (config.check_connecting(), credentials) {
             (Ok(destination), Some(credentials)) if errors.is_empty() => {
-                let client = client::connect(&config, destination, credentials).map_err(|error| vec![error])?;
+                let client = connection::connect(&config, destination, credentials).map_err(|error| vec![error])?;
                 Ok(Self::new(client, config))
             }
             (Ok(_), None) => {
@@ -91,16 +96,17 @@ impl SqsPublisher {
     }
 
     fn new(client: Client, config: SqsConfig) -> Self {
-        let queue = Queue::new(client, &config);
-        Self { queue, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
+        let probe = Probe::new(client.clone(), &config);
+        let transmitter = Transmitter::new(client, &config);
+        Self { transmitter, probe, slots: Semaphore::new(config.max_in_flight), closed: AtomicBool::new(false), config }
     }
 
-    /// The longest that a publish takes: waiting for a slot, then for the answer.
-    fn patience(&self) -> Duration {
+    /// The maximum duration of a publish: waiting for a request slot, then for the response.
+    fn max_publish_time(&self) -> Duration {
         self.config.request_timeout.saturating_mul(2)
     }
 
-    /// Sends one batch when a slot is free.
+    /// Waits until `start_by` for a free request slot, then sends one batch.
     async fn send(&self, messages: &[Message], start_by: Instant) -> Vec<Outcome> {
         let all = |error: PublishError| vec![Err(error); messages.len()];
         let slot = match timeout_at(start_by, self.slots.acquire()).await {
@@ -112,9 +118,9 @@ impl SqsPublisher {
                 return all(PublishError::new(ErrorKind::Throttled, detail));
             }
         };
-        let outcomes = self.queue.send(messages, &self.config).await;
+        let outcomes = self.transmitter.send(messages, &self.config).await;
         drop(slot);
-        // `Failed` stands for an unknown error code, which SQS may return for every event.
+        // `Failed` means an unknown error code. It is ambiguous, because SQS might return it for every event.
         let mark = |error: PublishError| if error.kind() == ErrorKind::Failed { error.ambiguous() } else { error };
         outcomes.into_iter().map(|outcome| outcome.map_err(mark)).collect()
     }
@@ -153,9 +159,9 @@ impl Publisher for SqsPublisher {
             let messages = &messages[range.clone()];
             async move { (range, self.send(messages, start_by).await) }
         };
-        // All at once: the slots are the bound, and they are given out in this order.
+        // Start all batches together. The semaphore limits concurrency and grants permits in this order.
         let mut batches: FuturesUnordered<_> =
-            cut(&sizes, self.config.max_message_bytes).into_iter().map(send).collect();
+            split_into_batches(&sizes, self.config.max_message_bytes).into_iter().map(send).collect();
         while let Some((range, outcomes)) = batches.next().await {
             for (index, outcome) in indices[range].iter().zip(outcomes) {
                 report.set(*index, outcome);
@@ -169,15 +175,16 @@ impl Publisher for SqsPublisher {
         if self.is_closed() {
             return Err(closed());
         }
-        self.queue.check(&self.config).await
+        self.probe.check(&self.config).await
     }
 
     async fn close(&self) {
         self.closed.store(true, Ordering::Release);
-        // Whoever waits for a slot gets it, sees that the publisher is closed, and gives it back; then all are free.
+        // Acquiring every permit waits for the requests in flight. Queued batches get their permits first, see that the
+        // publisher is closed and release them.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
-        // Each request is bounded, so this is a backstop for a runtime that is overloaded.
-        if timeout(self.patience(), self.slots.acquire_many(all)).await.is_err() {
+        // Every request has a timeout, so this one expires only if the runtime is overloaded.
+        if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the sqs publisher with requests still in flight");
         }
     }

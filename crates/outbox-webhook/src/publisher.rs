@@ -1,4 +1,4 @@
-//! The publisher: encode, sign, send side by side, judge each answer by itself.
+//! The public publisher, which encodes and signs events, sends them concurrently and classifies each response.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -18,21 +18,23 @@ use outbox_core::{
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
+use crate::auth::{Token, Tokens};
 use crate::config::WebhookConfig;
-use crate::connector::Connector;
+use crate::connection::Connector;
 use crate::encode::{Rules, encode};
-use crate::error::{End, Verdict, classify};
-use crate::examine::speaks_http;
-use crate::exchange::{Exchange, Exchanged};
-use crate::oauth::{Token, Tokens};
+use crate::error::{Classification, RequestEnd, classify};
+use crate::probe::verify_http;
 use crate::retry_after::Delays;
 use crate::sign::Keys;
+use crate::transmit::{RequestResult, Transmitter};
 
-/// How long an event waits for a request slot. This plus both timeouts bounds a publish. It fits the relay's 30 s
-/// publish timeout and lets a typical receiver process a full window.
+/// The maximum time that an event waits for a free request slot. A publish takes at most this plus the connect and
+/// request timeouts. The value fits within the relay's publish timeout of 30 s and lets a typical receiver process a
+/// full window of events.
+#[doc(alias = "slot_wait_timeout")]
 pub const TURN_PATIENCE: Duration = Duration::from_secs(8);
-/// Servers close idle connections after five seconds and more (Node.js: `keepAliveTimeout`). A request that meets such
-/// a close is unconfirmed, so the connection is given up before.
+/// How long an idle connection stays in the pool. Servers close idle connections after five seconds or more
+/// (`keepAliveTimeout` in Node.js). A request that races with such a close is unconfirmed, so the client closes first.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Publishes to one endpoint. See the [crate's documentation](crate) for its guarantees.
@@ -41,13 +43,13 @@ pub struct WebhookPublisher {
     rules: Rules,
     keys: Option<Keys>,
     tokens: Option<Tokens>,
-    /// The topic of every event, when the URL holds no field.
+    /// The topic of every event, if the URL has no placeholders.
     topic: Option<String>,
-    /// `None` over a client that makes connections by itself.
+    /// `None` if the application supplied the HTTP client.
     connector: Option<Connector>,
-    /// `None` once closed.
-    exchange: Mutex<Option<Exchange>>,
-    turns: Semaphore,
+    /// `None` after the publisher is closed.
+    transmitter: Mutex<Option<Transmitter>>,
+    slots: Semaphore,
     delays: Mutex<Delays>,
 }
 
@@ -59,8 +61,8 @@ impl WebhookPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: WebhookConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_requests(), config.check_connecting()) {
-            (Ok((rules, keys)), Ok((reach, network, tokens))) => {
-                let connector = Connector::new(&rules.endpoint, reach, &network);
+            (Ok((rules, keys)), Ok((policy, network, tokens))) => {
+                let connector = Connector::new(&rules.endpoint, policy, &network);
                 let client = Client::builder(TokioExecutor::new())
                     .pool_timer(TokioTimer::new())
                     .pool_idle_timeout(IDLE_TIMEOUT)
@@ -110,14 +112,14 @@ impl WebhookPublisher {
     where
         C: Connect + Clone + Send + Sync + 'static,
     {
-        let topic = rules.endpoint.is_static().then(|| rules.endpoint.shown());
-        let turns = Semaphore::new(config.max_in_flight);
+        let topic = rules.endpoint.is_static().then(|| rules.endpoint.redacted());
+        let slots = Semaphore::new(config.max_in_flight);
         let mut secrets = rules.endpoint.secrets();
         secrets.extend(config.secret.split_whitespace().map(str::to_owned));
         let values = config.authorization.iter().chain(config.headers.values());
         secrets.extend(values.flat_map(|value| value.split_whitespace()).map(str::to_owned));
         let (connect_timeout, request_timeout) = (config.connect_timeout, config.request_timeout);
-        let exchange = Exchange::new(client, connect_timeout, request_timeout, secrets);
+        let transmitter = Transmitter::new(client, connect_timeout, request_timeout, secrets);
         Self {
             config,
             rules,
@@ -125,8 +127,8 @@ impl WebhookPublisher {
             tokens: None,
             topic,
             connector,
-            exchange: Mutex::new(Some(exchange)),
-            turns,
+            transmitter: Mutex::new(Some(transmitter)),
+            slots,
             delays: Mutex::default(),
         }
     }
@@ -136,20 +138,23 @@ impl WebhookPublisher {
     ///
     /// # Errors
     /// Returns the errors of the check, or `Misconfigured` if the response is not HTTP.
+    #[doc(alias = "probe")]
     pub async fn examine(&self) -> Result<(), PublishError> {
         self.check().await?;
         let (Some(connector), endpoint) = (&self.connector, &self.rules.endpoint) else { return Ok(()) };
         match connector.connect().await {
             Ok(socket) => {
-                speaks_http(socket, &format!("{}:{}", endpoint.host(), endpoint.port()), &endpoint.origin()).await
+                verify_http(socket, &format!("{}:{}", endpoint.host(), endpoint.port()), &endpoint.origin()).await
             }
-            // The check has just connected, so this is one that comes and goes.
-            Err(error) => Err(Exchanged::unreached(error).into_error(ErrorKind::Unavailable, &endpoint.origin(), None)),
+            // The health check has just connected, so this failure is intermittent.
+            Err(error) => {
+                Err(RequestResult::connect_error(error).into_error(ErrorKind::Unavailable, &endpoint.origin(), None))
+            }
         }
     }
 
-    /// The longest that a publish takes: waiting for a turn, for a connection, for the answer.
-    fn patience(&self) -> Duration {
+    /// The maximum duration of a publish: waiting for a request slot, a connection and the response.
+    fn max_publish_time(&self) -> Duration {
         let timeouts = self.config.connect_timeout.saturating_add(self.config.request_timeout);
         timeouts.saturating_add(TURN_PATIENCE)
     }
@@ -158,58 +163,59 @@ impl WebhookPublisher {
         self.delays.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn open(&self) -> Result<Exchange, PublishError> {
-        let exchange = self.exchange.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        exchange.ok_or_else(|| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))
+    fn ensure_open(&self) -> Result<Transmitter, PublishError> {
+        let transmitter = self.transmitter.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        transmitter.ok_or_else(|| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))
     }
 
     /// Returns the OAuth token, if OAuth is configured.
     async fn token(&self) -> Result<Option<Arc<Token>>, PublishError> {
         let Some(tokens) = &self.tokens else { return Ok(None) };
-        self.open()?;
+        self.ensure_open()?;
         tokens.get().await.map(Some)
     }
 
     async fn send(&self, event: &Envelope, batch: &Batch) -> Outcome {
-        self.open()?;
+        self.ensure_open()?;
         let outgoing = encode(event, &self.rules)?;
-        let turn = timeout_at(batch.begin_by, self.turns.acquire()).await;
-        // A turn that is free at once is given however late it is.
-        let (Ok(turn), true) = (turn, Instant::now() < batch.begin_by) else {
+        let slot = timeout_at(batch.start_by, self.slots.acquire()).await;
+        // `timeout_at` succeeds even after the deadline if a slot is immediately free, so check the time as well.
+        let (Ok(slot), true) = (slot, Instant::now() < batch.start_by) else {
             let detail = format!(
                 "max_in_flight ({}) was reached for {TURN_PATIENCE:?}; nothing was sent",
                 self.config.max_in_flight
             );
             return Err(PublishError::new(ErrorKind::Throttled, detail));
         };
-        // The semaphore is never closed; without a turn there is no bound on what is under way.
-        let _turn = turn.map_err(|_| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))?;
-        let exchange = self.open()?;
-        if let Some(unreached) = batch.unreached() {
-            return Err(unreached);
+        // The semaphore is never closed. If it were, sending without a permit would exceed `max_in_flight`.
+        let _slot = slot.map_err(|_| PublishError::new(ErrorKind::Unavailable, "the publisher is closed"))?;
+        let transmitter = self.ensure_open()?;
+        if let Some(connect_error) = batch.connect_error() {
+            return Err(connect_error);
         }
         let (url, is_template) = (self.topic(event), self.topic.is_none());
         let delayed = self.delays().check(&url, Instant::now());
         delayed.map_err(|error| if is_template { error.with_topic(&*url) } else { error })?;
-        let exchanged =
-            exchange.post(outgoing, self.keys.as_ref(), batch.token.as_deref(), &event.headers, batch.is_alone).await;
-        if let Some(delay) = exchanged.wait() {
+        let result = transmitter
+            .post(outgoing, self.keys.as_ref(), batch.token.as_deref(), &event.headers, batch.is_isolated)
+            .await;
+        if let Some(delay) = result.delay() {
             self.delays().request(&url, delay, Instant::now());
         }
-        let end = exchanged.end;
-        let Some(Verdict { kind, only_url, is_ambiguous }) = classify(end, is_template) else {
+        let end = result.end;
+        let Some(Classification { kind, only_url, is_ambiguous }) = classify(end, is_template) else {
             return Ok(Receipt::confirmed());
         };
         let sizes = (kind == ErrorKind::Rejected).then(|| self.sizes(event)).flatten();
-        let error = exchanged.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
-        if matches!(end, End::Unreached | End::Forbidden) {
-            batch.set_unreached(&error);
+        let error = result.into_error(kind, &self.rules.endpoint.origin(), sizes.as_deref());
+        if matches!(end, RequestEnd::NotConnected | RequestEnd::Forbidden) {
+            batch.set_connect_error(&error);
         }
         let error = if only_url { error.with_topic(url) } else { error };
         Err(if is_ambiguous { error.ambiguous() } else { error })
     }
 
-    /// The figures of a request that was too large for the endpoint.
+    /// Describes the body and header sizes of a request that the endpoint rejected as too large.
     fn sizes(&self, event: &Envelope) -> Option<String> {
         let request = encode(event, &self.rules).ok()?;
         let headers: usize = request.headers.iter().map(|(name, value)| name.as_str().len() + value.len() + 4).sum();
@@ -217,28 +223,28 @@ impl WebhookPublisher {
     }
 }
 
-/// What the events of one call share.
+/// State shared by the events of one publish call.
 struct Batch {
-    begin_by: Instant,
-    /// What comes of an event that is sent alone may be held against it.
-    is_alone: bool,
+    start_by: Instant,
+    /// Whether the call has a single event. The relay may count a failure of such a call against the event.
+    is_isolated: bool,
     token: Option<Arc<Token>>,
-    unreached: Mutex<Option<PublishError>>,
+    connect_error: Mutex<Option<PublishError>>,
 }
 
 impl Batch {
     fn of(events: &[Envelope]) -> Self {
-        let begin_by = Instant::now() + TURN_PATIENCE;
-        Self { begin_by, is_alone: events.len() == 1, token: None, unreached: Mutex::default() }
+        let start_by = Instant::now() + TURN_PATIENCE;
+        Self { start_by, is_isolated: events.len() == 1, token: None, connect_error: Mutex::default() }
     }
 
-    /// Why no connection could be made. The events after it need not wait for the same each.
-    fn unreached(&self) -> Option<PublishError> {
-        self.unreached.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    /// Returns the batch's first connection error. Later events fail with it instead of each waiting for a timeout.
+    fn connect_error(&self) -> Option<PublishError> {
+        self.connect_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn set_unreached(&self, error: &PublishError) {
-        self.unreached.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| error.clone());
+    fn set_connect_error(&self, error: &PublishError) {
+        self.connect_error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| error.clone());
     }
 }
 
@@ -249,7 +255,7 @@ impl Publisher for WebhookPublisher {
         let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
         match self.topic {
             Some(_) => capabilities.with_max_requests(requests),
-            // A URL that starts to hang under full load leaves a quarter of the connections to the others.
+            // Limit each URL to three quarters of the request slots, so that one hung URL cannot starve the others.
             None => capabilities.with_max_requests(requests).with_max_requests_per_topic((requests * 3 / 4).max(1)),
         }
     }
@@ -284,13 +290,13 @@ impl Publisher for WebhookPublisher {
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        self.open()?;
+        self.ensure_open()?;
         if let Some(connector) = &self.connector
             && let Err(error) = connector.connect().await
         {
-            let exchanged = Exchanged::unreached(error);
-            if let Some(Verdict { kind, .. }) = classify(exchanged.end, false) {
-                return Err(exchanged.into_error(kind, &self.rules.endpoint.origin(), None));
+            let result = RequestResult::connect_error(error);
+            if let Some(Classification { kind, .. }) = classify(result.end, false) {
+                return Err(result.into_error(kind, &self.rules.endpoint.origin(), None));
             }
         }
         self.token().await?;
@@ -298,11 +304,11 @@ impl Publisher for WebhookPublisher {
     }
 
     async fn close(&self) {
-        self.exchange.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // Whoever waits for a turn is ahead in the queue and finds the publisher closed; whoever sends gives its turn
-        // back within the time-outs.
+        self.transmitter.lock().unwrap_or_else(PoisonError::into_inner).take();
+        // Acquiring every permit waits for the requests in flight, which their timeouts bound. Queued events get their
+        // permits first, see that the publisher is closed and release them.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
-        if timeout(self.patience(), self.turns.acquire_many(all)).await.is_err() {
+        if timeout(self.max_publish_time(), self.slots.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the webhook publisher with requests still in flight");
         }
     }

@@ -1,4 +1,4 @@
-//! Binary-mode CloudEvents, read by the Python SDK's RabbitMQ binding.
+//! Interoperability of binary-mode CloudEvents with the Python SDK's RabbitMQ binding.
 
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -8,7 +8,7 @@ use outbox_core::wire::Format;
 use outbox_rabbitmq::{RabbitMqPublisher, receive};
 use outbox_testkit::services::{install, process, require_or_skip};
 
-use crate::broker::{Broker, Kind, events, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, events, publish_until_confirmed, url};
 
 const READER: &str = "import json, sys
 from cloudevents.core.bindings.rabbitmq import RabbitMQMessage, from_rabbitmq

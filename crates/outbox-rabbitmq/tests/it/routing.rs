@@ -1,47 +1,51 @@
-//! Confirms of messages that no queue takes: an acknowledgement is no success.
+//! Routing and unroutable messages. The broker acks an unroutable message, but the publish must fail.
 
 use lapin::ExchangeKind;
 use outbox_core::{Envelope, ErrorKind, Publisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
-use crate::broker::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, url};
 
-/// With a hundred in flight the client library hands the return to somebody else's confirm: only the message itself
-/// tells. Many positions and many messages late on disk make that certain to happen.
+/// With 100 messages in flight, lapin can attach a return to another message's confirm, so returns must be matched by
+/// message ID. Trying many positions with persistent messages makes that mismatch certain to occur.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_unroutable_of_a_hundred_is_the_only_one_not_published() {
+async fn only_the_unroutable_event_of_a_batch_fails() {
     let Some(url) = url() else { return };
     for kind in Kind::ALL {
         let broker = Broker::bound(&url, kind).await;
         let publisher = broker.publisher();
-        for astray in (0..100).step_by(7) {
+        for unroutable in (0..100).step_by(7) {
             let mut batch = events(100);
-            batch[astray].event_type = "chnaged".to_owned();
+            batch[unroutable].event_type = "chnaged".to_owned();
             let outcomes = publish(&publisher, &batch).await;
             for (index, outcome) in outcomes.iter().enumerate() {
-                assert_eq!(outcome.is_ok(), index != astray, "{kind:?}: event {index}, astray {astray}: {outcome:?}");
+                assert_eq!(
+                    outcome.is_ok(),
+                    index != unroutable,
+                    "{kind:?}: event {index}, unroutable {unroutable}: {outcome:?}"
+                );
             }
-            let error = error(&outcomes[astray]);
+            let error = error(&outcomes[unroutable]);
             assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some("suite.chnaged")));
-            assert_eq!(error.topic(), Some(&*publisher.topic(&batch[astray])));
+            assert_eq!(error.topic(), Some(&*publisher.topic(&batch[unroutable])));
             assert!(error.report().contains("NO_ROUTE (312)"), "{}", error.report());
-            batch.remove(astray);
+            batch.remove(unroutable);
             assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_unroutable_among_many_calls_at_once() {
+async fn unroutable_events_are_identified_across_concurrent_calls() {
     let Some(url) = url() else { return };
     let broker = Broker::bound(&url, Kind::Quorum).await;
     let publisher = std::sync::Arc::new(broker.publisher());
     let mut calls = tokio::task::JoinSet::new();
-    for (call, astray) in (0..30).zip([0, 1, 2].into_iter().cycle()) {
+    for (call, unroutable) in (0..30).zip([0, 1, 2].into_iter().cycle()) {
         let publisher = std::sync::Arc::clone(&publisher);
         calls.spawn(async move {
             let mut batch = events(20 + call);
-            batch.iter_mut().skip(astray).step_by(3).for_each(|event| event.event_type = "astray".into());
+            batch.iter_mut().skip(unroutable).step_by(3).for_each(|event| event.event_type = "astray".into());
             let outcomes = publish(&*publisher, &batch).await;
             for (event, outcome) in batch.iter().zip(&outcomes) {
                 assert_eq!(outcome.is_ok(), event.event_type == EVENT_TYPE, "{outcome:?}");
@@ -55,7 +59,7 @@ async fn many_unroutable_among_many_calls_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_exchange_without_a_binding_takes_nothing_until_it_has_one() {
+async fn publish_fails_while_exchange_has_no_binding() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     broker.declare_exchange(&[]).await;
@@ -69,7 +73,7 @@ async fn an_exchange_without_a_binding_takes_nothing_until_it_has_one() {
     let key = format!("{AGGREGATE_TYPE}.{EVENT_TYPE}");
     broker.bind(&key).await;
     assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
-    assert_eq!(arrived_ids(&broker.take().await), ids(&batch), "nothing of the first try was kept");
+    assert_eq!(arrived_ids(&broker.take().await), ids(&batch), "the first attempt must not have been queued");
 
     broker.unbind(&key).await;
     for outcome in publish(&publisher, &batch).await {
@@ -80,7 +84,7 @@ async fn an_exchange_without_a_binding_takes_nothing_until_it_has_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_alternate_exchange_counts_as_a_route_when_it_has_a_queue() {
+async fn publish_succeeds_through_alternate_exchange_with_bound_queue() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     let alternate = format!("{}-alternate", broker.exchange);
@@ -98,7 +102,7 @@ async fn an_alternate_exchange_counts_as_a_route_when_it_has_a_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_default_exchange_routes_to_the_queue_of_that_name() {
+async fn default_exchange_routes_by_queue_name() {
     let Some(url) = url() else { return };
     let broker = Broker::bare(&url).await;
     broker.declare_queue(Kind::Classic, &[]).await;

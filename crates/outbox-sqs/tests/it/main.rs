@@ -1,13 +1,15 @@
-//! The publisher against servers that speak SQS.
+//! Integration tests of the publisher against SQS emulators and a stub server.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
-mod answers;
-mod contract;
-mod events;
+mod auth;
+mod bad_events;
+mod conformance;
+mod connecting;
 mod fair_queues;
-mod queue;
-mod restart;
-mod stub;
+mod fixture;
+mod limits;
+mod outages;
+mod responses;
 mod tls;
 mod topology;

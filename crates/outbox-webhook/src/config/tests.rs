@@ -13,7 +13,7 @@ fn valid() -> WebhookConfig {
 }
 
 #[test]
-fn each_problem_is_named_with_its_field_and_without_a_secret() {
+fn validation_errors_name_the_field_and_omit_secrets() {
     let check = |config: WebhookConfig, expected: &[&str]| {
         let found = problems(&config);
         assert_eq!(found, expected);
@@ -83,21 +83,21 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
 }
 
 #[test]
-fn http_is_for_this_machine_unless_it_is_allowed() {
+fn plain_http_is_limited_to_loopback_by_default() {
     let http = |url: &str| WebhookConfig::new(url, SECRET);
-    let check = |config: WebhookConfig, expected: &[&str], reach: Option<Reach>| {
+    let check = |config: WebhookConfig, expected: &[&str], policy: Option<AddressPolicy>| {
         assert_eq!(problems(&config), expected);
-        assert_eq!(config.check_connecting().ok().map(|(reach, ..)| reach), reach);
+        assert_eq!(config.check_connecting().ok().map(|(policy, ..)| policy), policy);
     };
     let far = "url: must be https:// unless the host is localhost; plain_http = \"anywhere\" allows it, unencrypted";
     for url in
         ["http://localhost:8080", "http://LOCALHOST", "http://127.0.0.1:1/x", "http://127.1.2.3", "http://[::1]:1"]
     {
-        check(http(url), &[], Some(Reach::Loopback));
+        check(http(url), &[], Some(AddressPolicy::Loopback));
     }
     for url in ["http://example.com", "http://10.0.0.1", "http://[fd00::1]/", "http://localhost.example.com"] {
         check(http(url), &[far], None);
-        check(http(url).with_plain_http(PlainHttp::Anywhere), &[], Some(Reach::Anywhere));
+        check(http(url).with_plain_http(PlainHttp::Anywhere), &[], Some(AddressPolicy::Anywhere));
     }
     check(
         http("http://localhost").with_ca_file("ca.pem"),
@@ -107,7 +107,7 @@ fn http_is_for_this_machine_unless_it_is_allowed() {
 }
 
 #[test]
-fn an_address_that_is_refused_is_refused_at_the_start() {
+fn forbidden_ip_literal_fails_validation() {
     let check = |url: &str, problem: Option<&str>| {
         let config = WebhookConfig::new(url, SECRET).with_private_addresses(PrivateAddresses::Refuse);
         assert_eq!(problems(&config), Vec::from_iter(problem), "{url}");
@@ -122,7 +122,7 @@ fn an_address_that_is_refused_is_refused_at_the_start() {
 }
 
 #[test]
-fn it_reads_units_and_words_and_refuses_unknown_keys() {
+fn deserialization_parses_units_and_enums_and_rejects_unknown_keys() {
     let read = |json: &str| serde_json::from_str::<WebhookConfig>(json);
     let config = read(
         r#"{"url":"https://h","request_timeout":"2s","max_message_bytes":"64KiB","private_addresses":"refuse",

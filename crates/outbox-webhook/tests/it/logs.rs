@@ -1,4 +1,4 @@
-//! No payload and no secret in the log of the process, whatever its level.
+//! Payloads and secrets must not appear in logs at any level.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -7,8 +7,8 @@ use outbox_core::Payload;
 use outbox_webhook::WebhookPublisher;
 use tracing_subscriber::filter::LevelFilter;
 
-use crate::events::{config, events, publish};
-use crate::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::{config, events, publish};
 
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
@@ -35,10 +35,10 @@ async fn neither_payload_nor_secret_is_logged() {
     batch[0].payload = Payload::bytes("payload-7788", "text/plain");
     batch[0].headers.insert("x".into(), "header-7788".into());
     for reply in [Reply::status(204), Reply::status(400), Reply::Cut] {
-        receiver.answer_all(reply);
+        receiver.respond_to_all(reply);
         publish(&publisher, &batch).await;
     }
     let text = String::from_utf8_lossy(&log.0.lock().unwrap()).into_owned();
-    assert!(text.contains("hyper_util"), "the client's own lines are looked at too: {text}");
+    assert!(text.contains("hyper_util"), "expected the HTTP client's log lines: {text}");
     assert!(!text.contains("7788") && !text.contains(&SECRET[6..]), "{text}");
 }

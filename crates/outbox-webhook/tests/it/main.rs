@@ -1,17 +1,16 @@
-//! The publisher against a real HTTP server.
+//! Integration tests of the publisher against a real HTTP server.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
 mod addresses;
-mod answers;
+mod auth;
 mod bad_events;
-mod client;
-mod contract;
-mod events;
+mod conformance;
+mod connecting;
+mod fixture;
 mod logs;
-mod oauth;
 mod outages;
 mod proxy;
-mod receiver;
+mod responses;
 mod tls;
 mod wire;

@@ -11,14 +11,14 @@ use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidire
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::events::{config, event, events, publish, publish_one};
-use crate::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::receiver::{Receiver, Reply, SECRET};
+use crate::fixture::{config, event, events, publish, publish_one};
 
 /// `relay:p@ssw0rd` in base64.
 const CREDENTIALS: &str = "cmVsYXk6cEBzc3cwcmQ=";
 const ESTABLISHED: &str = "HTTP/1.1 200 Connection established\r\n\r\n";
 
-/// Answers each `CONNECT` with a fixed response, then forwards to one loopback address.
+/// A mock proxy that sends a fixed response to each `CONNECT`, then forwards to one loopback address.
 struct Proxy {
     port: u16,
     heads: Arc<Mutex<Vec<String>>>,
@@ -66,7 +66,8 @@ fn plain(receiver: &Receiver, proxy_url: String) -> WebhookConfig {
     config(receiver.url("/")).with_plain_http(PlainHttp::Anywhere).with_proxy_url(proxy_url)
 }
 
-/// The check and every event fail as an outage that names `cause` and no credentials.
+/// Asserts that the health check and every event fail as `Unavailable`, with `cause` and without credentials in the
+/// error.
 async fn assert_outage(config: WebhookConfig, cause: &str) {
     let publisher = WebhookPublisher::connect(config).unwrap();
     let check = publisher.examine().await.unwrap_err();
@@ -98,7 +99,7 @@ async fn https_is_tunnelled_with_proxy_credentials() {
 #[tokio::test]
 async fn token_requests_use_the_proxy() {
     let receiver = Receiver::start().await;
-    receiver.answer_all(Reply::text(200, r#"{"access_token":"t"}"#));
+    receiver.respond_to_all(Reply::text(200, r#"{"access_token":"t"}"#));
     let proxy = Proxy::start(ESTABLISHED, receiver.addr).await;
     let config = plain(&receiver, proxy.url()).with_oauth_client(receiver.url("/token"), "relay", "secret");
     publish_one(&WebhookPublisher::connect(config).unwrap(), &event(1)).await.unwrap();
@@ -106,7 +107,7 @@ async fn token_requests_use_the_proxy() {
 }
 
 #[tokio::test]
-async fn refused_tunnel_is_an_outage_with_a_remedy() {
+async fn refused_tunnel_is_unavailable_with_a_hint() {
     let receiver = Receiver::start().await;
     for (response, cause) in [
         ("HTTP/1.1 407 p@ssw0rd\r\n\r\n", "407 Proxy Authentication Required; check the user and password"),
@@ -121,7 +122,7 @@ async fn refused_tunnel_is_an_outage_with_a_remedy() {
 }
 
 #[tokio::test]
-async fn silent_proxy_times_out_and_is_not_bypassed() {
+async fn unresponsive_proxy_times_out_and_is_not_bypassed() {
     let receiver = Receiver::start().await;
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());

@@ -1,4 +1,4 @@
-//! Certificates: each refusal in time, with its cause, and with nothing sent.
+//! Certificate verification. Each failure must be prompt, state its cause and send no request.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -9,10 +9,10 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tempfile::TempDir;
 
-use crate::events::{config, event, events, publish, publish_one};
-use crate::receiver::{Receiver, SECRET};
+use crate::fixture::receiver::{Receiver, SECRET};
+use crate::fixture::{config, event, events, publish, publish_one};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
 
 struct Files(TempDir);
@@ -34,8 +34,8 @@ impl Files {
     }
 }
 
-/// Publish and check both fail with `cause`, and no request is sent.
-async fn refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
+/// Asserts that publishing and the health check both fail with `cause`, and that no request is sent.
+async fn assert_refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
     let publisher = WebhookPublisher::connect(config.with_request_timeout(HOUR)).unwrap();
     for _ in 0..2 {
         let check = publisher.check().await.unwrap_err();
@@ -49,12 +49,12 @@ async fn refused(config: WebhookConfig, receiver: &Receiver, cause: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_of_ones_own_is_trusted_once_it_is_named() {
+async fn custom_ca_is_trusted_only_when_configured() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
-    refused(config(receiver.url("/")), &receiver, "UnknownIssuer").await;
-    let stranger = files.write("stranger.pem", &Authority::new().pem());
-    refused(config(receiver.url("/")).with_ca_file(stranger), &receiver, "invalid peer certificate").await;
+    assert_refused(config(receiver.url("/")), &receiver, "UnknownIssuer").await;
+    let untrusted = files.write("stranger.pem", &Authority::new().pem());
+    assert_refused(config(receiver.url("/")).with_ca_file(untrusted), &receiver, "invalid peer certificate").await;
 
     let ca = files.write("ca.pem", &authority.pem());
     let publisher = WebhookPublisher::connect(config(receiver.url("/")).with_ca_file(ca)).unwrap();
@@ -65,11 +65,11 @@ async fn an_authority_of_ones_own_is_trusted_once_it_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_for_another_host_is_refused() {
+async fn reject_certificate_for_another_host() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("example.com", Validity::Valid), None).await;
     let ca = files.write("ca.pem", &authority.pem());
-    refused(config(receiver.url("/")).with_ca_file(&ca), &receiver, "not valid for name \"localhost\"").await;
+    assert_refused(config(receiver.url("/")).with_ca_file(&ca), &receiver, "not valid for name \"localhost\"").await;
 
     let receiver = Receiver::start_tls(&authority.issue("127.0.0.1", Validity::Valid), None).await;
     let by_address = config(format!("https://127.0.0.1:{}/", receiver.addr.port())).with_ca_file(ca);
@@ -77,25 +77,26 @@ async fn a_certificate_for_another_host_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_is_refused() {
+async fn reject_expired_server_certificate() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Expired), None).await;
     let ca = files.write("ca.pem", &authority.pem());
-    refused(config(receiver.url("/")).with_ca_file(ca), &receiver, "certificate expired").await;
+    assert_refused(config(receiver.url("/")).with_ca_file(ca), &receiver, "certificate expired").await;
 }
 
-/// With TLS 1.3 a client learns only after its handshake that it was refused; the event must not be sent into that.
+/// With TLS 1.3, the client learns of a rejected certificate only after its handshake. It must not send an event before
+/// then.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_certificate_is_required() {
+async fn mutual_tls_requires_valid_client_certificate() {
     let (authority, clients, files) = (Authority::new(), Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), Some(&clients)).await;
     let ca = files.write("ca.pem", &authority.pem());
     let config = config(receiver.url("/")).with_ca_file(ca);
-    refused(config.clone(), &receiver, "CertificateRequired").await;
-    let stranger = Authority::new().issue("relay", Validity::Valid);
-    refused(files.identity(config.clone(), &stranger), &receiver, "received fatal alert").await;
+    assert_refused(config.clone(), &receiver, "CertificateRequired").await;
+    let untrusted = Authority::new().issue("relay", Validity::Valid);
+    assert_refused(files.identity(config.clone(), &untrusted), &receiver, "received fatal alert").await;
     let expired = clients.issue("relay", Validity::Expired);
-    refused(files.identity(config.clone(), &expired), &receiver, "CertificateExpired").await;
+    assert_refused(files.identity(config.clone(), &expired), &receiver, "CertificateExpired").await;
 
     let certified = files.identity(config, &clients.issue("relay", Validity::Valid));
     let publisher = WebhookPublisher::connect(certified).unwrap();
@@ -105,42 +106,44 @@ async fn a_client_certificate_is_required() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn files_that_cant_be_used_are_named() {
+async fn tls_file_errors_name_the_file() {
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let config = config(receiver.url("/"));
-    refused(config.clone().with_ca_file(files.0.path().join("gone.pem")), &receiver, "gone.pem: No such file").await;
+    assert_refused(config.clone().with_ca_file(files.0.path().join("gone.pem")), &receiver, "gone.pem: No such file")
+        .await;
     let empty = files.write("empty.pem", "");
-    refused(config.clone().with_ca_file(&empty), &receiver, "empty.pem: no certificate in PEM").await;
+    assert_refused(config.clone().with_ca_file(&empty), &receiver, "empty.pem: no certificate in PEM").await;
     let cert = files.write("cert.pem", &authority.issue("relay", Validity::Valid).cert_pem);
-    refused(config.with_client_certificate(cert, empty), &receiver, "empty.pem: ").await;
+    assert_refused(config.with_client_certificate(cert, empty), &receiver, "empty.pem: ").await;
 }
 
-/// A peer that says nothing, and one that speaks no TLS.
+/// Covers a peer that does not speak TLS and one that never responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_handshake_that_hangs_or_fails_is_unavailable() {
+async fn stalled_or_failed_handshake_is_unavailable() {
     let plain = Receiver::start().await;
     let port = plain.addr.port();
-    refused(config(format!("https://localhost:{port}/")), &plain, "the TLS handshake with localhost failed").await;
+    assert_refused(config(format!("https://localhost:{port}/")), &plain, "the TLS handshake with localhost failed")
+        .await;
     let proxy = FaultProxy::start(plain.addr.to_string()).await.unwrap();
     proxy.set_mode(Mode::Blackhole);
     let short = config(format!("https://localhost:{}/", proxy.addr().port()));
     let short = short.with_connect_timeout(Duration::from_millis(500));
-    refused(short, &plain, "no connection to localhost within 500ms").await;
+    assert_refused(short, &plain, "no connection to localhost within 500ms").await;
 }
 
-/// The publisher brings its own provider; whether the process has installed one makes no difference.
+/// The publisher always uses `ring`, whether or not the process has a default crypto provider.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_processs_own_provider_does_not_matter() {
+async fn process_default_crypto_provider_is_ignored() {
     use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
     let (authority, files) = (Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), None).await;
     let ca = files.write("ca.pem", &authority.pem());
     let config = config(receiver.url("/")).with_ca_file(ca);
     publish_one(&WebhookPublisher::connect(config.clone()).unwrap(), &event(1)).await.unwrap();
-    assert!(CryptoProvider::get_default().is_none(), "the library installs none");
+    assert!(CryptoProvider::get_default().is_none(), "the publisher must not install a provider");
 
-    // One that can do nothing: using it would fail.
+    // Install a provider without cipher suites, so that any handshake that used it would fail.
     let useless = CryptoProvider { cipher_suites: Vec::new(), kx_groups: Vec::new(), ..ring::default_provider() };
     useless.install_default().unwrap();
     publish_one(&WebhookPublisher::connect(config).unwrap(), &event(2)).await.unwrap();

@@ -1,0 +1,227 @@
+//! The queue of publish jobs waiting for a channel. It is shared by all calls and served by at most `channels` workers.
+
+use std::collections::{HashSet, VecDeque};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use outbox_core::Outcome;
+use tokio::sync::{Notify, oneshot};
+
+use crate::encode::Message;
+
+/// The maximum number of messages that a worker sends as one group. The pipeline is already full at this size.
+const MAX_GROUP_EVENTS: usize = 1000;
+/// The maximum size of a group, which bounds memory: lapin holds a copy of each message until it is written to the
+/// socket. A job that exceeds the limit is sent alone.
+const MAX_GROUP_BYTES: usize = 8 * 1024 * 1024;
+
+/// The maximum number of isolated topics. At the limit the set is cleared; topics that fail again are added back.
+const MAX_ISOLATED_TOPICS: usize = 1000;
+
+/// A subset of the events of one publish call.
+#[derive(Debug)]
+pub(crate) struct Job {
+    pub(crate) ticket: u64,
+    pub(crate) messages: Vec<Message>,
+    pub(crate) reply: oneshot::Sender<Vec<Outcome>>,
+}
+
+/// The pending jobs and the worker count. One lock protects both, so a job is never left without a worker.
+#[derive(Debug, Default)]
+pub(crate) struct JobQueue {
+    state: Mutex<State>,
+    idle: Notify,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    jobs: VecDeque<Job>,
+    workers: usize,
+    next_ticket: u64,
+    closed: bool,
+    /// Topics with a topic-specific failure. A topic is removed when the next job for it is sent.
+    isolated: HashSet<String>,
+}
+
+impl JobQueue {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Adds a job and returns its ticket and whether the caller must start a worker. Returns `None` after
+    /// [`JobQueue::close`].
+    pub(crate) fn push(
+        &self,
+        messages: Vec<Message>,
+        reply: oneshot::Sender<Vec<Outcome>>,
+        max_workers: usize,
+    ) -> Option<(u64, bool)> {
+        let mut state = self.lock();
+        if state.closed {
+            return None;
+        }
+        let ticket = state.next_ticket;
+        state.next_ticket += 1;
+        state.jobs.push_back(Job { ticket, messages, reply });
+        let start = state.workers < max_workers;
+        state.workers += usize::from(start);
+        Some((ticket, start))
+    }
+
+    /// Takes the next group of jobs. If there is none, deregisters the calling worker, which must then exit.
+    pub(crate) fn next_group(&self) -> Option<Vec<Job>> {
+        let mut state = self.lock();
+        let (mut group, mut events, mut bytes) = (Vec::new(), 0, 0);
+        while let Some(job) = state.jobs.front() {
+            let is_isolated = |message: &Message| state.isolated.contains(message.routing_key.as_str());
+            let alone = !state.isolated.is_empty() && job.messages.iter().any(is_isolated);
+            let job_bytes: usize = job.messages.iter().map(|m| m.body.len() + m.header_frame_bytes).sum();
+            let fits = events + job.messages.len() <= MAX_GROUP_EVENTS && bytes + job_bytes <= MAX_GROUP_BYTES;
+            if !group.is_empty() && (alone || !fits) {
+                break;
+            }
+            // Skip a job whose publish call was cancelled before the job was sent.
+            let Some(job) = state.jobs.pop_front().filter(|job| !job.reply.is_closed()) else { continue };
+            events += job.messages.len();
+            bytes += job_bytes;
+            group.push(job);
+            if alone {
+                let messages_sent = group.iter().flat_map(|job| &job.messages);
+                messages_sent.for_each(|message| _ = state.isolated.remove(message.routing_key.as_str()));
+                break;
+            }
+        }
+        if group.is_empty() {
+            self.deregister_worker(&mut state);
+            return None;
+        }
+        Some(group)
+    }
+
+    /// Records a topic-specific failure, so that the next job for the topic is sent in its own group. An unresponsive
+    /// queue would otherwise delay the whole group, and a refused topic would close the group's channel.
+    pub(crate) fn isolate(&self, topic: &str) {
+        let mut state = self.lock();
+        if state.isolated.len() >= MAX_ISOLATED_TOPICS {
+            state.isolated.clear();
+        }
+        state.isolated.insert(topic.to_owned());
+    }
+
+    /// Removes a job that is still queued. Returns `false` if a worker has already taken it.
+    pub(crate) fn withdraw(&self, ticket: u64) -> bool {
+        let mut state = self.lock();
+        let before = state.jobs.len();
+        state.jobs.retain(|job| job.ticket != ticket);
+        state.jobs.len() < before
+    }
+
+    /// Deregisters a worker that panicked or whose runtime shut down. If it was the last, drops the queued jobs, so
+    /// that their callers see a closed reply channel.
+    pub(crate) fn worker_lost(&self) {
+        let mut state = self.lock();
+        self.deregister_worker(&mut state);
+        if state.workers == 0 {
+            state.jobs.clear();
+        }
+    }
+
+    fn deregister_worker(&self, state: &mut State) {
+        state.workers -= 1;
+        if state.workers == 0 {
+            self.idle.notify_waiters();
+        }
+    }
+
+    /// Stops accepting jobs.
+    pub(crate) fn close(&self) {
+        self.lock().closed = true;
+    }
+
+    pub(crate) fn is_closed(&self) -> bool {
+        self.lock().closed
+    }
+
+    /// Waits until all workers have exited.
+    pub(crate) async fn drained(&self) {
+        loop {
+            let idle = self.idle.notified();
+            tokio::pin!(idle);
+            idle.as_mut().enable();
+            if self.lock().workers == 0 {
+                return;
+            }
+            idle.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use bytes::Bytes;
+    use lapin::BasicProperties;
+
+    fn message(body_bytes: usize) -> Message {
+        Message {
+            routing_key: "k".into(),
+            message_id: "i".into(),
+            properties: BasicProperties::default(),
+            body: Bytes::from(vec![0; body_bytes]),
+            header_frame_bytes: 10,
+        }
+    }
+
+    #[test]
+    fn groups_respect_count_and_byte_limits() {
+        let queue = JobQueue::default();
+        let mut replies = Vec::new();
+        let mut push = |messages: Vec<Message>| {
+            let (reply, receiver) = oneshot::channel();
+            replies.push(receiver);
+            queue.push(messages, reply, 1).unwrap()
+        };
+        assert!(push(vec![message(1); 600]).1, "the first job starts the only worker");
+        assert!(!push(vec![message(1); 400]).1);
+        push(vec![message(1)]);
+        push(vec![message(MAX_GROUP_BYTES + 1)]);
+        push(vec![message(1)]);
+        let sizes = |group: Vec<Job>| group.iter().map(|job| job.messages.len()).collect::<Vec<_>>();
+        assert_eq!(sizes(queue.next_group().unwrap()), [600, 400]);
+        assert_eq!(sizes(queue.next_group().unwrap()), [1]);
+        assert_eq!(sizes(queue.next_group().unwrap()), [1]);
+        assert_eq!(sizes(queue.next_group().unwrap()), [1]);
+        assert!(queue.next_group().is_none());
+        assert_eq!(queue.lock().workers, 0);
+    }
+
+    #[test]
+    fn next_job_for_a_failed_topic_is_sent_alone() {
+        let queue = JobQueue::default();
+        queue.isolate("failed");
+        let mut replies = Vec::new();
+        let mut push = |topic: &str| {
+            let (reply, receiver) = oneshot::channel();
+            replies.push(receiver);
+            queue.push(vec![Message { routing_key: topic.into(), ..message(1) }], reply, 1).unwrap();
+        };
+        ["a", "b", "failed", "c", "failed", "d"].into_iter().for_each(&mut push);
+        let sizes: Vec<_> = std::iter::from_fn(|| queue.next_group()).map(|group| group.len()).collect();
+        assert_eq!(sizes, [2, 1, 3], "isolation ends after one job");
+    }
+
+    #[test]
+    fn cancelled_and_withdrawn_jobs_are_not_sent() {
+        let queue = JobQueue::default();
+        let (reply, dropped) = oneshot::channel();
+        queue.push(vec![message(1)], reply, 1).unwrap();
+        drop(dropped);
+        let (reply, _kept) = oneshot::channel();
+        let (ticket, _) = queue.push(vec![message(1)], reply, 1).unwrap();
+        assert!(queue.withdraw(ticket));
+        assert!(!queue.withdraw(ticket));
+        assert!(queue.next_group().is_none());
+        queue.close();
+        let (reply, _kept) = oneshot::channel();
+        assert!(queue.push(vec![message(1)], reply, 1).is_none());
+    }
+}

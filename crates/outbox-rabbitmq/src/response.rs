@@ -1,0 +1,220 @@
+//! Derives each message's outcome from the confirms and returns of its group. Performs no I/O.
+//!
+//! # Matching returns to messages
+//!
+//! lapin queues returned messages and attaches the oldest one to the next confirm. With several messages in flight,
+//! that confirm may belong to another message, and the unroutable message's own confirm then looks like a success. With
+//! lapin 4.12, 200 messages in flight and one in 20 unroutable, this affected 6% (classic queue) and 15% (quorum queue)
+//! of the unroutable messages. A return is therefore matched by its message ID and routing key, never by the confirm
+//! that carries it.
+//!
+//! The broker sends a message's return before its confirm. Because a group has exclusive use of its channel:
+//! - Once every message of the group is confirmed, every return has been attached to one of the confirms. A message
+//!   that is not among the returns was routed.
+//! - While confirms are missing, a confirm without a return shows that lapin's queue was empty. If its message was
+//!   returned, an earlier confirm of the group carried that return. Such a confirm is trusted once all pending confirms
+//!   have been polled again after its arrival. A confirm that carries another message's return proves nothing.
+
+use std::collections::HashSet;
+
+use lapin::message::BasicReturnMessage;
+use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
+
+use crate::config::RabbitMqConfig;
+use crate::encode::Message;
+use crate::error::{EventInfo, Fault, Stage, classify};
+
+/// The reason that the wait for confirms ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum WaitEnd {
+    /// No publish was still pending.
+    Complete,
+    TimedOut,
+    /// The wait timed out, but the broker still responds to other requests.
+    QueueUnresponsive,
+    Blocked,
+}
+
+/// The broker's response to one message.
+#[derive(Debug)]
+pub(crate) enum Response {
+    None,
+    /// An ack. It may carry the return of any message in the group.
+    Ack(Option<Returned>),
+    /// A nack. It may carry the return of any message in the group.
+    Nack(Option<Returned>),
+    Error(lapin::Error),
+}
+
+/// The identity of a returned message and the broker's reason for returning it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Returned {
+    message_id: String,
+    routing_key: String,
+    reason: String,
+}
+
+impl From<BasicReturnMessage> for Returned {
+    fn from(message: BasicReturnMessage) -> Self {
+        Self {
+            message_id: message.properties.message_id().as_ref().map(ToString::to_string).unwrap_or_default(),
+            routing_key: message.routing_key.to_string(),
+            reason: format!("{} ({})", message.reply_text, message.reply_code),
+        }
+    }
+}
+
+/// The responses received so far for a group of messages.
+#[derive(Debug)]
+pub(crate) struct Responses {
+    slots: Vec<Slot>,
+}
+
+#[derive(Debug)]
+struct Slot {
+    sent: bool,
+    /// Whether all pending confirms were polled again after this response arrived.
+    trusted: bool,
+    response: Response,
+}
+
+impl Responses {
+    pub(crate) fn new(messages: usize) -> Self {
+        Self { slots: (0..messages).map(|_| Slot { sent: false, trusted: false, response: Response::None }).collect() }
+    }
+
+    /// Records that the message at `index` was passed to the channel.
+    pub(crate) fn sent(&mut self, index: usize) {
+        self.slots[index].sent = true;
+    }
+
+    pub(crate) fn record(&mut self, index: usize, response: impl Into<Response>) {
+        self.slots[index].response = response.into();
+    }
+
+    /// Marks the responses recorded so far as trusted. The caller must then poll every pending confirm once more.
+    pub(crate) fn mark_trusted(&mut self) {
+        self.slots.iter_mut().for_each(|slot| slot.trusted = !matches!(slot.response, Response::None));
+    }
+
+    /// Whether every message was acked or nacked, so that no late confirm can arrive.
+    pub(crate) fn complete(&self) -> bool {
+        self.slots.iter().all(|slot| matches!(slot.response, Response::Ack(_) | Response::Nack(_)))
+    }
+
+    /// Returns one outcome for each message, in order.
+    pub(crate) fn outcomes(&self, messages: &[Message], end: WaitEnd, config: &RabbitMqConfig) -> Vec<Outcome> {
+        let returns: Vec<&Returned> = self
+            .slots
+            .iter()
+            .filter_map(|slot| match &slot.response {
+                Response::Ack(returned) | Response::Nack(returned) => returned.as_ref(),
+                _ => None,
+            })
+            .collect();
+        let returned: HashSet<_> = returns.iter().map(|r| (r.message_id.as_str(), r.routing_key.as_str())).collect();
+        let known: HashSet<_> = messages.iter().map(key).collect();
+        let group = GroupContext {
+            // If a return matches no message of this group, no confirm that carries a return can be trusted.
+            all_returns_known: self.complete() && returned.is_subset(&known),
+            cause: self.cause(),
+            reason: returns.first().map_or("", |r| r.reason.as_str()),
+            end,
+            config,
+        };
+        let outcome = |(slot, message): (&Slot, &Message)| {
+            if returned.contains(&key(message)) { Err(group.unroutable(message)) } else { group.outcome(slot, message) }
+        };
+        self.slots.iter().zip(messages).map(outcome).collect()
+    }
+
+    /// Returns the root cause of a channel failure: the broker's AMQP error if there is one, otherwise the first error.
+    fn cause(&self) -> Option<&lapin::Error> {
+        let errors = || {
+            self.slots.iter().filter_map(|slot| match &slot.response {
+                Response::Error(error) => Some(error),
+                _ => None,
+            })
+        };
+        errors().find(|error| error.is_amqp_error()).or_else(|| errors().next())
+    }
+}
+
+fn key(message: &Message) -> (&str, &str) {
+    (message.message_id.as_str(), message.routing_key.as_str())
+}
+
+/// Group-wide state needed to determine the outcome of each message.
+struct GroupContext<'a> {
+    all_returns_known: bool,
+    cause: Option<&'a lapin::Error>,
+    reason: &'a str,
+    end: WaitEnd,
+    config: &'a RabbitMqConfig,
+}
+
+impl GroupContext<'_> {
+    /// Returns the outcome of a message that the broker did not return as unroutable.
+    fn outcome(&self, slot: &Slot, message: &Message) -> Outcome {
+        let stage = if slot.sent { Stage::Sent } else { Stage::Opening };
+        match &slot.response {
+            Response::Ack(_) if self.all_returns_known => Ok(Receipt::confirmed()),
+            Response::Ack(None) if slot.trusted => Ok(Receipt::confirmed()),
+            Response::Ack(_) => {
+                let detail = "confirmed, but other confirms are missing, so the event may have been returned";
+                Err(PublishError::new(ErrorKind::Unconfirmed, detail))
+            }
+            Response::Nack(_) => {
+                Err(fault(message, Fault::Nacked, stage, "rabbitmq nacked the event: the queue is full or failed"))
+            }
+            Response::Error(_) | Response::None => Err(self.no_response(message, stage)),
+        }
+    }
+
+    fn no_response(&self, message: &Message, stage: Stage) -> PublishError {
+        if let Some(error) = self.cause {
+            let cause = Fault::of(error);
+            // If the broker closed the channel, its reason also applies to the messages that were not sent yet.
+            let stage = if matches!(cause, Fault::Closed(..)) { Stage::Sent } else { stage };
+            return fault(message, cause, stage, "the channel failed before the confirm arrived")
+                .with_source(error.clone());
+        }
+        if stage != Stage::Sent {
+            return fault(message, Fault::Lost, stage, "the channel was closed before the event was sent");
+        }
+        if self.end == WaitEnd::Blocked {
+            let detail = "sent, but not confirmed before rabbitmq blocked the connection (memory or disk alarm)";
+            return fault(message, Fault::Blocked, stage, detail);
+        }
+        let (waited, topic) = (self.config.confirm_timeout, message.routing_key.as_str());
+        let detail = format!("no confirm within confirm_timeout ({waited:?})");
+        if self.end != WaitEnd::QueueUnresponsive {
+            return fault(message, Fault::TimedOut, stage, &detail);
+        }
+        // The event is not at fault. Limit the error to its topic so that publishing to other queues continues.
+        let detail =
+            format!("{detail}, although rabbitmq is responsive: a queue bound to `{topic}` may have lost its quorum");
+        fault(message, Fault::TimedOut, stage, &detail).with_topic(topic)
+    }
+
+    fn unroutable(&self, message: &Message) -> PublishError {
+        let (exchange, topic, reason) = (&self.config.exchange, &message.routing_key, self.reason);
+        let detail = format!("unroutable: exchange `{exchange}` has no queue for `{topic}`, returned with {reason}");
+        fault(message, Fault::Returned, Stage::Sent, &detail)
+    }
+}
+
+fn fault(message: &Message, fault: Fault<'_>, stage: Stage, detail: &str) -> PublishError {
+    let event = EventInfo { routing_key: message.routing_key.as_str(), body_bytes: message.body.len() };
+    let classification = classify(fault, stage, Some(event));
+    let error = if classification.kind == ErrorKind::Rejected {
+        let bytes = message.body.len();
+        PublishError::new(classification.kind, format!("the payload has {bytes} bytes, more than the broker accepts"))
+    } else {
+        PublishError::new(classification.kind, detail)
+    };
+    if classification.only_topic { error.with_topic(message.routing_key.as_str()) } else { error }
+}
+
+#[cfg(test)]
+mod tests;

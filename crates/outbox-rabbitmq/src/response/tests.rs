@@ -1,0 +1,133 @@
+use bytes::Bytes;
+use lapin::BasicProperties;
+use lapin::protocol::AMQPError;
+use lapin::types::ShortString;
+
+use super::*;
+
+fn messages(count: usize) -> Vec<Message> {
+    let message = |index: usize| Message {
+        routing_key: ShortString::from("order.placed"),
+        message_id: ShortString::from(index.to_string()),
+        properties: BasicProperties::default(),
+        body: Bytes::from(vec![b'x'; index * 100]),
+        header_frame_bytes: 100,
+    };
+    (0..count).map(message).collect()
+}
+
+fn returned(index: usize) -> Option<Returned> {
+    let reason = "NO_ROUTE (312)".to_owned();
+    Some(Returned { message_id: index.to_string(), routing_key: "order.placed".to_owned(), reason })
+}
+
+fn closed(code: u16, text: &str) -> Response {
+    Response::Error(lapin::ErrorKind::ProtocolError(AMQPError::from_id(code, text.into()).unwrap()).into())
+}
+
+fn kinds(responses: &Responses, end: WaitEnd) -> Vec<Result<(), ErrorKind>> {
+    let messages = messages(responses.slots.len());
+    let outcomes = responses.outcomes(&messages, end, &RabbitMqConfig::default());
+    outcomes.iter().map(|outcome| outcome.as_ref().map(drop).map_err(PublishError::kind)).collect()
+}
+
+/// Builds a group in which every message was sent and every response is trusted.
+fn with_responses(list: Vec<Response>) -> Responses {
+    let mut responses = Responses::new(list.len());
+    for (index, response) in list.into_iter().enumerate() {
+        responses.sent(index);
+        responses.record(index, response);
+    }
+    responses.mark_trusted();
+    responses
+}
+
+const UNROUTED: Result<(), ErrorKind> = Err(ErrorKind::Misconfigured);
+const UNKNOWN: Result<(), ErrorKind> = Err(ErrorKind::Unconfirmed);
+
+#[test]
+fn return_is_matched_by_message_id_not_by_confirm() {
+    let check = |list: Vec<Response>, expected: &[Result<(), ErrorKind>]| {
+        assert_eq!(kinds(&with_responses(list), WaitEnd::Complete), expected);
+    };
+    check(vec![Response::Ack(None), Response::Ack(returned(1))], &[Ok(()), UNROUTED]);
+    check(vec![Response::Ack(returned(1)), Response::Ack(None)], &[Ok(()), UNROUTED]);
+    check(
+        vec![Response::Ack(returned(2)), Response::Ack(returned(1)), Response::Ack(None)],
+        &[Ok(()), UNROUTED, UNROUTED],
+    );
+    check(vec![Response::Nack(returned(1)), Response::Ack(None)], &[Err(ErrorKind::Throttled), UNROUTED]);
+    check(vec![Response::Nack(None), Response::Ack(None)], &[Err(ErrorKind::Throttled), Ok(())]);
+}
+
+#[test]
+fn incomplete_group_succeeds_only_for_trusted_acks_without_returns() {
+    let missing = || vec![Response::Ack(returned(3)), Response::Ack(None), Response::None, Response::None];
+    let responses = with_responses(missing());
+    assert!(!responses.complete());
+    assert_eq!(kinds(&responses, WaitEnd::TimedOut), [UNKNOWN, Ok(()), UNKNOWN, UNROUTED]);
+
+    let mut late = with_responses(vec![Response::None, Response::None]);
+    // This ack arrives in the final scan, so a confirm that was polled earlier may still carry its return.
+    late.record(1, Response::Ack(None));
+    assert_eq!(kinds(&late, WaitEnd::TimedOut), [UNKNOWN, UNKNOWN]);
+}
+
+#[test]
+fn ack_carrying_an_unknown_return_is_unconfirmed() {
+    let responses = with_responses(vec![Response::Ack(returned(77)), Response::Ack(None)]);
+    assert_eq!(kinds(&responses, WaitEnd::Complete), [UNKNOWN, Ok(())]);
+}
+
+#[test]
+fn interrupted_wait_distinguishes_sent_from_unsent_messages() {
+    let mut responses = Responses::new(3);
+    responses.sent(0);
+    responses.sent(1);
+    responses.record(0, Response::Ack(None));
+    responses.mark_trusted();
+    let unsent = Err(ErrorKind::Unavailable);
+    assert_eq!(kinds(&responses, WaitEnd::Blocked), [Ok(()), UNKNOWN, unsent]);
+    assert_eq!(kinds(&responses, WaitEnd::TimedOut), [Ok(()), UNKNOWN, unsent]);
+    for (end, topic) in [(WaitEnd::TimedOut, None), (WaitEnd::QueueUnresponsive, Some("order.placed"))] {
+        let outcomes = responses.outcomes(&messages(3), end, &RabbitMqConfig::default());
+        assert_eq!(outcomes[1].as_ref().unwrap_err().topic(), topic, "{end:?}");
+    }
+}
+
+#[test]
+fn channel_close_reason_applies_to_all_unconfirmed_messages() {
+    let lost = || Response::Error(lapin::ErrorKind::MissingHeartbeatError.into());
+    let mut responses = with_responses(vec![Response::Ack(None), lost(), closed(404, "NOT_FOUND - no exchange 'x'")]);
+    responses.slots.push(Slot { sent: false, trusted: false, response: Response::None });
+    assert_eq!(kinds(&responses, WaitEnd::Complete), [Ok(()), UNROUTED, UNROUTED, UNROUTED]);
+    let outcomes = responses.outcomes(&messages(4), WaitEnd::Complete, &RabbitMqConfig::default());
+    let error = outcomes[1].as_ref().unwrap_err();
+    assert_eq!(error.topic(), None);
+    assert!(error.report().contains("no exchange 'x'"), "{}", error.report());
+
+    assert_eq!(
+        kinds(&with_responses(vec![Response::Ack(None), lost(), Response::None]), WaitEnd::Complete),
+        [Ok(()), UNKNOWN, UNKNOWN]
+    );
+}
+
+#[test]
+fn size_limit_error_rejects_only_the_oversized_message() {
+    let text = "PRECONDITION_FAILED - message size 300 is larger than configured max size 250";
+    let responses = with_responses(vec![closed(406, text), closed(406, text), closed(406, text), closed(406, text)]);
+    assert_eq!(kinds(&responses, WaitEnd::Complete), [UNKNOWN, UNKNOWN, UNKNOWN, Err(ErrorKind::Rejected)]);
+}
+
+#[test]
+fn unroutable_error_names_exchange_and_routing_key() {
+    let responses = with_responses(vec![Response::Ack(returned(0))]);
+    let config = RabbitMqConfig::new("amqp://localhost", "orders");
+    let outcomes = responses.outcomes(&messages(1), WaitEnd::Complete, &config);
+    let error = outcomes[0].as_ref().unwrap_err();
+    assert_eq!(error.topic(), Some("order.placed"));
+    assert_eq!(
+        error.report(),
+        "unroutable: exchange `orders` has no queue for `order.placed`, returned with NO_ROUTE (312)"
+    );
+}

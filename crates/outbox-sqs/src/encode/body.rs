@@ -1,0 +1,94 @@
+//! Encodes the message body. SQS accepts only non-empty text made of XML 1.0 characters.
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use outbox_core::PublishError;
+
+use crate::error::rejected;
+
+/// Whether SQS accepts the character in a body or an attribute value:
+/// <https://docs.aws.amazon.com/AWSSimpleQueueService/latest/APIReference/API_SendMessage.html>.
+pub(crate) const fn is_xml(c: char) -> bool {
+    matches!(c, '\t' | '\n' | '\r' | ' '..='\u{d7ff}' | '\u{e000}'..='\u{fffd}' | '\u{10000}'..='\u{10ffff}')
+}
+
+/// A body in a form that SQS accepts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Body {
+    /// The original text. In JSON, characters that SQS forbids are escaped.
+    Text(String),
+    /// Base64 of content that cannot be sent as text.
+    Base64(String),
+}
+
+/// Whether the body may be rewritten to avoid base64.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Content {
+    /// A JSON value, in which a character may be replaced by its escape sequence.
+    Json,
+    /// Content that must be preserved byte for byte.
+    Opaque,
+}
+
+/// Encodes `bytes` as text if possible, and as base64 otherwise.
+///
+/// # Errors
+/// Returns `Rejected` for an empty body, which would also be empty in base64.
+pub(crate) fn body(bytes: &[u8], content: Content) -> Result<Body, PublishError> {
+    if bytes.is_empty() {
+        return Err(rejected("the payload is empty; SQS does not accept empty messages".to_owned()));
+    }
+    let text = match (std::str::from_utf8(bytes), content) {
+        (Ok(text), _) if text.chars().all(is_xml) => Some(text.to_owned()),
+        (Ok(text), Content::Json) => Some(escape_json(text)).filter(|text| text.chars().all(is_xml)),
+        _ => None,
+    };
+    Ok(text.map_or_else(|| Body::Base64(STANDARD.encode(bytes)), Body::Text))
+}
+
+/// Escapes U+FFFE and U+FFFF, which JSON allows unescaped but XML forbids. In valid JSON they occur only inside strings
+/// and never directly after an escaping backslash, so the value is unchanged.
+pub(crate) fn escape_json(text: &str) -> String {
+    text.replace('\u{fffe}', "\\ufffe").replace('\u{ffff}', "\\uffff")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn valid_text_is_kept_and_other_content_is_escaped_or_base64_encoded() {
+        let check = |bytes: &[u8], content, expected: Body| assert_eq!(body(bytes, content).unwrap(), expected);
+        let text = |text: &str| Body::Text(text.to_owned());
+        let base64 = |text: &str| Body::Base64(text.to_owned());
+        check(b"x", Content::Opaque, text("x"));
+        check("zażółć \u{10ffff}\t\r\n".as_bytes(), Content::Opaque, text("zażółć \u{10ffff}\t\r\n"));
+        check("\u{7f}\u{85}\u{fffd}\u{e000}".as_bytes(), Content::Opaque, text("\u{7f}\u{85}\u{fffd}\u{e000}"));
+        check("\u{ffff}".as_bytes(), Content::Opaque, base64("77+/"));
+        check(b"\x07", Content::Opaque, base64("Bw=="));
+        check(b"\x0b", Content::Json, base64("Cw=="));
+        check(&[1, 0xff, b'\n', 0], Content::Opaque, base64("Af8KAA=="));
+        check(&[0xff], Content::Json, base64("/w=="));
+        check("\"\u{ffff}\u{fffe}\"".as_bytes(), Content::Json, text(r#""\uffff\ufffe""#));
+        check("\"\\\\\u{ffff}\"".as_bytes(), Content::Json, text(r#""\\\uffff""#));
+        check("\"\u{ffff}\u{7}\"".as_bytes(), Content::Json, base64("Iu+/vwci"));
+    }
+
+    #[test]
+    fn escaping_preserves_the_json_value() {
+        let value = serde_json::json!({ "a\u{ffff}": ["\u{fffe}", "\\\u{ffff}", "\"\u{ffff}", 1.10] });
+        let Body::Text(escaped) = body(value.to_string().as_bytes(), Content::Json).unwrap() else {
+            panic!("expected a text body")
+        };
+        assert!(escaped.chars().all(is_xml));
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&escaped).unwrap(), value);
+    }
+
+    #[test]
+    fn empty_body_is_rejected() {
+        for content in [Content::Json, Content::Opaque] {
+            let error = body(b"", content).unwrap_err();
+            assert_eq!(error.to_string(), "rejected: the payload is empty; SQS does not accept empty messages");
+        }
+    }
+}

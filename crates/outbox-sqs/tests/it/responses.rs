@@ -1,0 +1,109 @@
+//! Handling of partial failures, error responses and missing responses.
+
+use std::time::Duration;
+
+use outbox_core::{ErrorKind, Payload, PublishError, Publisher};
+use outbox_sqs::SqsPublisher;
+
+use crate::fixture::stub::{Response, Stub, entry_ids};
+use crate::fixture::{error, events, publish};
+
+const SHORT: Duration = Duration::from_millis(800);
+
+/// In the first batch of ten, two entries fail, one is not listed, and the response includes an unknown ID. The second
+/// batch gets no response.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partial_failure_is_reported_per_entry() {
+    let stub = Stub::start(|request| {
+        let ids = entry_ids(request);
+        if ids.len() == 3 {
+            return Response::Hang;
+        }
+        let mut response = Response::success(ids.iter().copied().filter(|id| !["1", "4", "7"].contains(id)));
+        response["Successful"].as_array_mut().unwrap().push(Response::success(["4711"])["Successful"][0].clone());
+        response["Failed"] = serde_json::json!([
+            { "Id": "1", "Code": "InvalidMessageContents", "SenderFault": true, "Message": "not these characters" },
+            { "Id": "4", "Code": "InternalError", "SenderFault": false },
+        ]);
+        Response::json(&response)
+    })
+    .await;
+    let config = stub.config().with_request_timeout(Duration::from_secs(3));
+    let publisher = SqsPublisher::connect(config).unwrap();
+    let outcomes = publish(&publisher, &events(13)).await;
+    let kinds: Vec<_> = outcomes.iter().map(|outcome| outcome.as_ref().err().map(PublishError::kind)).collect();
+    let expected: Vec<_> = (0..13)
+        .map(|index| match index {
+            1 => Some(ErrorKind::Rejected),
+            4 => Some(ErrorKind::Throttled),
+            7 | 10.. => Some(ErrorKind::Unconfirmed),
+            _ => None,
+        })
+        .collect();
+    assert_eq!(kinds, expected);
+    assert!(error(&outcomes[1]).report().contains("InvalidMessageContents: not these characters"));
+    assert_eq!(stub.requests(), 2, "no request may be retried");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_request_is_classified_by_code_and_not_retried() {
+    let check = async |response: Response, kind: ErrorKind, at_check: ErrorKind, expected_text: &str| {
+        let shown = format!("{response:?}");
+        let is_silent = matches!(response, Response::Hang);
+        let stub = Stub::start(move |_| response.clone()).await;
+        let short_timeouts = || stub.config().with_request_timeout(SHORT).with_connect_timeout(SHORT);
+        let config = if is_silent { short_timeouts() } else { stub.config() };
+        let publisher = SqsPublisher::connect(config).unwrap();
+        for outcome in publish(&publisher, &events(10)).await {
+            assert_eq!(error(&outcome).kind(), kind, "{shown}: {}", error(&outcome).report());
+            assert!(error(&outcome).report().contains(expected_text), "{shown}: {}", error(&outcome).report());
+            assert_eq!(error(&outcome).topic(), None);
+        }
+        assert_eq!(stub.requests(), 1, "{shown}");
+        let check = publisher.check().await.unwrap_err();
+        assert_eq!(check.kind(), at_check, "{shown}: {}", check.report());
+        assert_eq!(stub.requests(), 2, "{shown}");
+    };
+    use ErrorKind::{Misconfigured, Throttled, Unavailable, Unconfirmed};
+    let both = |kind| (kind, kind);
+    for (response, (kind, at_check), expected_text) in [
+        (Response::error(400, "com.amazonaws.sqs#QueueDoesNotExist"), both(Misconfigured), "QueueDoesNotExist"),
+        (Response::error(403, "AccessDeniedException"), both(Misconfigured), "AccessDenied"),
+        (Response::error(403, "InvalidClientTokenId"), both(Unavailable), "InvalidClientTokenId"),
+        (Response::error(403, "ExpiredTokenException"), both(Unavailable), "ExpiredToken"),
+        (Response::error(400, "ThrottlingException"), both(Throttled), "scripted error"),
+        (Response::error(400, "com.amazonaws.sqs#RequestThrottled"), both(Throttled), "RequestThrottled"),
+        (Response::error(503, "ServiceUnavailable"), both(Throttled), "ServiceUnavailable"),
+        (Response::Status(503, "<html>".into()), both(Throttled), "503"),
+        (Response::Status(404, "<html>".into()), both(Misconfigured), "404"),
+        (Response::error(500, "InternalFailure"), (Unconfirmed, Unavailable), "InternalFailure"),
+        (Response::Status(502, String::new()), (Unconfirmed, Unavailable), "502"),
+        (Response::Status(200, "<html>".into()), (Unconfirmed, Unavailable), "no conclusive response"),
+        (Response::Truncated, (Unconfirmed, Unavailable), "no conclusive response"),
+        (Response::Hang, (Unconfirmed, Unavailable), "did not respond within request_timeout (800ms)"),
+    ] {
+        check(response, kind, at_check, expected_text).await;
+    }
+}
+
+/// Some servers reject a whole batch because of one entry. Nothing was enqueued, so each event is resent individually.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn batch_rejected_for_one_event_is_resent_individually() {
+    let stub = Stub::start(|request| {
+        let entries = request["Entries"].as_array().unwrap();
+        if entries.iter().any(|entry| entry["MessageBody"] == "poison") {
+            return Response::error(400, "InvalidMessageContents");
+        }
+        Response::json(&Response::success(entry_ids(request)))
+    })
+    .await;
+    let publisher = SqsPublisher::connect(stub.config()).unwrap();
+    let mut batch = events(20);
+    batch[13].payload = Payload::bytes("poison", "text/plain");
+    let outcomes = publish(&publisher, &batch).await;
+    for (index, outcome) in outcomes.iter().enumerate() {
+        assert_eq!(outcome.is_err(), index == 13, "{outcome:?}");
+    }
+    assert_eq!(error(&outcomes[13]).kind(), ErrorKind::Rejected);
+    assert_eq!(stub.requests(), 2 + 10);
+}

@@ -1,0 +1,184 @@
+//! Decides which IP addresses the publisher may connect to, as a defence against server-side request forgery (SSRF).
+//!
+//! A hostname controlled by a third party can resolve to loopback, the internal network or a cloud metadata service.
+//! Addresses are therefore checked after resolution, and the connection uses the checked address without a second DNS
+//! lookup.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+/// The set of IP addresses that connections are allowed to use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AddressPolicy {
+    /// Any address.
+    Anywhere,
+    /// Only public Internet addresses.
+    Public,
+    /// Only loopback addresses.
+    Loopback,
+}
+
+impl AddressPolicy {
+    /// Returns a description of the address if the policy forbids it, or `None` if it is allowed.
+    pub(crate) fn rejection_reason(self, address: IpAddr) -> Option<&'static str> {
+        match self {
+            Self::Anywhere => None,
+            Self::Public => not_public(address),
+            Self::Loopback => (!is_loopback(address)).then_some("a non-loopback address"),
+        }
+    }
+}
+
+/// Whether the address is a loopback address, including the IPv4-mapped form.
+pub(crate) fn is_loopback(address: IpAddr) -> bool {
+    address.to_canonical().is_loopback()
+}
+
+/// Describes a non-public address according to IANA's special-purpose registries. Returns `None` for a public address.
+/// <https://www.iana.org/assignments/iana-ipv4-special-registry>,
+/// <https://www.iana.org/assignments/iana-ipv6-special-registry>
+pub(crate) fn not_public(address: IpAddr) -> Option<&'static str> {
+    match address {
+        IpAddr::V4(address) => not_public_v4(address),
+        IpAddr::V6(address) => not_public_v6(address),
+    }
+}
+
+/// The Azure platform address. IANA lists it as public, but it serves each virtual machine's configuration and secrets.
+/// <https://learn.microsoft.com/azure/virtual-network/what-is-ip-address-168-63-129-16>
+const AZURE_PLATFORM: Ipv4Addr = Ipv4Addr::new(168, 63, 129, 16);
+
+fn not_public_v4(address: Ipv4Addr) -> Option<&'static str> {
+    if address == AZURE_PLATFORM {
+        return Some("a cloud provider's internal service address");
+    }
+    let [a, b, c, _] = address.octets();
+    Some(match (a, b, c) {
+        (0, ..) => "a current-network address (0.0.0.0/8)",
+        (10, ..) | (172, 16..=31, _) | (192, 168, _) => "a private address",
+        (100, 64..=127, _) => "a carrier-grade NAT address (100.64.0.0/10)",
+        (127, ..) => "a loopback address",
+        (169, 254, _) => "a link-local address, such as that of a cloud's metadata service",
+        (192, 0, 0) | (192, 88, 99) => "a protocol-reserved address",
+        (192, 0, 2) | (198, 51, 100) | (203, 0, 113) => "a documentation address",
+        (198, 18..=19, _) => "a benchmarking address",
+        (224..=239, ..) => "a multicast address",
+        (240.., ..) => "a reserved address",
+        _ => return None,
+    })
+}
+
+fn not_public_v6(address: Ipv6Addr) -> Option<&'static str> {
+    let [a, b, c, d, e, f, g, h] = address.segments();
+    let embedded = |high: u16, low: u16| {
+        let ([a, b], [c, d]) = (high.to_be_bytes(), low.to_be_bytes());
+        not_public_v4(Ipv4Addr::new(a, b, c, d))
+    };
+    match (a, b, c, d, e, f) {
+        _ if address.is_loopback() => Some("a loopback address"),
+        _ if address.is_unspecified() => Some("the unspecified address"),
+        // IPv4-mapped and NAT64 addresses are classified by the embedded IPv4 address.
+        (0, 0, 0, 0, 0, 0xffff) | (0x64, 0xff9b, 0, 0, 0, 0) => embedded(g, h),
+        // 6to4 carries the IPv4 address after its prefix.
+        (0x2002, ..) => embedded(b, c).or(Some("a protocol-reserved address (2002::/16)")),
+        (0xfc00..=0xfdff, ..) => Some("a unique local address (fc00::/7)"),
+        (0xfe80..=0xfebf, ..) => Some("a link-local address"),
+        (0xff00.., ..) => Some("a multicast address"),
+        (0x2001, 0..=0x01ff, ..) => Some("a protocol-reserved address (2001::/23)"),
+        (0x2001, 0x0db8, ..) | (0x3fff, 0..=0x0fff, ..) => Some("a documentation address"),
+        // Only 2000::/3 is allocated for global unicast.
+        (0x2000..=0x3fff, ..) => None,
+        _ => Some("a reserved address"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn special_purpose_addresses_are_not_public() {
+        let check = |address: &str, refused: Option<&str>| {
+            let found = not_public(address.parse().unwrap());
+            assert_eq!(found.is_some(), refused.is_some(), "{address}: {found:?}");
+            if let (Some(found), Some(expected)) = (found, refused) {
+                assert!(found.contains(expected), "{address}: {found}");
+            }
+        };
+        for (address, description) in [
+            ("0.0.0.0", "current-network"),
+            ("0.1.2.3", "current-network"),
+            ("10.0.0.1", "private"),
+            ("100.64.0.1", "carrier"),
+            ("100.127.255.255", "carrier"),
+            ("127.0.0.1", "loopback"),
+            ("127.255.255.254", "loopback"),
+            ("168.63.129.16", "cloud"),
+            ("169.254.169.254", "metadata"),
+            ("172.16.0.1", "private"),
+            ("172.31.255.255", "private"),
+            ("192.0.0.1", "protocol-reserved"),
+            ("192.0.2.1", "documentation"),
+            ("192.168.1.1", "private"),
+            ("198.19.0.1", "benchmarking"),
+            ("224.0.0.1", "multicast"),
+            ("239.255.255.255", "multicast"),
+            ("240.0.0.1", "reserved"),
+            ("255.255.255.255", "reserved"),
+            ("::", "unspecified"),
+            ("::1", "loopback"),
+            ("::7f00:1", "reserved"),
+            ("::ffff:127.0.0.1", "loopback"),
+            ("::ffff:169.254.169.254", "metadata"),
+            ("::ffff:10.1.2.3", "private"),
+            ("64:ff9b::10.0.0.1", "private"),
+            ("64:ff9b:1::1", "reserved"),
+            ("100::1", "reserved"),
+            ("2001::1", "protocol-reserved"),
+            ("2001:db8::1", "documentation"),
+            ("2002:7f00:1::", "loopback"),
+            ("2002:808:808::", "protocol-reserved"),
+            ("3fff::1", "documentation"),
+            ("5f00::1", "reserved"),
+            ("fc00::1", "unique local"),
+            ("fd00:ec2::254", "unique local"),
+            ("fe80::1", "link-local"),
+            ("fec0::1", "reserved"),
+            ("ff02::1", "multicast"),
+        ] {
+            check(address, Some(description));
+        }
+        for address in [
+            "1.1.1.1",
+            "9.255.255.255",
+            "100.63.255.255",
+            "100.128.0.0",
+            "172.15.255.255",
+            "172.32.0.0",
+            "192.0.1.1",
+            "198.20.0.1",
+            "223.255.255.255",
+            "::ffff:8.8.8.8",
+            "64:ff9b::8.8.8.8",
+            "2001:4860:4860::8888",
+            "2606:4700::1111",
+        ] {
+            check(address, None);
+        }
+    }
+
+    #[test]
+    fn loopback_policy_allows_only_loopback_addresses() {
+        let check = |address: &str, ok: bool| {
+            assert_eq!(AddressPolicy::Loopback.rejection_reason(address.parse().unwrap()).is_none(), ok, "{address}");
+        };
+        check("127.0.0.1", true);
+        check("127.9.9.9", true);
+        check("::1", true);
+        check("::ffff:127.0.0.1", true);
+        check("0.0.0.0", false);
+        check("::", false);
+        check("10.0.0.1", false);
+        check("::ffff:10.0.0.1", false);
+        assert_eq!(AddressPolicy::Anywhere.rejection_reason("169.254.169.254".parse().unwrap()), None);
+    }
+}

@@ -1,0 +1,120 @@
+//! Extracts the `Retry-After` delay and a redacted body excerpt from a response. Performs no I/O.
+
+use std::collections::HashSet;
+use std::time::{Duration, SystemTime};
+
+use hyper::HeaderMap;
+use hyper::header::{DATE, RETRY_AFTER};
+
+/// The maximum length of the response body excerpt in an error message.
+pub(crate) const MAX_EXCERPT_BYTES: usize = 1024;
+/// A response that shares this many consecutive bytes with the event is considered to echo the payload. Shorter matches
+/// are usually field names or numbers that a useful error message needs.
+const ECHO_BYTES: usize = 12;
+/// The minimum length of a value to redact. Shorter values would match ordinary words.
+pub(crate) const MIN_SECRET_BYTES: usize = 8;
+
+/// Parses `Retry-After`, which is either a number of seconds or an HTTP date.
+///
+/// A date is interpreted relative to the response's `Date` header, if valid, so clock skew does not matter.
+pub(crate) fn retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();
+    if !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit()) {
+        return Some(Duration::from_secs(text.parse().unwrap_or(u64::MAX)));
+    }
+    let until = httpdate::parse_http_date(text).ok()?;
+    let date = headers.get(DATE).and_then(|date| httpdate::parse_http_date(date.to_str().ok()?).ok());
+    Some(until.duration_since(date.unwrap_or(now)).unwrap_or_default())
+}
+
+/// Returns an excerpt of the response body that is safe to log: one line of at most 1 KiB, with `secrets` redacted. If
+/// the body echoes the event's payload, returns a placeholder instead. Callers include event header values in
+/// `secrets`.
+pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<Item = &'a String>) -> Option<String> {
+    let text = String::from_utf8_lossy(body);
+    let text = text.replace(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER, " ");
+    // Collapse whitespace before searching. Extra whitespace would hide a secret from the search but not from a reader.
+    let mut line = collapse_whitespace(&text);
+    if contains_event_data(text.as_bytes(), event) || contains_event_data(line.as_bytes(), event) {
+        return Some("response body omitted because it contains event data".to_owned());
+    }
+    for secret in
+        secrets.into_iter().map(|secret| collapse_whitespace(secret)).filter(|text| text.len() >= MIN_SECRET_BYTES)
+    {
+        line = line.replace(&secret, "***");
+        // The body was read only up to a limit, so it may end with the first part of a secret.
+        let begins = |end: &usize| secret.get(..*end).is_some_and(|start| line.ends_with(start));
+        if let Some(bytes) = (MIN_SECRET_BYTES..secret.len()).rev().find(begins) {
+            line.truncate(line.len() - bytes);
+            line.push_str("***");
+        }
+    }
+    // Truncate after redacting, because a partial secret would not be recognized.
+    line.truncate(line.floor_char_boundary(MAX_EXCERPT_BYTES));
+    (!line.is_empty()).then(|| format!("\"{line}\""))
+}
+
+pub(crate) fn collapse_whitespace(text: &str) -> String {
+    text.split_whitespace().collect::<Vec<_>>().join(" ")
+}
+
+fn contains_event_data(text: &[u8], event: &[u8]) -> bool {
+    let pieces: HashSet<&[u8]> = text.windows(ECHO_BYTES).collect();
+    let all = !event.is_empty() && event.len() < ECHO_BYTES && event.len() > 3;
+    (all && text.windows(event.len()).any(|piece| piece == event))
+        || (!pieces.is_empty() && event.windows(ECHO_BYTES).any(|piece| pieces.contains(piece)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn retry_after_parses_seconds_and_dates() {
+        let now = httpdate::parse_http_date("Sun, 06 Nov 1994 08:49:37 GMT").unwrap();
+        let check = |value: &str, date: Option<&str>, expected: Option<u64>| {
+            let mut headers = HeaderMap::new();
+            headers.insert(RETRY_AFTER, value.parse().unwrap());
+            if let Some(date) = date {
+                headers.insert(DATE, date.parse().unwrap());
+            }
+            assert_eq!(retry_after(&headers, now), expected.map(Duration::from_secs), "{value} {date:?}");
+        };
+        check("120", None, Some(120));
+        check(" 0 ", None, Some(0));
+        check("99999999999999999999999", None, Some(u64::MAX));
+        check("Sun, 06 Nov 1994 08:50:37 GMT", None, Some(60));
+        check("Sun, 06 Nov 1994 08:49:36 GMT", None, Some(0));
+        // The receiver's clock is a year ahead, so the delay must be relative to its `Date` header.
+        check("Mon, 06 Nov 1995 08:50:37 GMT", Some("Mon, 06 Nov 1995 08:50:07 GMT"), Some(30));
+        check("Sun, 06 Nov 1994 08:50:37 GMT", Some("nonsense"), Some(60));
+        check("-1", None, None);
+        check("1.5", None, None);
+        check("soon", None, None);
+        check("", None, None);
+        assert_eq!(retry_after(&HeaderMap::new(), now), None);
+    }
+
+    #[test]
+    fn excerpt_omits_secrets_and_event_data() {
+        let secrets = ["sk-hunter2hunter2", "v1", "Bearer hunter2"].map(str::to_owned);
+        let check = |body: &[u8], event: &[u8], expected: Option<&str>| {
+            assert_eq!(excerpt(body, event, &secrets).as_deref(), expected);
+        };
+        check(b"", b"event", None);
+        check(b" \r\n\0 ", b"event", None);
+        check(b"amount must\r\nbe\x1b[31m positive", b"{}", Some("\"amount must be [31m positive\""));
+        check(b"bad key sk-hunter2hunter2 for v1", b"{}", Some("\"bad key *** for v1\""));
+        check(b"\xff\xfenot utf-8", b"{}", Some("\"not utf-8\""));
+        let hidden = Some("response body omitted because it contains event data");
+        check(b"unexpected '4111 1111 1111 1111' here", br#"{"card":"4111 1111 1111 1111"}"#, hidden);
+        check(b"unexpected pin-7788 here", b"pin-7788", hidden);
+        check(b"unexpected pin", br#"{"pin":7788}"#, Some("\"unexpected pin\""));
+        check(b"bad Bearer\r\n hunter2 here", b"{}", Some("\"bad *** here\""));
+        check(b"unexpected 4111 1111\r\n1111 1111 here", br#"{"card":"4111 1111 1111 1111"}"#, hidden);
+        let cut = format!("bad{}sk-hunter2hunt", " ".repeat(2000));
+        check(cut.as_bytes(), b"{}", Some("\"bad ***\""));
+        let long = excerpt("é".repeat(5000).as_bytes(), b"", &[]).unwrap();
+        assert_eq!(long.len(), MAX_EXCERPT_BYTES + 2);
+    }
+}
