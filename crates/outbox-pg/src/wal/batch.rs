@@ -133,6 +133,10 @@ impl Batch {
         self.text.len() + self.binary.len()
     }
 
+    pub(super) fn binary_bytes(&self) -> usize {
+        self.binary.len()
+    }
+
     pub(super) fn is_full(&self, config: &CaptureConfig) -> bool {
         self.len() >= config.batch_size || self.bytes() >= config.max_batch_bytes
     }

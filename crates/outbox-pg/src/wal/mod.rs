@@ -30,6 +30,7 @@
 mod admin;
 mod backfill;
 mod batch;
+mod bulk;
 mod capture;
 mod checks;
 mod config;

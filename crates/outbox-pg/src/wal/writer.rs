@@ -10,6 +10,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::batch::Batch;
+use super::bulk;
 use super::checks::{self, Purpose};
 use super::config::CaptureConfig;
 use super::error::{CALL_TIMEOUT, CaptureError, Result, within};
@@ -134,8 +135,11 @@ impl<'a> Writer<'a> {
     /// Inserts, commits, and returns the server's flush position.
     async fn copy(&mut self, batch: &Batch, range: Range<usize>, to: Position) -> Result<Lsn> {
         let from = self.stored.position;
+        // Binary payloads would double in size as text.
+        let is_bulk = range.len() >= bulk::MIN_EVENTS && batch.binary_bytes() <= batch.bytes() / 8;
+        let inserted = if is_bulk { 0..0 } else { range.clone() };
         let query = batch
-            .bind(range, sqlx::query(AssertSqlSafe(Arc::clone(&self.copy_sql))).persistent(false))
+            .bind(inserted, sqlx::query(AssertSqlSafe(Arc::clone(&self.copy_sql))).persistent(false))
             .bind(from.lsn.to_string())
             .bind(from.done)
             .bind(to.lsn.to_string())
@@ -145,6 +149,13 @@ impl<'a> Writer<'a> {
             .bind(&self.config.message_prefix);
         if self.conn.execute(query).await?.rows_affected() == 0 {
             return Err(superseded());
+        }
+        if is_bulk {
+            let mut data = String::with_capacity(batch.bytes() + range.len() * bulk::ROW_OVERHEAD_BYTES);
+            range.for_each(|index| bulk::encode(&batch.get(index), &mut data));
+            let mut copy = self.conn.copy_in_raw(&self.schema.sql(include_str!("sql/copy.sql"))).await?;
+            copy.send(data.as_bytes()).await?;
+            copy.finish().await?;
         }
         text(self.conn, include_str!("sql/commit.sql").to_owned()).await?.parse()
     }

@@ -225,3 +225,40 @@ async fn backfill_and_stream_agree_on_domains_blank_headers_and_content_types() 
     let expected = "|{}|application/vnd.masstransit+json|true\n|7|text/csv|false\n7||application/json|\n7|||";
     assert_eq!(pg.sql(copied).await, [expected, expected].join("\n"));
 }
+
+/// Large batches are written with `COPY` and small ones with `INSERT`.
+#[tokio::test]
+async fn large_and_small_batches_store_the_same_values() {
+    let ddl = "CREATE TABLE source (n int, aggregatetype text, aggregateid text, type text, payload text,
+                                    id uuid DEFAULT gen_random_uuid(), at text, h json)";
+    let rows = r#"INSERT INTO source (n, aggregatetype, aggregateid, type, payload, at, h)
+        SELECT n, 'order', (ARRAY[E'a\tb\nc\rd', '\N', '\.', 'ż\'])[1 + n % 4], 'e' || n,
+               CASE WHEN n % 50 = 0 THEN E'not\tJSON' ELSE E'{"a":\n\t"\\\\N\\n"}' END,
+               CASE WHEN n = 777 THEN 'never' WHEN n % 2 = 0 THEN '2001-02-03 04:05:06.7+02' END, '{"k": "\\"}'
+          FROM generate_series(1, 1000) AS n ORDER BY n"#;
+    let stored = "SELECT aggregate_id, event_type, events.payload, payload_bytes, content_type, headers,
+                         CASE WHEN created_at BETWEEN pg_postmaster_start_time() AND now() THEN NULL ELSE created_at END
+                    FROM outbox.events JOIN source ON source.id = event_id ORDER BY events.id";
+    let mut results = Vec::new();
+    for batch_size in [1_000, 100] {
+        let Some(mut pg) = Fixture::with(logical(), ddl).await else { return };
+        pg.config.tables = vec![TableMapping::new("public.source").with_created_at("at").with_headers("h")];
+        pg.config.batch_size = batch_size;
+        pg.init().await;
+        pg.sql(
+            "CREATE TABLE statements (query text);
+             CREATE FUNCTION log() RETURNS trigger LANGUAGE plpgsql
+               AS 'BEGIN INSERT INTO public.statements VALUES (current_query()); RETURN NULL; END';
+             CREATE TRIGGER log AFTER INSERT ON outbox.events FOR EACH STATEMENT EXECUTE FUNCTION log()",
+        )
+        .await;
+        pg.sql(rows).await;
+        let _capture = pg.capture();
+        pg.until("outbox.events HAVING count(*) = 1000").await;
+        let used_copy = pg.sql("SELECT bool_or(query LIKE '%FROM STDIN%') FROM statements").await;
+        assert_eq!(used_copy == "t", batch_size == 1_000);
+        assert_eq!(pg.sql("SELECT event_type FROM outbox.events WHERE headers::text LIKE '%defect%'").await, "e777");
+        results.push(pg.sql(stored).await);
+    }
+    assert_eq!(results[0], results[1]);
+}

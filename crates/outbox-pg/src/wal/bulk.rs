@@ -1,0 +1,61 @@
+//! Encodes captured events in the text format of `COPY`, which costs PostgreSQL half as much per row as an `INSERT`.
+
+use std::fmt::Write as _;
+use std::time::{Duration, UNIX_EPOCH};
+
+use outbox_core::rfc3339_micros;
+use uuid::Uuid;
+
+use super::batch::Event;
+use crate::db::row::SECONDS_1970_TO_2000;
+
+/// `COPY` takes two more round trips than an `INSERT`, which only a large batch repays.
+pub(super) const MIN_EVENTS: usize = 200;
+
+/// The event ID, the commit time and the delimiters of one row.
+pub(super) const ROW_OVERHEAD_BYTES: usize = 80;
+
+const NULL: &str = r"\N";
+
+/// Appends one row with the columns of `copy.sql`.
+pub(super) fn encode(event: &Event<'_>, data: &mut String) {
+    let [aggregate_type, aggregate_id, event_type] = event.names;
+    for text in [aggregate_type, aggregate_id, event_type, event.payload, event.content_type, event.headers] {
+        push_text(data, text);
+    }
+    match event.created_at {
+        Some(text) => push_text(data, Some(text)),
+        None => {
+            let since_2000 = Duration::from_micros(event.origin.commit_time.try_into().unwrap_or(0));
+            push_text(data, Some(&rfc3339_micros(UNIX_EPOCH + Duration::from_secs(SECONDS_1970_TO_2000) + since_2000)));
+        }
+    }
+    match event.payload_bytes {
+        Some(bytes) => {
+            data.push_str(r"\\x");
+            for byte in bytes {
+                let _ = write!(data, "{byte:02x}"); // writing to a String cannot fail
+            }
+        }
+        None => data.push_str(NULL),
+    }
+    data.push('\t');
+    data.push_str(event.id.hyphenated().encode_lower(&mut Uuid::encode_buffer()));
+    data.push('\n');
+}
+
+/// Appends a column and its delimiter.
+fn push_text(data: &mut String, text: Option<&str>) {
+    let Some(mut rest) = text else { return data.extend([NULL, "\t"]) };
+    while let Some(at) = rest.bytes().position(|byte| matches!(byte, b'\\' | b'\t' | b'\n' | b'\r')) {
+        data.push_str(&rest[..at]);
+        data.push_str(match rest.as_bytes()[at] {
+            b'\t' => r"\t",
+            b'\n' => r"\n",
+            b'\r' => r"\r",
+            _ => r"\\",
+        });
+        rest = &rest[at + 1..];
+    }
+    data.extend([rest, "\t"]);
+}
