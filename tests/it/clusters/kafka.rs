@@ -1,11 +1,15 @@
 //! A Kafka topic with three partitions, three replicas and `min.insync.replicas=2`.
 
-use outbox_core::EventId;
+use krafka::admin::{ConfigOp, ConfigResource};
+use outbox_core::{EventId, Publisher};
+use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::services::kafka::{Kafka, describe_topic};
 use outbox_testkit::services::require_or_skip;
 use tokio::task::block_in_place;
 
-use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES};
+use super::batches::{self, Batching, Obstacle};
+use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, KafkaTopic};
 use crate::fixtures::relay::RelayConfig;
 
@@ -51,5 +55,38 @@ impl Cluster for KafkaCluster {
 
     async fn stored(&mut self) -> Vec<EventId> {
         self.topic.arrived().await
+    }
+}
+
+impl KafkaCluster {
+    fn brokers(&self) -> String {
+        self.nodes.iter().map(Kafka::address).collect::<Vec<_>>().join(",")
+    }
+}
+
+impl Batching for KafkaCluster {
+    async fn create(&self, name: &str) -> Box<dyn Publisher> {
+        KafkaTopic::on_cluster(self.brokers(), name).provision().await;
+        Box::new(KafkaPublisher::connect(KafkaConfig::new(self.brokers()).with_topic(batches::TOPIC)).unwrap())
+    }
+
+    async fn obstruct(&self, name: &str, _: Obstacle) {
+        let limit = batches::SIZE_LIMIT.to_string();
+        for node in &self.nodes {
+            let admin = krafka::Kafka::builder(node.address()).connect().await.unwrap().admin();
+            let change = (ConfigResource::topic(name), vec![ConfigOp::set("max.message.bytes", &limit)]);
+            let altered = admin.incremental_alter_configs([change], Default::default()).await.unwrap();
+            assert!(altered.values().all(Result::is_ok), "{altered:?}");
+            until(STEP_LIMIT, "the broker reports the new limit", async || {
+                let described = admin.describe_configs([ConfigResource::topic(name)], Default::default()).await;
+                let mut entries = described.unwrap().into_values().flatten().flatten();
+                entries.any(|entry| entry.name == "max.message.bytes" && entry.value.as_ref() == Some(&limit))
+            })
+            .await;
+        }
+    }
+
+    async fn read(&self, name: &str) -> Vec<EventId> {
+        KafkaTopic::on_cluster(self.brokers(), name).arrived().await
     }
 }

@@ -2,6 +2,7 @@
 //!
 //! Run with `cargo xtask test --full clusters::`.
 
+mod batches;
 mod kafka;
 mod nats;
 mod rabbitmq;
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use outbox_core::EventId;
 
+use self::batches::Obstacle;
 use crate::fixtures::database::{Database, number};
 use crate::fixtures::deadline::{pass, seconds, until, within};
 use crate::fixtures::load;
@@ -37,6 +39,22 @@ async fn nats_survives_node_failures() {
 #[ignore = "runs with --full"]
 async fn rabbitmq_survives_node_failures() {
     within(seconds(540), Box::pin(survives_node_failures::<rabbitmq::RabbitMqCluster>())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn kafka_batches_stop_at_a_failed_event() {
+    let Some(cluster) = kafka::KafkaCluster::start().await else { return };
+    let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit];
+    within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn nats_batches_stop_at_a_failed_event() {
+    let Some(cluster) = nats::NatsCluster::start().await else { return };
+    let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit, Obstacle::Full];
+    within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;
 }
 
 #[derive(Debug, Clone, Copy)]

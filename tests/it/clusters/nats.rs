@@ -1,12 +1,14 @@
 //! A JetStream stream with three replicas, which accepts ordered batches.
 
 use async_nats::jetstream;
-use outbox_core::EventId;
+use outbox_core::{EventId, Publisher};
+use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::services::nats::{Binary, Nats, Version};
 use outbox_testkit::services::require_or_skip;
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
+use super::batches::{self, Batching, Obstacle};
 use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, NatsStream};
@@ -23,14 +25,9 @@ impl Cluster for NatsCluster {
     async fn start() -> Option<Self> {
         let started = block_in_place(|| Nats::start_cluster(&Binary::find(Version::New)?));
         let nodes = require_or_skip("nats", started)?;
-        let admin = jetstream::new(async_nats::connect(nodes[0].url()).await.unwrap());
-        let config = json!({ "name": STREAM, "num_replicas": NODES, "allow_batched": true });
-        until(STEP_LIMIT, "the stream is created", async || {
-            let response: Result<Value, _> = admin.request(format!("STREAM.CREATE.{STREAM}"), &config).await;
-            response.is_ok_and(|response| response["error"].is_null())
-        })
-        .await;
-        Some(Self { nodes })
+        let cluster = Self { nodes };
+        cluster.set_stream("CREATE", json!({ "name": STREAM })).await;
+        Some(cluster)
     }
 
     fn configure(&self, config: RelayConfig) -> RelayConfig {
@@ -61,5 +58,44 @@ impl Cluster for NatsCluster {
 
     async fn stored(&mut self) -> Vec<EventId> {
         NatsStream::existing(self.nodes[0].url(), STREAM).await.arrived().await
+    }
+}
+
+impl NatsCluster {
+    async fn admin(&self) -> jetstream::Context {
+        jetstream::new(async_nats::connect(self.nodes[0].url()).await.unwrap())
+    }
+
+    /// Creates or updates a replicated stream that accepts batches.
+    async fn set_stream(&self, action: &str, mut config: Value) {
+        (config["num_replicas"], config["allow_batched"]) = (NODES.into(), true.into());
+        let (admin, subject) = (self.admin().await, format!("STREAM.{action}.{}", config["name"].as_str().unwrap()));
+        until(STEP_LIMIT, &subject, async || {
+            let response: Result<Value, _> = admin.request(subject.clone(), &config).await;
+            response.is_ok_and(|response| response["error"].is_null())
+        })
+        .await;
+    }
+}
+
+impl Batching for NatsCluster {
+    async fn create(&self, name: &str) -> Box<dyn Publisher> {
+        self.set_stream("CREATE", json!({ "name": name })).await;
+        let urls: Vec<String> = self.nodes.iter().map(Nats::url).collect();
+        Box::new(NatsPublisher::connect(NatsConfig::new(urls.join(","), batches::TOPIC)).unwrap())
+    }
+
+    async fn obstruct(&self, name: &str, obstacle: Obstacle) {
+        let config = if obstacle == Obstacle::Full {
+            let used = self.admin().await.get_stream(name).await.unwrap().cached_info().state.bytes;
+            json!({ "name": name, "max_bytes": used + batches::FREE_BYTES, "discard": "new" })
+        } else {
+            json!({ "name": name, "max_msg_size": batches::SIZE_LIMIT })
+        };
+        self.set_stream("UPDATE", config).await;
+    }
+
+    async fn read(&self, name: &str) -> Vec<EventId> {
+        NatsStream::existing(self.nodes[0].url(), name).await.arrived().await
     }
 }
