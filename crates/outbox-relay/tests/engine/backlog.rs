@@ -215,8 +215,11 @@ async fn ordered_batch_is_shared_between_aggregates() {
     let running = run(config(), &store, &publisher);
     settled(&store).await;
     assert_once_in_order(&store, &publisher, 10_000);
-    for batch in publisher.delivered_ids().chunks(1_000) {
-        assert_eq!(batch.iter().max().unwrap() - batch.iter().min().unwrap(), 999);
-    }
+    let delivered = publisher.delivered_ids();
+    let span = |batch: &[i64]| batch.iter().max().unwrap() - batch.iter().min().unwrap() + 1;
+    let spans: Vec<i64> = delivered.chunks(1_000).map(span).collect();
+    assert_eq!(spans[0], 1_000, "the first batch has an equal share of every aggregate");
+    assert!(spans.iter().any(|span| *span > 1_000), "after a full batch, two calls take half of the aggregates each");
+    assert!(spans.iter().all(|span| *span <= 2_000), "no aggregate falls behind by more than a batch: {spans:?}");
     running.stop().await;
 }
