@@ -23,7 +23,7 @@ const NODE_PACKAGES: [&str; 6] = [
 /// Installs Playwright, ESLint and TypeScript, and returns their `node_modules` directory.
 ///
 /// # Errors
-/// When npm is missing or cannot download them.
+/// Fails if npm is not installed or the download fails.
 pub fn node_modules(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     npm("console-tools", &NODE_PACKAGES, progress)
 }
@@ -32,7 +32,7 @@ pub fn node_modules(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 /// Downloads Chromium if none is installed.
 ///
 /// # Errors
-/// When a download fails.
+/// Fails if a download fails.
 pub fn playwright(progress: &dyn Fn(&str)) -> Result<Command> {
     let mut node = Command::new("node");
     node.env("NODE_PATH", node_modules(progress)?);

@@ -1,7 +1,7 @@
-//! Drivers of PostgreSQL for producers that are not written in Rust, each with the toolchain that runs it.
+//! PostgreSQL drivers for the Python, Node.js and Java producers.
 //!
-//! The toolchains are the machine's own; the drivers are downloaded as [`install`](crate::install) tells, a few megabytes
-//! in all.
+//! The language runtimes must already be installed. The drivers, a few megabytes in total, are downloaded as described
+//! in [`install`](crate::install).
 
 use std::path::PathBuf;
 use std::process::Command;
@@ -10,19 +10,19 @@ use crate::install::{debian, fresh, make_base_dir, npm, part_of, publish, remove
 use crate::process::run;
 use crate::{Result, ServiceError};
 
-/// For Python, with libpq inside.
+/// The Python driver, with a bundled libpq.
 const PSYCOPG: [&str; 2] = ["psycopg==3.3.10", "psycopg-binary==3.3.10"];
 
-/// For Node.js.
+/// The Node.js driver.
 const NODE_PG: &str = "pg@8.23.1";
 
-/// For Java: a Debian package, whose version is the system's.
+/// The Debian package of the Java driver. Its version depends on the distribution.
 const JDBC: &str = "libpostgresql-jdbc-java";
 
-/// Downloads psycopg and returns the directory for `PYTHONPATH`. Returns at once when it is there already.
+/// Downloads psycopg unless it is cached, and returns the directory for `PYTHONPATH`.
 ///
 /// # Errors
-/// When Python 3.10 or newer with pip is missing, or finds no such package.
+/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
 pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let target = make_base_dir()?.join("psycopg");
     if target.join("psycopg").is_dir() {
@@ -41,20 +41,20 @@ pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     Ok(target)
 }
 
-/// Downloads `pg` for Node.js and returns the directory for `NODE_PATH`. Returns at once when it is there already.
+/// Downloads `pg` for Node.js unless it is cached, and returns the directory for `NODE_PATH`.
 ///
 /// # Errors
-/// When Node.js or npm is missing, or finds no such package.
+/// Fails if Node.js or npm is not installed, or the download fails.
 pub fn node_pg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     npm("node-pg", &[NODE_PG], progress)
 }
 
-/// Downloads the JDBC driver with `apt-get` and returns its archive. Returns at once when it is there already.
+/// Downloads the JDBC driver with `apt-get` unless it is cached, and returns the JAR file.
 ///
 /// # Errors
-/// When there is no Java compiler, or `apt-get` or `dpkg` is missing or finds no package.
+/// Fails if `javac`, `apt-get` or `dpkg` is not installed, or the download fails.
 pub fn jdbc(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    // A runtime alone can't run a source file.
+    // Running a Java source file requires a JDK, not only a JRE.
     run(Command::new("javac").arg("-version")).map_err(|error| absent("the JDBC driver", "a JDK", &error))?;
     let target = make_base_dir()?.join("jdbc");
     let archive = target.join("usr/share/java/postgresql.jar");

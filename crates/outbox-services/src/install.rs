@@ -1,7 +1,7 @@
-//! Where servers are on this machine, and how they get there without root.
+//! Locates servers and tools, or downloads them without root.
 //!
-//! Downloads use the machine's package clients (`apt-get`, `micromamba`, `mvn`, `pip`, `npm`) and their configured
-//! sources, and go into [`base_dir`]. Nothing is installed system-wide and no package script starts a server.
+//! Downloads use the installed package managers (`apt-get`, `micromamba`, `mvn`, `pip`, `npm`) with their configured
+//! sources, and are cached in [`base_dir`]. Nothing is installed system-wide, and no package script starts a server.
 
 mod conda;
 mod nextest;
@@ -40,10 +40,11 @@ const ERLANG_PACKAGES: [&str; 17] = [
     "xmerl",
 ];
 
-/// Where downloads and the state of `cargo xtask services` live: `target/services` of this workspace.
+/// Returns the directory for downloads and the state of `cargo xtask services`, normally `target/services`.
 ///
-/// As root PostgreSQL runs as another user, who must be able to reach its binaries: where the workspace is closed to
-/// others (below `/root`, say) it is `outbox-services` in the system's temporary directory instead.
+/// When the tests run as root, PostgreSQL runs as another user, who needs access to its binaries. If other users cannot
+/// traverse the workspace path (under `/root`, for example), the directory is `outbox-services` in the system's
+/// temporary directory instead.
 #[must_use]
 pub fn base_dir() -> PathBuf {
     let workspace = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
@@ -56,10 +57,10 @@ pub fn base_dir() -> PathBuf {
     }
 }
 
-/// Makes [`base_dir`] and refuses one that belongs to somebody else (we execute what lies there).
+/// Creates [`base_dir`]. As root, rejects a directory owned by another user, because programs in it are executed.
 ///
 /// # Errors
-/// When it can't be made or has another owner.
+/// Fails if the directory cannot be created or has another owner.
 pub fn make_base_dir() -> Result<PathBuf> {
     let dir = base_dir();
     let shown = dir.display();
@@ -71,13 +72,13 @@ pub fn make_base_dir() -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Downloads PostgreSQL of a major version and returns its `bin` directory. Returns at once when it is there already.
+/// Downloads a major version of PostgreSQL unless it is cached, and returns its `bin` directory.
 ///
-/// It comes from conda-forge, built with ICU as distributions do. Where `micromamba` is missing or finds none, it is a
-/// smaller build without ICU from the Python package registry.
+/// Prefers the conda-forge build, which includes ICU as distribution packages do. If `micromamba` is missing or fails,
+/// it uses a smaller build without ICU from the Python package registry.
 ///
 /// # Errors
-/// When neither has one for this platform.
+/// Fails if neither source has that version for this platform.
 pub fn postgres(major: u32, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let target = make_base_dir()?.join(format!("postgresql-{major}"));
     if let Some(bin) = downloaded_postgres(&target) {
@@ -102,7 +103,7 @@ pub fn postgres(major: u32, progress: &dyn Fn(&str)) -> Result<PathBuf> {
 fn postgres_from_pip(major: u32, target: &Path) -> Result<()> {
     let work = fresh(&part_of(target))?;
     let platform = format!("manylinux_2_17_{}", std::env::consts::ARCH);
-    // The package claims to need a newer Python than it does: it only carries an archive.
+    // The package only wraps an archive, so the Python version that it requires is irrelevant.
     let options = ["--no-deps", "--only-binary", ":all:", "--python-version", "3.12", "--platform", "any"];
     run(Command::new("python3")
         .args(["-m", "pip", "download", "--quiet", "--disable-pip-version-check"])
@@ -125,7 +126,7 @@ fn postgres_from_pip(major: u32, target: &Path) -> Result<()> {
 /// Returns the root of the installation.
 ///
 /// # Errors
-/// When RabbitMQ is not installed and neither `micromamba` nor `apt-get` can download it.
+/// Fails if RabbitMQ is not installed and neither `micromamba` nor `apt-get` can download it.
 pub fn rabbitmq(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let sbin = rabbitmq_binaries(progress)?.sbin;
     let root_of = |lib: &str| sbin.ancestors().find(|root| sbin.starts_with(root.join(lib)));
@@ -158,11 +159,10 @@ fn rabbitmq_binaries(progress: &dyn Fn(&str)) -> Result<rabbitmq::Binaries> {
     rabbitmq::Binaries::find()
 }
 
-/// The library that shows a process another time, for tests of wrong clocks: the system's, else downloaded with
-/// `apt-get`.
+/// Returns the path of libfaketime, for clock skew tests. Downloads it with `apt-get` if it is not installed.
 ///
 /// # Errors
-/// When there is none and `apt-get` or `dpkg` is missing or finds no package.
+/// Fails if it is not installed and cannot be downloaded with `apt-get` and `dpkg`.
 pub fn faketime(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let target = make_base_dir()?.join("faketime");
     let library = |root: &Path| {
@@ -181,10 +181,11 @@ pub fn faketime(progress: &dyn Fn(&str)) -> Result<PathBuf> {
         .ok_or_else(|| ServiceError::new(format!("{} holds no libfaketime.so.1: package changed?", target.display())))
 }
 
-/// Prometheus' `promtool`, which checks alert rules and metrics: the system's, else downloaded with `apt-get`.
+/// Returns the path of `promtool`, which checks alert rules and metrics. Downloads it with `apt-get` if it is not
+/// installed.
 ///
 /// # Errors
-/// When there is none and `apt-get` or `dpkg` is missing or finds no package.
+/// Fails if it is not installed and cannot be downloaded with `apt-get` and `dpkg`.
 pub fn promtool(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let target = make_base_dir()?.join("prometheus");
     let downloaded = target.join("usr/bin/promtool");
@@ -198,10 +199,11 @@ pub fn promtool(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     Ok(downloaded)
 }
 
-/// PgBouncer, and the directory of libraries that it may need: the system's, else downloaded with `apt-get`.
+/// Returns the PgBouncer executable and the directory for `LD_LIBRARY_PATH`. Downloads them with `apt-get` if PgBouncer
+/// is not installed.
 ///
 /// # Errors
-/// When there is none and `apt-get` or `dpkg` is missing or finds no package.
+/// Fails if it is not installed and cannot be downloaded with `apt-get` and `dpkg`.
 pub fn pgbouncer(progress: &dyn Fn(&str)) -> Result<(PathBuf, PathBuf)> {
     let target = make_base_dir()?.join("pgbouncer");
     let (system, downloaded) = (PathBuf::from("/usr/sbin/pgbouncer"), target.join("usr/sbin/pgbouncer"));
@@ -216,23 +218,24 @@ pub fn pgbouncer(progress: &dyn Fn(&str)) -> Result<(PathBuf, PathBuf)> {
     Ok((downloaded, libraries))
 }
 
-/// The CloudEvents SDK for Python, an independent reader of what adapters write: the directory for `PYTHONPATH`.
+/// Downloads the CloudEvents SDK for Python and returns the directory for `PYTHONPATH`. Tests use it as an independent
+/// decoder of published messages.
 ///
 /// # Errors
-/// When Python 3.10 or newer with pip is missing, or finds no such package.
+/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
 pub fn cloudevents_sdk(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     python("cloudevents==2.2.0", "about 1 MB", progress)
 }
 
-/// The module `kubernetes_validate` with the schemas of Kubernetes' objects: the directory for `PYTHONPATH`.
+/// Downloads `kubernetes_validate`, which bundles the Kubernetes schemas, and returns the directory for `PYTHONPATH`.
 ///
 /// # Errors
-/// When Python with pip is missing, or finds no such package.
+/// Fails if Python with pip is not installed, or the download fails.
 pub fn kubernetes_schemas(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     python("kubernetes-validate==1.37.0", "about 23 MB", progress)
 }
 
-/// Downloads a package for Python with what it needs. Returns at once when it is there already.
+/// Downloads a Python package and its dependencies unless they are cached.
 fn python(package: &str, size: &str, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let target = make_base_dir()?.join(package);
     if target.is_dir() {
@@ -273,15 +276,16 @@ pub(crate) fn npm(name: &str, packages: &[&str], progress: &dyn Fn(&str)) -> Res
     Ok(target.join("node_modules"))
 }
 
-/// `helm` and `kubectl`: the system's where it has both, else downloaded from conda-forge.
+/// Returns the paths of `helm` and `kubectl`. Downloads them from conda-forge unless both are on the `PATH`.
 ///
 /// # Errors
-/// When there are none, and `micromamba` is missing or finds no packages.
+/// Fails if they are not installed and cannot be downloaded with `micromamba`.
 pub fn kubernetes_tools(progress: &dyn Fn(&str)) -> Result<[PathBuf; 2]> {
     tools("kubernetes", ["helm", "kubectl"], &["kubernetes-helm=4", "kubernetes-client=1"], progress)
 }
 
-/// `docker-compose`, which reads a compose file without an engine: the system's, else downloaded from conda-forge.
+/// Returns the path of `docker-compose`, which validates Compose files without a Docker daemon. Downloads it from
+/// conda-forge unless it is on the `PATH`.
 ///
 /// # Errors
 /// As for [`kubernetes_tools`].
@@ -290,7 +294,7 @@ pub fn compose(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     Ok(compose)
 }
 
-/// Programs that the system has, or packages that hold them, below a directory of this name.
+/// Finds `programs` on the `PATH`, or installs `packages` from conda-forge into the cache directory `name`.
 fn tools<const N: usize>(
     name: &str,
     programs: [&str; N],
@@ -314,13 +318,13 @@ fn tools<const N: usize>(
     Ok(downloaded)
 }
 
-/// Where a program is that the system has.
+/// Searches the `PATH` for a program.
 pub(crate) fn on_path(program: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path).map(|dir| dir.join(program)).find(|file| file.is_file())
 }
 
-/// Downloads Debian packages with `apt-get` and unpacks them at `target`, after `prepare` has seen the tree.
+/// Downloads Debian packages and unpacks them at `target`. `prepare` can modify the files before they are moved there.
 pub(crate) fn debian(packages: &[&str], target: &Path, prepare: impl FnOnce(&Path) -> Result<()>) -> Result<()> {
     unpack_debian(&["download"], packages, target, prepare)
 }
@@ -343,7 +347,7 @@ fn unpack_debian(
         let made = fs::create_dir_all(work.join(dir));
         made.map_err(|error| ServiceError::while_doing("can't make the download directory", error))?;
     }
-    // Lists of our own: those of the system may be absent or stale, and only root may renew them.
+    // Use private package lists: the system's may be missing or stale, and only root can update them.
     let options = [
         format!("Dir::State::lists={}", work.join("lists").display()),
         format!("Dir::Cache={}", work.join("cache").display()),
@@ -365,7 +369,7 @@ fn unpack_debian(
     remove(&work)
 }
 
-/// Erlang's start scripts hold the absolute path where Debian puts them; makes them hold `target`'s.
+/// Rewrites Debian's absolute installation path in Erlang's start scripts to point into `target`.
 fn relocate_erlang(root: &Path, target: &Path) -> Result<()> {
     let erlang = root.join("usr/lib/erlang");
     let moved = target.join("usr/lib/erlang");
@@ -386,13 +390,13 @@ fn relocate_erlang(root: &Path, target: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The `bin` directory of a downloaded PostgreSQL; the archive may hold one directory around it.
+/// Returns the `bin` directory of a downloaded PostgreSQL, which may be nested one level deep.
 pub(crate) fn downloaded_postgres(target: &Path) -> Option<PathBuf> {
     let within = |dir: &Path| Some(dir.join("bin")).filter(|bin| bin.join("initdb").is_file());
     within(target).or_else(|| fs::read_dir(target).ok()?.flatten().find_map(|entry| within(&entry.path())))
 }
 
-/// An empty directory at this path, whatever was there.
+/// Creates an empty directory, removing any existing one.
 pub(crate) fn fresh(path: &Path) -> Result<PathBuf> {
     remove(path)?;
     fs::create_dir_all(path)
@@ -400,15 +404,15 @@ pub(crate) fn fresh(path: &Path) -> Result<PathBuf> {
     Ok(path.to_owned())
 }
 
-/// Where a download is prepared: of this process alone, for two may want the same at once.
+/// Returns a temporary path next to `target`. It includes the PID, because two processes may download concurrently.
 pub(crate) fn part_of(target: &Path) -> PathBuf {
     target.with_extension(format!("part-{}", std::process::id()))
 }
 
-/// Puts a finished directory in its place: others see it whole or not at all.
+/// Atomically renames a completed download to its final path.
 pub(crate) fn publish(from: &Path, to: &Path) -> Result<()> {
     match fs::rename(from, to) {
-        // Another process was faster, and what it has put there is as good.
+        // Another process completed the same download first.
         Err(_) if to.is_dir() => Ok(()),
         Err(error) => Err(ServiceError::while_doing(&format!("can't move into {}", to.display()), error)),
         Ok(()) => Ok(()),
@@ -424,7 +428,7 @@ pub(crate) fn remove(path: &Path) -> Result<()> {
     }
 }
 
-/// The files of a directory with this extension.
+/// Lists the files in `dir` that have this extension.
 fn files(dir: &Path, extension: &str) -> Result<Vec<PathBuf>> {
     let entries = fs::read_dir(dir)
         .map_err(|error| ServiceError::while_doing(&format!("can't read {}", dir.display()), error))?;

@@ -1,23 +1,23 @@
-//! The file in which tests note what they did; `cargo xtask test` reads it.
+//! The ledger: a file in which tests record service use and conformance results for `cargo xtask test`.
 
 use std::io::Write;
 
-/// A file to which each test appends the services that it used or skipped, and each check of a conformance suite its
-/// result; `cargo xtask test` counts and prints the lines.
+/// Names the ledger file. Tests append the services that they used or skipped, and conformance checks append their
+/// results. `cargo xtask test` prints a summary.
 pub const LEDGER_VARIABLE: &str = "OUTBOX_TEST_LEDGER";
 
-/// The first field of the lines that [`note_check`] writes; those about services begin with the service.
+/// The first field of the lines that [`note_check`] writes. Other lines start with the name of a service.
 pub const CHECK: &str = "check";
 
-/// Notes the result of a check: the package and the variant that it judged, what came out, and what was not looked at.
+/// Records the result of a conformance check for one package and variant. `remarks` lists the capabilities not tested.
 ///
 /// # Panics
-/// When [`LEDGER_VARIABLE`] names a file that can't be written.
+/// Panics if [`LEDGER_VARIABLE`] names a file that cannot be written.
 pub fn note_check(package: &str, variant: &str, check: &str, result: &str, remarks: &[String]) {
     note(&[CHECK, package, variant, check, result, &remarks.join("; ")]);
 }
 
-/// Appends one line to the ledger, if there is one.
+/// Appends one line to the ledger if [`LEDGER_VARIABLE`] is set.
 pub(crate) fn note(fields: &[&str]) {
     let Some(path) = std::env::var_os(LEDGER_VARIABLE) else { return };
     let line = format!("{}\n", fields.join("\t"));

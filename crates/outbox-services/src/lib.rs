@@ -1,14 +1,14 @@
 //! Private servers for tests, the demo and the task runner.
 //!
-//! Each launcher owns a child process on a free loopback port with a temporary directory. It is std only, so that
-//! `xtask` compiles in seconds; `outbox-testkit` re-exports it as `services`. For development only: nothing here is
-//! published or linked into a relay.
+//! Each launcher runs a child process on a free loopback port with a temporary directory. The crate depends only on
+//! `std`, so that `xtask` compiles in seconds. `outbox-testkit` re-exports it as `services`. It is for development only
+//! and is never published or linked into a relay.
 //!
-//! Where a service comes from, in this order: an explicit URL ([`postgres::URL_VARIABLE`], [`rabbitmq::URL_VARIABLE`],
-//! [`nats::URL_VARIABLE`], [`sqs::URL_VARIABLE`], [`kafka::URL_VARIABLE`]), binaries on this machine, a download
-//! without root made by `cargo xtask services up` ([`install`]).
+//! A service is taken from the first available source: an explicit URL ([`postgres::URL_VARIABLE`],
+//! [`rabbitmq::URL_VARIABLE`], [`nats::URL_VARIABLE`], [`sqs::URL_VARIABLE`], [`kafka::URL_VARIABLE`]), installed
+//! binaries, or a download made by `cargo xtask services up`, which does not need root ([`install`]).
 //!
-//! A server ends with its launcher's `Drop`; should the whole process be killed, its [`process::Guard`] ends it.
+//! Dropping a launcher kills its server. If the parent process is killed, a [`process::Guard`] kills the server.
 
 pub mod browser;
 pub mod debezium;
@@ -27,19 +27,19 @@ pub mod sqs;
 pub use ledger::{CHECK, LEDGER_VARIABLE, note_check};
 pub use require::{REQUIRE_VARIABLE, require_or_skip};
 
-/// Why a service could not be had; the text says what to do about it.
+/// A failure to install, start or control a service. The message includes the fix where one is known.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceError {
     text: String,
 }
 
 impl ServiceError {
-    /// An error with a text that stands alone: what failed, and what the reader can do.
+    /// Creates an error from a self-contained message that says what failed and how to fix it.
     pub fn new(text: impl Into<String>) -> Self {
         Self { text: text.into() }
     }
 
-    /// Puts what was being done in front of an underlying failure.
+    /// Prefixes an underlying error with the operation that failed.
     pub(crate) fn while_doing(what: &str, cause: impl std::fmt::Display) -> Self {
         Self::new(format!("{what}: {cause}"))
     }
@@ -53,5 +53,5 @@ impl std::fmt::Display for ServiceError {
 
 impl std::error::Error for ServiceError {}
 
-/// What every function of this crate returns.
+/// The result type of this crate.
 pub type Result<T> = std::result::Result<T, ServiceError>;

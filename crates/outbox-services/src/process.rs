@@ -1,4 +1,4 @@
-//! Child processes that leave nothing behind: identity of a pid, signals, ports, private directories, the guard.
+//! Child process management: process identity, signals, ports, temporary directories and cleanup.
 
 use std::collections::hash_map::RandomState;
 use std::fs;
@@ -18,30 +18,30 @@ use std::time::{Duration, Instant};
 
 use crate::{Result, ServiceError};
 
-/// The uid and gid `nobody`, as which PostgreSQL runs when we are root (it refuses root).
+/// The UID and GID of `nobody`. PostgreSQL refuses to run as root, so it runs as this user when the tests run as root.
 const NOBODY: u32 = 65_534;
 
-/// How often a condition is looked at while waiting for it: short against a start (0.2 s at best), long against its cost.
+/// The polling interval, well below the fastest server start-up (0.2 s) and well above the cost of one check.
 const LOOK_EVERY: Duration = Duration::from_millis(15);
 
-/// How long a process may take to stand still after a `STOP`: its threads stop one by one, each when it has a processor.
+/// The timeout for `SIGSTOP` to take effect. Each thread stops only when it is next scheduled.
 const PAUSE_LIMIT: Duration = Duration::from_secs(10);
 
-/// A process that can be told from a later one with the same pid.
+/// Identifies a process by PID and start time, so that a reused PID is not mistaken for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// The process id.
+    /// The process ID.
     pub pid: u32,
     /// The kernel's start time of the process, in clock ticks since boot.
     pub started: String,
 }
 
 impl Identity {
-    /// The identity of a live process; `None` when there is none with this pid (a zombie counts as none).
+    /// Returns the identity of a running process, or `None` if the PID is unused or belongs to a zombie.
     #[must_use]
     pub fn of(pid: u32) -> Option<Self> {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-        // The command name is in parentheses and may hold blanks: count fields after the last parenthesis.
+        // The command name is in parentheses and may contain spaces, so count fields from the last parenthesis.
         let (_, rest) = stat.rsplit_once(')')?;
         let mut fields = rest.split_whitespace();
         if matches!(fields.next()?, "Z" | "X") {
@@ -50,21 +50,21 @@ impl Identity {
         Some(Self { pid, started: fields.nth(18)?.to_owned() })
     }
 
-    /// Whether this very process still runs.
+    /// Whether the process is still running.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         Self::of(self.pid).as_ref() == Some(self)
     }
 
-    /// Sends a signal (`KILL`, `TERM`, `STOP` …) if this very process still runs.
+    /// Sends a signal, such as `KILL`, `TERM` or `STOP`. Does nothing if the process has exited.
     ///
     /// # Errors
-    /// When the process lives and can't be signalled.
+    /// Fails if the process is running and cannot be signalled.
     pub fn signal(&self, signal: &str) -> Result<()> {
         if !self.is_alive() {
             return Ok(());
         }
-        // The shell's own `kill`: std has none, and a separate binary need not exist.
+        // Use the shell builtin: `std` cannot send arbitrary signals, and a `kill` executable may not be installed.
         let sent = run(Command::new("sh").arg("-c").arg(format!("kill -{signal} {}", self.pid)));
         if sent.is_err() && !self.is_alive() {
             return Ok(());
@@ -72,10 +72,10 @@ impl Identity {
         sent.map(|_| ())
     }
 
-    /// Stops the process in its tracks: its connections stay open, and it answers nothing from the return of this call on.
+    /// Suspends the process with `SIGSTOP` and waits for all its threads to stop. Its connections stay open.
     ///
     /// # Errors
-    /// When it can't be signalled or does not stand still within 10 s.
+    /// Fails if the process cannot be signalled or has not stopped after 10 s.
     pub fn pause(&self) -> Result<()> {
         self.signal("STOP")?;
         if wait_until(PAUSE_LIMIT, || self.stands_still()) {
@@ -84,7 +84,7 @@ impl Identity {
         Err(ServiceError::new(format!("process {} does not stand still after {PAUSE_LIMIT:?}", self.pid)))
     }
 
-    /// Whether each thread of the process stands still after a `STOP`, which takes a moment to reach them all.
+    /// Whether every thread is in the stopped state. `SIGSTOP` does not stop them all at once.
     fn stands_still(&self) -> bool {
         let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else { return false };
         threads.flatten().all(|thread| {
@@ -93,10 +93,10 @@ impl Identity {
         })
     }
 
-    /// Waits until the process is gone.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// When it still runs after `limit`.
+    /// Fails if the process is still running after `limit`.
     pub fn wait_gone(&self, limit: Duration) -> Result<()> {
         if wait_until(limit, || !self.is_alive()) {
             return Ok(());
@@ -105,7 +105,7 @@ impl Identity {
     }
 }
 
-/// Looks until `condition` holds; `false` when it does not within `limit`.
+/// Polls until `condition` returns `true`. Returns `false` if `limit` elapses first.
 #[must_use]
 pub fn wait_until(limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + limit;
@@ -126,15 +126,15 @@ pub fn is_root() -> bool {
     fs::metadata("/proc/self").is_ok_and(|own| own.uid() == 0)
 }
 
-/// Makes a command run as `nobody` when we are root; std drops the supplementary groups with the uid.
+/// Runs the command as `nobody` if this process is root. `std` also drops the supplementary groups.
 pub fn unprivileged(command: &mut Command) -> &mut Command {
     if is_root() { command.uid(NOBODY).gid(NOBODY) } else { command }
 }
 
-/// Runs a command to its end and returns its output.
+/// Runs a command to completion and returns its output.
 ///
 /// # Errors
-/// When it can't be started or fails; the text holds the command and the end of what it printed.
+/// Fails if the command cannot be started or exits with an error. The message includes the end of its output.
 pub fn run(command: &mut Command) -> Result<Output> {
     let shown = format!("{:?}", command.get_program());
     let output = command
@@ -149,7 +149,7 @@ pub fn run(command: &mut Command) -> Result<Output> {
     Err(ServiceError::new(format!("{shown} failed ({}): {}", output.status, tail(&said, 1500))))
 }
 
-/// The last `limit` bytes of a text, cut at a character.
+/// Returns at most the last `limit` bytes of `text`, starting at a character boundary.
 #[must_use]
 pub(crate) fn tail(text: &str, limit: usize) -> &str {
     let mut from = text.len().saturating_sub(limit);
@@ -159,25 +159,27 @@ pub(crate) fn tail(text: &str, limit: usize) -> &str {
     text[from..].trim()
 }
 
-/// Where servers listen: below what systems give to outgoing connections (from 32768 or 49152 on). One of these could
-/// else take the port of a server that was killed before it is started again.
+/// The ports for servers. They are below the ephemeral range (from 32768 or 49152), so that an outgoing connection
+/// cannot take the port of a killed server before it restarts.
 const PORTS: Range<u16> = 12_000..32_000;
 
 /// Port reservations, held until this process exits.
 static RESERVED: Mutex<Vec<UdpSocket>> = Mutex::new(Vec::new());
 
-/// A free loopback port that no other process gets from here while this one lives, whether something listens on it or not:
-/// a server takes seconds to listen, and one that is killed comes back to its port.
+/// Returns a free loopback port and reserves it until this process exits.
+///
+/// Other callers of this function, in any process, do not get the port even while nothing listens on it. A server can
+/// take seconds to bind its port, and reuses it after a restart.
 ///
 /// # Errors
-/// When a hundred in a row are taken.
+/// Fails if 100 randomly chosen ports are all in use.
 pub fn free_port() -> Result<u16> {
     let random = RandomState::new();
     let mut last = None;
     for attempt in 0..100 {
         let step = random.hash_one(attempt) % u64::from(PORTS.end - PORTS.start);
         let port = PORTS.start + u16::try_from(step).unwrap_or(0);
-        // Reserved first: who looks at a port without that would find it taken by the look of another.
+        // Reserve the port before the test bind, so that concurrent callers do not collide on each other's test binds.
         let reserved = reserve(port).and_then(|name| TcpListener::bind(("127.0.0.1", port)).map(|_| name));
         match reserved {
             Ok(name) => {
@@ -196,17 +198,17 @@ fn reserve(port: u16) -> std::io::Result<UdpSocket> {
     UdpSocket::bind(("127.0.0.1", port))
 }
 
-/// Whether something accepts connections on this loopback port.
+/// Whether this loopback port accepts TCP connections.
 #[must_use]
 pub fn is_listening(port: u16) -> bool {
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     TcpStream::connect_timeout(&address, Duration::from_millis(500)).is_ok()
 }
 
-/// A new private directory below the system's temporary directory.
+/// Creates a uniquely named directory in the system's temporary directory.
 ///
 /// # Errors
-/// When it can't be made.
+/// Fails if the directory cannot be created.
 pub fn private_dir(prefix: &str) -> Result<PathBuf> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -218,15 +220,15 @@ pub fn private_dir(prefix: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
-/// Hands a directory to `nobody` when we are root, and closes it to others.
+/// Restricts a directory to its owner, and makes `nobody` the owner if this process is root.
 pub(crate) fn give_to_unprivileged(path: &Path) -> Result<()> {
     let given = fs::set_permissions(path, fs::Permissions::from_mode(0o700))
         .and_then(|()| if is_root() { std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)) } else { Ok(()) });
     given.map_err(|error| ServiceError::while_doing(&format!("can't give {} away", path.display()), error))
 }
 
-/// Starts a server in a process group of its own (so that an interrupt of the test run reaches us, not it), with its
-/// output in `log`.
+/// Spawns a server with its output appended to `log`. The server gets its own process group, so that Ctrl-C interrupts
+/// only the test run.
 pub(crate) fn spawn_server(command: &mut Command, log: &Path) -> Result<Child> {
     let shown = format!("can't start {:?}", command.get_program());
     let out = fs::OpenOptions::new().create(true).append(true).open(log);
@@ -241,7 +243,7 @@ pub(crate) fn spawn_server(command: &mut Command, log: &Path) -> Result<Child> {
         .map_err(|error| ServiceError::while_doing(&shown, error))
 }
 
-/// The end of a log file, for an error text.
+/// Returns the end of a log file, for use in an error message.
 pub(crate) fn log_tail(log: &Path) -> String {
     let mut text = String::new();
     match fs::File::open(log).and_then(|mut file| file.read_to_string(&mut text)) {
@@ -250,17 +252,17 @@ pub(crate) fn log_tail(log: &Path) -> String {
     }
 }
 
-/// Ends servers and removes their directory even when the process that started them is killed.
+/// A watchdog that kills servers and removes their directory, even if the process that started them is killed.
 ///
-/// A small shell holds the reading end of a pipe whose writing end is ours: when we end in any way, it reads the end
-/// of file, kills the pids that it was told (only if they are still those processes) and removes the directory.
+/// The watchdog is a shell that reads from a pipe. When this process exits for any reason, the shell reads end-of-file,
+/// kills the registered processes unless their PIDs have been reused, and removes the directory.
 #[derive(Debug)]
 pub struct Guard {
     shell: Child,
     dir: PathBuf,
 }
 
-/// Reads lines `pid start-time`; at the end of file kills what still is that process, then removes `$1`.
+/// Reads `pid start-time` lines. At end-of-file, kills each process whose start time still matches and removes `$1`.
 const GUARD_SCRIPT: &str = r#"
 trap '' HUP INT TERM
 all=''
@@ -280,10 +282,10 @@ while ! rm -rf "$1" 2>/dev/null && [ $tries -lt 20 ]; do tries=$((tries+1)); sle
 "#;
 
 impl Guard {
-    /// A guard for the servers living in `dir`.
+    /// Starts a watchdog for the servers that use `dir`.
     ///
     /// # Errors
-    /// When no shell can be started.
+    /// Fails if `sh` cannot be started.
     pub fn new(dir: &Path) -> Result<Self> {
         let shell = Command::new("sh")
             .args(["-c", GUARD_SCRIPT, "outbox-guard"])
@@ -298,18 +300,18 @@ impl Guard {
         Ok(Self { shell, dir: dir.to_owned() })
     }
 
-    /// Tells the guard a process to end.
+    /// Registers a process for the watchdog to kill.
     ///
     /// # Errors
-    /// When the guard has gone.
+    /// Fails if the watchdog has exited.
     pub fn watch(&mut self, process: &Identity) -> Result<()> {
         self.write(&format!("{} {}\n", process.pid, process.started))
     }
 
-    /// Lets the servers live on after us (they are ended by their recorded pids later).
+    /// Stops the watchdog without cleaning up, so that the servers outlive this process.
     ///
     /// # Errors
-    /// When the guard has gone.
+    /// Fails if the watchdog has exited.
     pub fn release(mut self) -> Result<()> {
         self.write("release 0\n")
     }
@@ -322,7 +324,7 @@ impl Guard {
 }
 
 impl Drop for Guard {
-    /// Closes the pipe and waits: when this returns the servers are dead and the directory is gone.
+    /// Closes the pipe and waits for the watchdog to kill the servers and remove the directory.
     fn drop(&mut self) {
         drop(self.shell.stdin.take());
         if let Err(error) = self.shell.wait() {
@@ -338,7 +340,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_identity_does_not_survive_its_process() {
+    fn identity_matches_only_the_original_running_process() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let identity = Identity::of(child.id()).unwrap();
         assert!(identity.is_alive());
@@ -350,14 +352,14 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_kept_from_others_while_nothing_listens_on_it() {
+    fn port_stays_reserved_without_a_listener() {
         let port = free_port().unwrap();
         assert!(!is_listening(port));
         assert_eq!(reserve(port).unwrap_err().kind(), std::io::ErrorKind::AddrInUse);
     }
 
     #[test]
-    fn the_guard_kills_what_it_watches_and_nothing_else() {
+    fn guard_kills_only_watched_processes() {
         let dir = private_dir("outbox-guard-test").unwrap();
         let mut watched = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let mut other = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
@@ -373,7 +375,7 @@ mod tests {
     }
 
     #[test]
-    fn a_released_guard_touches_nothing() {
+    fn released_guard_keeps_the_directory() {
         let dir = private_dir("outbox-guard-test").unwrap();
         Guard::new(&dir).unwrap().release().unwrap();
         assert!(dir.exists());
@@ -381,13 +383,13 @@ mod tests {
     }
 
     #[test]
-    fn waiting_ends_at_its_limit() {
+    fn wait_until_returns_false_on_timeout() {
         assert!(!wait_until(Duration::from_millis(1), || false));
         assert!(wait_until(Duration::ZERO, || true));
     }
 
     #[test]
-    fn a_tail_is_cut_at_a_character() {
+    fn tail_starts_at_a_character_boundary() {
         assert_eq!(tail("aé", 1), "");
         assert_eq!(tail("aé", 2), "é");
         assert_eq!(tail(" ab ", 10), "ab");

@@ -1,4 +1,4 @@
-//! Skipping or failing when a service is absent; which of them, the ledger tells.
+//! Skips or fails a test whose service is unavailable, and records the outcome in the ledger.
 
 use crate::Result;
 use crate::ledger::note;
@@ -6,7 +6,7 @@ use crate::ledger::note;
 /// Comma-separated services (`pg,amqp`) whose absence fails a test instead of skipping it.
 pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
 
-/// Turns an absent service into a visible skip (`None`), or into a failure where [`REQUIRE_VARIABLE`] names it.
+/// Returns the service. If it is unavailable, prints a skip message and returns `None`.
 ///
 /// ```no_run
 /// # use outbox_services::{postgres, require_or_skip};
@@ -14,9 +14,9 @@ pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
 /// ```
 ///
 /// # Panics
-/// When the service is absent and required.
+/// Panics if the service is unavailable and listed in [`REQUIRE_VARIABLE`].
 pub fn require_or_skip<T>(service: &str, outcome: Result<T>) -> Option<T> {
-    // Both test runners name the thread after the test.
+    // Both libtest and nextest name the thread after the test.
     let test = std::thread::current().name().unwrap_or("unnamed").to_owned();
     note(&[service, if outcome.is_ok() { "used" } else { "skipped" }, &test]);
     decide(service, outcome, &std::env::var(REQUIRE_VARIABLE).unwrap_or_default())
@@ -40,18 +40,18 @@ mod tests {
     use crate::ServiceError;
 
     #[test]
-    fn absent_and_not_required_is_none() {
+    fn missing_optional_service_is_skipped() {
         assert_eq!(decide::<()>("pg", Err(ServiceError::new("set X")), "amqp"), None);
     }
 
     #[test]
     #[should_panic(expected = "OUTBOX_TEST_REQUIRE names `pg`, but: set X")]
-    fn absent_and_required_fails() {
+    fn missing_required_service_panics() {
         decide::<()>("pg", Err(ServiceError::new("set X")), "amqp, pg");
     }
 
     #[test]
-    fn present_is_handed_through() {
+    fn available_service_is_returned() {
         assert_eq!(decide("pg", Ok(7), "pg"), Some(7));
     }
 }

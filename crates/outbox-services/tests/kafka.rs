@@ -1,4 +1,4 @@
-//! The Kafka launcher against a real broker.
+//! Tests the Kafka launcher with a real broker.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -7,12 +7,12 @@ use std::time::Duration;
 use outbox_services::kafka::{Kafka, Options, record_count};
 use outbox_services::require_or_skip;
 
-/// Whether the broker answers a request for its API versions.
+/// Whether the broker responds to an `ApiVersions` request in time.
 fn answers(address: &str, within: Duration) -> bool {
     let asked = || -> std::io::Result<()> {
         let mut socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(within))?;
-        // length 10; API key 18, version 0, correlation id 1, no client id
+        // Length 10, API key 18, version 0, correlation ID 1, null client ID.
         socket.write_all(&[0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 1, 0xff, 0xff])?;
         socket.read_exact(&mut [0; 8])
     };
@@ -21,7 +21,7 @@ fn answers(address: &str, within: Duration) -> bool {
 
 #[test]
 #[ignore = "slow; runs with --full"]
-fn a_broker_is_paused_killed_and_leaves_nothing() {
+fn broker_supports_pause_kill_and_restart_and_cleans_up_on_drop() {
     let Some(mut broker) = require_or_skip("kafka", Kafka::start(Options::default())) else { return };
     let (address, long) = (broker.address(), Duration::from_secs(20));
     assert!(answers(&address, long));
@@ -33,7 +33,7 @@ fn a_broker_is_paused_killed_and_leaves_nothing() {
 
     broker.kill9().unwrap();
     assert!(!answers(&address, Duration::from_millis(100)));
-    assert!(broker.pause().is_err(), "nothing to pause");
+    assert!(broker.pause().is_err(), "a killed broker cannot be paused");
     broker.start_again().unwrap();
     assert!(answers(&address, long));
     assert_eq!(record_count(&address, "orders", 3), Ok(0), "the topic survives a crash");

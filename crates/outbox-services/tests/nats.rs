@@ -1,4 +1,4 @@
-//! The NATS launcher against real servers.
+//! Tests the NATS launcher with real servers.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -7,7 +7,8 @@ use std::time::Duration;
 use outbox_services::nats::{Nats, Options, Version};
 use outbox_services::require_or_skip;
 
-/// Asks with PING; the answer's first line, if one comes in time. A server with users answers only who logs in.
+/// Sends `CONNECT` and `PING` and returns the first response line, or `None` on failure or timeout. `login` holds extra
+/// `CONNECT` fields for a server that requires authentication.
 fn answer(port: u16, login: &str, within: Duration) -> Option<String> {
     let asked = || -> std::io::Result<String> {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
@@ -16,7 +17,7 @@ fn answer(port: u16, login: &str, within: Duration) -> Option<String> {
         let mut next = || lines.next().unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into()));
         next()?;
         (&socket).write_all(format!("CONNECT {{\"verbose\":false{login}}}\r\nPING\r\n").as_bytes())?;
-        // A server may introduce itself once more.
+        // The server may send `INFO` again.
         loop {
             let line = next()?;
             if !line.starts_with("INFO ") {
@@ -28,7 +29,7 @@ fn answer(port: u16, login: &str, within: Duration) -> Option<String> {
 }
 
 #[test]
-fn a_server_of_each_line_is_paused_killed_reloaded_and_leaves_nothing() {
+fn server_supports_pause_kill_and_reload_and_cleans_up_on_drop() {
     for line in [Version::New, Version::Old] {
         let Some(mut server) = require_or_skip("nats", Nats::start(line)) else { return };
         let (port, long, pong) = (server.port(), Duration::from_secs(20), Some("PONG".to_owned()));
@@ -40,14 +41,14 @@ fn a_server_of_each_line_is_paused_killed_reloaded_and_leaves_nothing() {
 
         server.kill9().unwrap();
         assert_eq!(answer(port, "", Duration::from_millis(100)), None);
-        assert!(server.pause().is_err(), "nothing to pause");
+        assert!(server.pause().is_err(), "a killed server cannot be paused");
         server.start_again().unwrap();
         assert_eq!((server.port(), answer(port, "", long)), (port, pong.clone()));
 
         server.reload("authorization { user: u, password: p }\n").unwrap();
         assert!(answer(port, "", long).unwrap().contains("Authorization Violation"));
         assert_eq!(answer(port, ",\"user\":\"u\",\"pass\":\"p\"", long), pong);
-        assert!(server.reload("nonsense {").is_err(), "a broken configuration is refused");
+        assert!(server.reload("nonsense {").is_err(), "an invalid configuration must be rejected");
 
         let (process, dir) = (server.process().unwrap(), server.dir().to_owned());
         drop(server);
@@ -57,7 +58,7 @@ fn a_server_of_each_line_is_paused_killed_reloaded_and_leaves_nothing() {
 }
 
 #[test]
-fn a_configuration_that_the_server_refuses_is_told() {
+fn invalid_configuration_is_reported_in_start_error() {
     let options = Options { extra: "no_such_key: 1\n".to_owned(), ..Options::default() };
     let started = Nats::start_with(Version::New, options);
     let Some(_) = require_or_skip("nats", outbox_services::nats::Binary::find(Version::New)) else { return };

@@ -1,4 +1,4 @@
-//! The PostgreSQL launcher against a real server.
+//! Tests the PostgreSQL launcher with a real server.
 
 use std::process::Command;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use outbox_services::process::wait_until;
 use outbox_services::require_or_skip;
 
 #[test]
-fn a_server_survives_restarts_and_kills_and_leaves_nothing() {
+fn server_keeps_data_across_restarts_and_cleans_up_on_drop() {
     let Some(mut server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
     server.psql("CREATE TABLE t (n int); INSERT INTO t VALUES (1)").unwrap();
     server.restart(Mode::Fast).unwrap();
@@ -19,7 +19,7 @@ fn a_server_survives_restarts_and_kills_and_leaves_nothing() {
     assert!(server.psql("SELECT 1").is_err());
     server.start_again().unwrap();
     assert_eq!(server.psql("SELECT count(*) FROM t").unwrap(), "3");
-    assert!(server.start_again().is_err(), "it runs already");
+    assert!(server.start_again().is_err(), "the server is already running");
     let process = server.process().unwrap();
     let log = server.log();
     drop(server);
@@ -28,14 +28,14 @@ fn a_server_survives_restarts_and_kills_and_leaves_nothing() {
 }
 
 #[test]
-fn a_durable_server_keeps_fsync_on() {
+fn durable_server_enables_fsync() {
     let Some(server) = require_or_skip("pg", Postgres::start(Options::default().durable())) else { return };
     assert_eq!(server.psql("SHOW fsync").unwrap(), "on");
     assert_eq!(server.psql("SHOW full_page_writes").unwrap(), "on");
 }
 
 #[test]
-fn a_setting_reaches_the_server_and_a_wrong_one_is_told() {
+fn settings_are_applied_and_unknown_settings_are_reported() {
     let options = Options::default().with_setting("max_connections", "17");
     let Some(server) = require_or_skip("pg", Postgres::start(options)) else { return };
     assert_eq!(server.psql("SHOW max_connections").unwrap(), "17");
@@ -44,7 +44,7 @@ fn a_setting_reaches_the_server_and_a_wrong_one_is_told() {
 }
 
 #[test]
-fn servers_share_an_identity_unless_asked() {
+fn servers_share_a_system_identifier_by_default() {
     let Some(first) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
     let second = Postgres::start(Options::default()).unwrap();
     let other = Postgres::start(Options::default().with_own_identity()).unwrap();
@@ -54,15 +54,15 @@ fn servers_share_an_identity_unless_asked() {
 }
 
 #[test]
-fn a_standby_follows_and_is_promoted() {
+fn standby_replicates_and_can_be_promoted() {
     let Some(mut primary) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
     primary.psql("CREATE TABLE t (n int); INSERT INTO t VALUES (1)").unwrap();
     let standby = primary.start_standby(&format!("127.0.0.1:{}", primary.port())).unwrap();
     primary.psql("INSERT INTO t VALUES (2)").unwrap();
     let refused = standby.psql("INSERT INTO t VALUES (3)").unwrap_err().to_string();
     assert!(refused.contains("read-only"), "{refused}");
-    assert!(primary.promote().is_err(), "it is no standby");
-    // A clean stop sends everything to whoever follows.
+    assert!(primary.promote().is_err(), "a primary cannot be promoted");
+    // A clean shutdown sends all remaining WAL to connected standbys.
     primary.stop(Mode::Fast).unwrap();
     standby.promote().unwrap();
     standby.psql("INSERT INTO t VALUES (3)").unwrap();
@@ -70,7 +70,7 @@ fn a_standby_follows_and_is_promoted() {
 }
 
 #[test]
-fn a_test_gets_a_database_of_its_own() {
+fn test_databases_are_isolated_and_dropped() {
     let Some(first) = test_database_or_skip("A Test, with a name") else { return };
     let Some(second) = test_database_or_skip("A Test, with a name") else { return };
     assert_ne!(first.name, second.name);
@@ -82,14 +82,14 @@ fn a_test_gets_a_database_of_its_own() {
 }
 
 #[test]
-fn a_pooler_hands_each_transaction_to_another_session() {
+fn pooler_runs_consecutive_transactions_on_different_backends() {
     let Some(server) = require_or_skip("pg", Postgres::start(Options::default())) else { return };
     let pooler = Pooler::start(&format!("127.0.0.1:{}", server.port()), &|line| println!("{line}"));
     let Some(pooler) = require_or_skip("pgbouncer", pooler) else { return };
     let url = pooler.url_of("postgres");
     let (psql, ask) = (server.binaries().path("psql"), "SELECT pg_backend_pid()");
     let mut said = String::new();
-    // It opens its sessions one after the other.
+    // PgBouncer opens its server connections one at a time, so the pool may have only one at first.
     let changes = wait_until(Duration::from_secs(20), || {
         let asked = Command::new(&psql).args(["-XqAt", "-d", &url, "-c", ask, "-c", ask]).output().unwrap();
         said = String::from_utf8(asked.stdout).unwrap();

@@ -1,4 +1,4 @@
-//! The RabbitMQ launcher against a real broker.
+//! Tests the RabbitMQ launcher with a real broker.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -8,7 +8,7 @@ use outbox_services::process::wait_until;
 use outbox_services::rabbitmq::RabbitMq;
 use outbox_services::require_or_skip;
 
-/// Whether the broker answers an AMQP header with its first frame.
+/// Whether the broker responds to the AMQP protocol header in time.
 fn answers(port: u16, within: Duration) -> bool {
     let asked = || -> std::io::Result<()> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
@@ -19,7 +19,7 @@ fn answers(port: u16, within: Duration) -> bool {
     asked().is_ok()
 }
 
-/// What the management interface answers; `rabbitmqctl` takes seconds of a processor each time.
+/// Calls the management API and returns the response. `rabbitmqctl` would use seconds of CPU time per call.
 fn api(broker: &RabbitMq, request: &str) -> String {
     let url = broker.management_url();
     let address = url.split_once('@').map_or(&*url, |(_, address)| address);
@@ -42,7 +42,7 @@ fn api(broker: &RabbitMq, request: &str) -> String {
 
 #[test]
 #[ignore = "slow; runs with --full"]
-fn a_node_is_paused_blocked_killed_and_leaves_nothing() {
+fn node_supports_pause_memory_alarm_and_kill_and_cleans_up_on_drop() {
     let Some(mut broker) = require_or_skip("amqp", RabbitMq::start()) else { return };
     let (port, long) = (broker.port(), Duration::from_secs(20));
     assert!(answers(port, long));
@@ -61,7 +61,7 @@ fn a_node_is_paused_blocked_killed_and_leaves_nothing() {
     api(&broker, "PUT /api/vhosts/kept");
     broker.kill9().unwrap();
     assert!(!answers(port, Duration::from_millis(100)));
-    assert!(broker.pause().is_err(), "nothing to pause");
+    assert!(broker.pause().is_err(), "a killed node cannot be paused");
     broker.start_again().unwrap();
     assert!(answers(port, long));
     assert!(api(&broker, "GET /api/vhosts").contains("\"kept\""));

@@ -1,6 +1,6 @@
-//! The SQS launcher against both emulators.
+//! Tests the SQS launcher with both emulators.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test helpers may panic")]
 
 use std::fs;
 use std::io::{Read, Write};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use outbox_services::require_or_skip;
 use outbox_services::sqs::{Emulator, Sqs};
 
-/// Sends one request of the JSON protocol; any signature does.
+/// Sends a request with the SQS JSON protocol. The emulators do not verify the signature.
 fn ask(port: u16, action: &str, body: &str, within: Duration) -> Option<String> {
     let asked = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
@@ -30,7 +30,7 @@ fn ask(port: u16, action: &str, body: &str, within: Duration) -> Option<String> 
     asked().ok()
 }
 
-/// Whether the kernel has a listening socket on this port at an address that is not loopback.
+/// Whether a socket listens on this port at a non-loopback address.
 fn listens_beyond_loopback(port: u16) -> bool {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|table| fs::read_to_string(table).unwrap_or_default());
     let loopback = format!("{:08X}", u32::from_le_bytes(Ipv4Addr::LOCALHOST.octets()));
@@ -42,7 +42,7 @@ fn listens_beyond_loopback(port: u16) -> bool {
         (state == "0A" && u16::from_str_radix(local_port, 16) == Ok(port)).then(|| address.to_owned())
     });
     let addresses: Vec<_> = listening.collect();
-    assert!(!addresses.is_empty(), "nobody listens on {port}");
+    assert!(!addresses.is_empty(), "no socket listens on port {port}");
     addresses.iter().any(|address| *address != loopback)
 }
 
@@ -61,7 +61,7 @@ fn run(emulator: Emulator, keeps: bool) {
 
     server.stop().unwrap();
     assert_eq!(ask(port, "ListQueues", "{}", long), None);
-    assert!(server.pause().is_err(), "nothing to pause");
+    assert!(server.pause().is_err(), "a stopped emulator cannot be paused");
     server.start_again().unwrap();
     assert_eq!(lists(port), keeps);
 
@@ -76,12 +76,12 @@ fn run(emulator: Emulator, keeps: bool) {
 }
 
 #[test]
-fn fauxqs_is_paused_stopped_killed_and_leaves_nothing() {
+fn fauxqs_loses_queues_on_restart_and_cleans_up_on_drop() {
     run(Emulator::Fauxqs, false);
 }
 
 #[test]
 #[ignore = "slow; runs with --full"]
-fn ministack_is_paused_stopped_killed_keeps_its_queues_over_a_stop_and_leaves_nothing() {
+fn ministack_keeps_queues_on_restart_and_cleans_up_on_drop() {
     run(Emulator::Ministack, true);
 }

@@ -14,7 +14,7 @@ impl Connector {
     /// connector reads every row inserted after this call, whenever it starts.
     ///
     /// # Errors
-    /// When the table does not exist, the name is taken or `wal_level` is not `logical`.
+    /// Fails if the table does not exist, the name is in use or `wal_level` is not `logical`.
     pub fn create(server: &Postgres, name: &str, table: &str) -> Result<Self> {
         // tidy: sets up a test server, not the outbox schema
         server.psql(&format!("CREATE PUBLICATION {name} FOR TABLE {table}"))?;

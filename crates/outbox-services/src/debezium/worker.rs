@@ -34,7 +34,7 @@ impl Debezium {
     /// Starts a standalone Kafka Connect worker that publishes to `brokers`, without waiting for it to connect.
     ///
     /// # Errors
-    /// When Debezium cannot be downloaded or Java cannot be started.
+    /// Fails if Debezium cannot be downloaded or Java cannot be started.
     pub fn start_connect(brokers: &str, connectors: &[Connector]) -> Result<Self> {
         Self::start(|home, dir| {
             let (defaults, port) = (include_str!("worker.properties"), free_port()?);
@@ -52,7 +52,7 @@ impl Debezium {
     /// Starts the embedded engine, which writes one line per event to the returned pipe.
     ///
     /// # Errors
-    /// When Debezium cannot be downloaded or no JDK is installed.
+    /// Fails if Debezium cannot be downloaded or no JDK is installed.
     pub fn start_embedded(connector: Connector) -> Result<(Self, ChildStdout)> {
         let connector = connector.with("offset.storage.file.filename", "offsets");
         let mut debezium = Self::start(|home, dir| {
@@ -94,7 +94,7 @@ impl Debezium {
     /// Sends `SIGTERM` and waits for the process to exit. Kafka Connect commits its offsets first.
     ///
     /// # Errors
-    /// When it is still running after two minutes.
+    /// Fails if the process is still running after two minutes.
     pub fn stop(self) -> Result<()> {
         self.process.signal("TERM")?;
         self.process.wait_gone(STOP_TIMEOUT)
@@ -115,7 +115,7 @@ impl Drop for Debezium {
 /// Compiles the embedded engine's Java program with all lints enabled, without running it.
 ///
 /// # Errors
-/// When Debezium cannot be downloaded, no JDK is installed, or `javac` reports a warning.
+/// Fails if Debezium cannot be downloaded, no JDK is installed, or `javac` reports a warning.
 pub fn lint() -> Result<()> {
     let home = install()?;
     let dir = private_dir("outbox-debezium")?;

@@ -1,4 +1,4 @@
-//! Programs from conda-forge.
+//! Installs packages from conda-forge.
 
 use std::os::unix::fs::symlink;
 use std::path::Path;
@@ -8,13 +8,13 @@ use super::{on_path, part_of, publish, remove};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
-/// Installs packages with what they need, so that their programs are in `bin` below `target`.
+/// Installs packages and their dependencies. Their executables are placed in `bin` under `target`.
 ///
 /// # Errors
-/// When `micromamba` is missing or finds no such packages for this platform.
+/// Fails if `micromamba` is not installed or the packages are unavailable for this platform.
 pub(super) fn install(packages: &[&str], target: &Path) -> Result<()> {
     let client = on_path("micromamba").ok_or_else(|| ServiceError::new("`micromamba` is not on the PATH"))?;
-    // Installed files hold the path they were installed at, so they stay there; a link makes them appear whole.
+    // Installed files embed their absolute path and cannot be moved, so a symlink publishes them atomically.
     let (home, link) = (target.with_extension(format!("home-{}", std::process::id())), part_of(target));
     remove(&home)?;
     run(Command::new(client)

@@ -33,7 +33,7 @@ pub struct Partition {
 /// `configs` holds topic settings such as `max.message.bytes`.
 ///
 /// # Errors
-/// When the broker is unreachable or rejects the topic, for example because it already exists.
+/// Fails if the broker is unreachable or rejects the topic, for example because it already exists.
 pub fn create_topic(brokers: &str, name: &str, partitions: u32, configs: &[(&str, &str)]) -> Result<()> {
     let address = brokers.split_once(',').map_or(brokers, |(first, _)| first);
     request_topic(address, name, partitions, configs)
@@ -47,7 +47,7 @@ pub fn create_topic(brokers: &str, name: &str, partitions: u32, configs: &[(&str
 /// `brokers` is as for [`create_topic`].
 ///
 /// # Errors
-/// When a partition is still unavailable after 60 s.
+/// Fails if a partition is still unavailable after 60 s.
 pub fn record_count(brokers: &str, topic: &str, partitions: u32) -> Result<usize> {
     // Only the leader of a partition reports its offsets.
     let ask_leader = |partition| {
@@ -66,7 +66,7 @@ pub fn record_count(brokers: &str, topic: &str, partitions: u32) -> Result<usize
 /// Returns the partitions of a topic as the broker at `host:port` sees them, in no particular order.
 ///
 /// # Errors
-/// When the broker is unreachable or does not know the topic.
+/// Fails if the broker is unreachable or the topic does not exist.
 pub fn describe_topic(address: &str, topic: &str) -> Result<Vec<Partition>> {
     metadata(address, topic).map_err(|error| ServiceError::while_doing(&format!("can't describe topic {topic}"), error))
 }

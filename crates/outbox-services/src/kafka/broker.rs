@@ -1,4 +1,4 @@
-//! A private broker: started, stopped, killed and paused by its owner.
+//! Launches a private Kafka broker that tests can stop, kill and pause.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -11,7 +11,7 @@ use super::{Options, admin, download, find};
 use crate::process::{Guard, Identity, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
 use crate::{Result, ServiceError, java};
 
-/// A start takes about 3 s on an idle machine.
+/// Start-up takes about 3 s on an idle machine.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
 /// A graceful shutdown takes under 1 s, or about 5 s when the JVM writes a class archive.
@@ -49,7 +49,7 @@ impl Kafka {
     /// Starts a broker and waits until it accepts connections.
     ///
     /// # Errors
-    /// When Kafka is not installed ([`find`]) or it does not come up; the text holds its log's end.
+    /// Fails if [`find`] fails or the broker does not start. The message includes the end of the log.
     pub fn start(options: Options) -> Result<Self> {
         let ports = Ports::pick(options.port)?;
         Self::start_on(options, ports)
@@ -82,13 +82,13 @@ impl Kafka {
         Ok(broker)
     }
 
-    /// Where the broker listens, `kafka://host:port`.
+    /// The broker's URL, as `kafka://host:port`.
     #[must_use]
     pub fn url(&self) -> String {
         format!("kafka://{}", self.address())
     }
 
-    /// Where the broker listens, `host:port`; it stays the same over restarts.
+    /// The broker's `host:port`, which does not change across restarts.
     #[must_use]
     pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.ports.client)
@@ -106,13 +106,13 @@ impl Kafka {
         format!("127.0.0.1:{}", self.ports.sasl)
     }
 
-    /// What the broker prints.
+    /// The broker's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// The broker's process; `None` while it is stopped.
+    /// The broker's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
         self.server.as_ref().and_then(|child| Identity::of(child.id()))
@@ -121,7 +121,7 @@ impl Kafka {
     /// Creates a topic and waits until its partitions accept writes.
     ///
     /// # Errors
-    /// When the broker does not take the command.
+    /// Fails if the broker is unreachable or rejects the topic.
     pub fn create_topic(&self, name: &str, partitions: u32) -> Result<()> {
         admin::create_topic(&self.address(), name, partitions, &[])
     }
@@ -129,15 +129,15 @@ impl Kafka {
     /// Kills the broker with `SIGKILL`. Acknowledged records survive.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
         self.end("KILL")
     }
 
-    /// Stops the broker politely and waits until it is gone.
+    /// Shuts the broker down gracefully and waits for it to exit.
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the broker does not exit within 60 s.
     pub fn stop(&mut self) -> Result<()> {
         self.end("TERM")
     }
@@ -145,7 +145,7 @@ impl Kafka {
     /// Starts a stopped or killed broker on its port and waits until it accepts connections.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the broker is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
         if self.server.is_some() {
             return Err(ServiceError::new("Kafka runs already"));
@@ -153,26 +153,26 @@ impl Kafka {
         if self.options.membership.is_some() { self.launch(&[]) } else { self.launch(&RESTART_ARGUMENTS) }
     }
 
-    /// Stops the broker in its tracks: connections stay open, nothing is answered.
+    /// Suspends the broker with `SIGSTOP`. Connections stay open but receive no responses.
     ///
     /// # Errors
-    /// When it is not running, or does not stand still.
+    /// Fails if the broker is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
         self.running()?.pause()
     }
 
-    /// Lets a paused broker go on.
+    /// Resumes a paused broker.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the broker is not running.
     pub fn resume(&self) -> Result<()> {
         self.running()?.signal("CONT")
     }
 
-    /// Lets the broker outlive this process.
+    /// Leaves the broker running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
+    /// Fails if the broker is not running.
     pub fn detach(mut self) -> Result<Detached> {
         let process = self.running()?;
         if let Some(guard) = self.guard.take() {

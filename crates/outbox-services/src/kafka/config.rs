@@ -5,7 +5,7 @@ use crate::Result;
 use crate::java::Profile;
 use crate::process::free_port;
 
-/// How a broker is started.
+/// Options for starting a broker.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Options {
@@ -17,7 +17,7 @@ pub struct Options {
     pub(super) membership: Option<Membership>,
 }
 
-/// A node's place in a cluster.
+/// A node's ID and the ports of all nodes in its cluster.
 #[derive(Debug, Clone)]
 pub(super) struct Membership {
     /// The index into `nodes`.
@@ -26,14 +26,14 @@ pub(super) struct Membership {
 }
 
 impl Options {
-    /// Tells clients to connect to this `host:port`, behind which a proxy leads to [`Options::on_port`].
+    /// Advertises this `host:port` to clients, normally that of a proxy that forwards to [`Options::on_port`].
     #[must_use]
     pub fn advertising(mut self, address: impl Into<String>) -> Self {
         self.advertised = Some(address.into());
         self
     }
 
-    /// Listens on this loopback port instead of any free one: a proxy has to know it before the broker starts.
+    /// Listens on a fixed loopback port, so that a proxy can be configured before the broker starts.
     #[must_use]
     pub fn on_port(mut self, port: u16) -> Self {
         self.port = Some(port);

@@ -10,7 +10,7 @@ use crate::{Result, ServiceError};
 /// Returns one line per record: the headers (`name:value`, comma-separated), the key and the value, separated by tabs.
 ///
 /// # Errors
-/// When Kafka is not installed, the consumer can't read every record, or a record contains a line break.
+/// Fails if Kafka is not installed, the consumer cannot read every record, or a record contains a line break.
 pub fn console_consumer(address: &str, topic: &str) -> Result<Vec<String>> {
     let count = record_count(address, topic, 1)?;
     let class = "org.apache.kafka.tools.consumer.ConsoleConsumer";

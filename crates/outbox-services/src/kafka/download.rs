@@ -20,7 +20,7 @@ pub const HOME_VARIABLE: &str = "OUTBOX_TEST_KAFKA_HOME";
 /// Returns the installation named by [`HOME_VARIABLE`], or else the downloaded one.
 ///
 /// # Errors
-/// When neither exists.
+/// Fails if neither installation exists.
 pub fn find() -> Result<PathBuf> {
     let named = std::env::var_os(HOME_VARIABLE).and_then(|home| fs::canonicalize(home).ok());
     named.into_iter().chain([download_dir()]).find(|home| home.join("libs").is_dir()).ok_or_else(|| {
@@ -33,7 +33,7 @@ pub fn find() -> Result<PathBuf> {
 /// Downloads Apache Kafka with Maven unless it is already installed, and returns the installation directory.
 ///
 /// # Errors
-/// When Maven or Java is missing, or the download fails.
+/// Fails if Maven or Java is not installed, or the download fails.
 pub fn download(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     if let Ok(home) = find() {
         return Ok(home);

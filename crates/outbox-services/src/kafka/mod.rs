@@ -19,7 +19,7 @@ pub use download::{HOME_VARIABLE, OLDEST_VERSION, VERSION, find};
 pub use security::Security;
 pub use shared::{URL_VARIABLE, shared, shared_or_skip};
 
-/// Has no effect: Apache Kafka is a directory of archives, not one program.
+/// Has no effect: Apache Kafka is a directory of JAR files, not a single executable.
 #[deprecated(note = "use `HOME_VARIABLE`")]
 pub const BIN_VARIABLE: &str = "OUTBOX_TEST_TANSU_BIN";
 

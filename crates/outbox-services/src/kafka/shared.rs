@@ -1,29 +1,29 @@
-//! The broker that all ordinary tests of a run share.
+//! The broker shared by the tests of a run.
 
 use std::sync::OnceLock;
 
 use super::{Kafka, Options};
 use crate::{Result, require_or_skip};
 
-/// The address of a running broker, `kafka://host:port`. It must be a single node that advertises exactly this host and
-/// port. Tests that stop or reconfigure a broker still start their own.
+/// Holds the URL of an existing broker, as `kafka://host:port`. It must be a single node that advertises exactly this
+/// host and port. Tests that stop or reconfigure a broker still start their own.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_KAFKA_URL";
 
-/// The address of the shared broker: [`URL_VARIABLE`], else one started for this process at the first call. Never stop
-/// or pause it.
+/// Returns the URL of the shared broker: [`URL_VARIABLE`] if it is set, or else a broker that the first call starts for
+/// this process. Tests must not stop or pause it.
 ///
 /// # Errors
-/// When the variable is not set and no broker can be started here.
+/// Fails if the variable is not set and a broker cannot be started.
 pub fn shared() -> Result<String> {
     std::env::var(URL_VARIABLE).or_else(|_| own().as_ref().map(Kafka::url).map_err(Clone::clone))
 }
 
-/// [`shared`] for a test that skips visibly without Kafka, or fails where it is required.
+/// Like [`shared`], but skips the test if Kafka is unavailable. See [`require_or_skip`].
 pub fn shared_or_skip() -> Option<String> {
     require_or_skip("kafka", shared())
 }
 
-/// A static is never dropped: the broker's guard ends it with this process.
+/// Starts the broker on first use. Statics are never dropped, so the watchdog kills it when this process exits.
 fn own() -> &'static Result<Kafka> {
     static OWN: OnceLock<Result<Kafka>> = OnceLock::new();
     OWN.get_or_init(|| Kafka::start(Options::default()))

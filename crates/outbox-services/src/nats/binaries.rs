@@ -1,4 +1,4 @@
-//! Where `nats-server` is on this machine, and how it gets there.
+//! Locates or downloads `nats-server`.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,7 +7,7 @@ use super::URL_VARIABLE;
 use crate::process::run;
 use crate::{Result, ServiceError, install};
 
-/// Which line of the server: what it can do and what it answers differs.
+/// The release series of the server. The two differ in features and in their responses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Version {
     /// 2.10 or newer, from the Python package registry.
@@ -30,20 +30,20 @@ const FIRST_NEW_MINOR: u32 = 10;
 /// The only minor version of 2.x that counts as old.
 const OLD_MINOR: u32 = 9;
 
-/// A server's program.
+/// A `nats-server` executable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binary {
-    /// The program.
+    /// The path of the executable.
     pub path: PathBuf,
     /// Its version, such as `2.9.10`.
     pub version: String,
 }
 
 impl Binary {
-    /// Looks on the `PATH`, in the system's directory and at what `cargo xtask services up` has downloaded.
+    /// Searches the `PATH`, `/usr/sbin` and the downloads of `cargo xtask services up`, in that order.
     ///
     /// # Errors
-    /// When there is none of this line.
+    /// Fails if no server of this release series is found.
     pub fn find(line: Version) -> Result<Self> {
         let on_path = std::env::var_os("PATH").unwrap_or_default();
         let mut places: Vec<PathBuf> = std::env::split_paths(&on_path).map(|dir| dir.join("nats-server")).collect();
@@ -88,7 +88,7 @@ impl Binary {
     }
 }
 
-/// The version in `nats-server: v2.9.10`.
+/// Extracts the version from output such as `nats-server: v2.9.10`.
 fn version(said: &str) -> Option<&str> {
     said.rsplit_once(": v").map(|(_, version)| version.trim())
 }
@@ -101,10 +101,10 @@ fn downloaded(line: Version) -> PathBuf {
     }
 }
 
-/// Downloads a server with `pip` (new) or `apt-get` (old), without root. Returns at once when it is there already.
+/// Downloads a server with `pip` (new) or `apt-get` (old) unless it is cached. Does not need root.
 ///
 /// # Errors
-/// When the package client is missing, or has no package of this line for this platform.
+/// Fails if the package manager is missing or has no package of this release series for this platform.
 pub fn download(line: Version, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let path = downloaded(line);
     if path.is_file() {
@@ -138,7 +138,7 @@ fn verify_download(path: PathBuf, line: Version) -> Result<PathBuf> {
     Err(ServiceError::new(format!("{found}; put a release of {} on the PATH", line.requirement())))
 }
 
-/// pip itself unpacks the package: its program stays executable.
+/// Uses `pip install` instead of extracting the wheel, which preserves the executable bit.
 fn from_pip(target: &Path, package: &str) -> Result<()> {
     let work = install::fresh(&install::part_of(target))?;
     let root = work.join("root");
@@ -160,7 +160,7 @@ mod tests {
     use crate::process::private_dir;
 
     #[test]
-    fn download_of_another_line_is_reported_with_the_remedy() {
+    fn wrong_downloaded_version_is_reported_with_a_fix() {
         let dir = private_dir("outbox-nats-version").unwrap();
         let path = dir.join("nats-server");
         fs::write(&path, "#!/bin/sh\necho 'nats-server: v2.10.7'\n").unwrap();
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_belongs_to_one_line_at_most() {
+    fn version_matches_at_most_one_release_series() {
         let check = |said: &str, line: Option<Version>| {
             let binary = Binary { path: "x".into(), version: version(said).unwrap_or_default().to_owned() };
             for each in [Version::New, Version::Old] {

@@ -1,7 +1,7 @@
-//! NATS with JetStream: a private server of one's own, and the shared one of a test run.
+//! NATS with JetStream: private servers, and the shared server of a test run.
 //!
-//! A server is one small process that starts in 0.1 s, so a test that needs its own limits, users or certificates
-//! starts its own ([`Nats::start`]); the others share one ([`shared`]) with streams of their own.
+//! A server starts in 0.1 s, so a test that needs specific limits, users or certificates starts a private one with
+//! [`Nats::start`]. Other tests create their own streams on the [`shared`] server.
 
 mod binaries;
 mod server;

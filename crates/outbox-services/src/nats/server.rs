@@ -1,4 +1,4 @@
-//! A private server: started, stopped, killed, paused and reconfigured by its owner.
+//! Launches a private NATS server that tests can stop, kill, pause and reconfigure.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -13,32 +13,32 @@ use super::{Binary, Version};
 use crate::process::{Guard, Identity, free_port, log_tail, private_dir, spawn_server, tail, wait_until};
 use crate::{Result, ServiceError};
 
-/// A start takes 0.1 s; longer when a store is recovered on a busy machine.
+/// Start-up takes 0.1 s, or longer when JetStream recovers its store on a loaded machine.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-/// A polite stop takes milliseconds.
+/// A graceful shutdown takes milliseconds.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
-/// A reload is noted in the log within milliseconds.
+/// The server logs the result of a reload within milliseconds.
 const RELOAD_LIMIT: Duration = Duration::from_secs(10);
 
-/// PEM texts that make a server speak TLS.
+/// The certificates and key for a TLS server, in PEM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
     /// The server's certificate.
     pub cert_pem: String,
-    /// Its private key.
+    /// The server's private key.
     pub key_pem: String,
-    /// The authority whose client certificates are required; `None`: clients show none.
+    /// The CA certificate that client certificates are verified against. If `None`, clients need no certificate.
     pub client_ca_pem: Option<String>,
 }
 
-/// How a private server differs from a plain one with JetStream.
+/// Settings in addition to the default JetStream configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Speaks TLS with these.
+    /// Enables TLS.
     pub tls: Option<Tls>,
-    /// Appended to the server's configuration file: users, limits.
+    /// Text appended to the configuration file, such as users or limits.
     pub extra: String,
 }
 
@@ -68,12 +68,12 @@ impl Nats {
     /// Starts a server with JetStream and no users.
     ///
     /// # Errors
-    /// When there is no program ([`Binary::find`]) or it does not come up; the text holds its log's end.
+    /// Fails if [`Binary::find`] fails or the server does not start. The message includes the end of the log.
     pub fn start(line: Version) -> Result<Self> {
         Self::start_with(line, Options::default())
     }
 
-    /// Starts a server with options and waits until it accepts work.
+    /// Starts a server with options and waits until it accepts connections.
     ///
     /// # Errors
     /// As [`Nats::start`].
@@ -106,7 +106,7 @@ impl Nats {
         Ok(server)
     }
 
-    /// Where it listens; without user and password. With TLS the name in it is `localhost`.
+    /// The server's URL, without credentials. With TLS, the host is `localhost`.
     #[must_use]
     pub fn url(&self) -> String {
         match self.options.tls {
@@ -115,56 +115,56 @@ impl Nats {
         }
     }
 
-    /// The client port; it stays the same over restarts.
+    /// The client port, which does not change across restarts.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Its version, such as `2.9.10`.
+    /// The server version, such as `2.9.10`.
     #[must_use]
     pub fn version(&self) -> &str {
         &self.binary.version
     }
 
-    /// What it prints.
+    /// The server's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// A directory of its own for files that belong to a test; removed with it.
+    /// The server's directory, which tests may also use for their files. It is removed when the server is dropped.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The process; `None` while it is stopped.
+    /// The server's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
         self.server.as_ref().and_then(|child| Identity::of(child.id()))
     }
 
-    /// Kills the server as the kernel would. Its store survives.
+    /// Kills the server with `SIGKILL`. The JetStream store survives.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
         self.end("KILL")
     }
 
-    /// Stops the server politely and waits until it is gone.
+    /// Shuts the server down gracefully and waits for it to exit.
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the server does not exit within 30 s.
     pub fn stop(&mut self) -> Result<()> {
         self.end("TERM")
     }
 
-    /// Starts a stopped or killed server on its port with its store and waits until it accepts work.
+    /// Starts a stopped or killed server with the same port and store, and waits until it accepts connections.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the server is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
         if self.server.is_some() {
             return Err(ServiceError::new("NATS runs already"));
@@ -180,7 +180,7 @@ impl Nats {
             guard.watch(&process)?;
         }
         let mut ended = None;
-        // It listens when JetStream has recovered its store: the greeting means that work is taken.
+        // The server listens only after JetStream has recovered its store, so `INFO` means that it is ready.
         let up = wait_until(START_LIMIT, || {
             ended = child.try_wait().ok().flatten();
             ended.is_some() || greets(self.port)
@@ -196,26 +196,26 @@ impl Nats {
         Err(ServiceError::new(format!("NATS was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
     }
 
-    /// Stops the server in its tracks: connections stay open, nothing is answered.
+    /// Suspends the server with `SIGSTOP`. Connections stay open but receive no responses.
     ///
     /// # Errors
-    /// When it is not running, or does not stand still.
+    /// Fails if the server is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
         self.running()?.pause()
     }
 
-    /// Lets a paused server go on.
+    /// Resumes a paused server.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the server is not running.
     pub fn resume(&self) -> Result<()> {
         self.running()?.signal("CONT")
     }
 
-    /// Replaces [`Options::extra`] and lets the running server read its configuration again (SIGHUP).
+    /// Replaces [`Options::extra`] and reloads the configuration with `SIGHUP`.
     ///
     /// # Errors
-    /// When it is not running or refuses the configuration.
+    /// Fails if the server is not running or rejects the configuration.
     pub fn reload(&mut self, extra: &str) -> Result<()> {
         extra.clone_into(&mut self.options.extra);
         self.write_config()?;
@@ -234,10 +234,10 @@ impl Nats {
         Err(ServiceError::new(format!("NATS did not take its new configuration: {}", tail(&said, 1500))))
     }
 
-    /// Lets the server outlive this process.
+    /// Leaves the server running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
+    /// Fails if the server is not running.
     pub fn detach(mut self) -> Result<Detached> {
         let process = self.running()?;
         if let Some(guard) = self.guard.take() {
@@ -261,7 +261,7 @@ impl Nats {
 
     fn write_config(&self) -> Result<()> {
         let (port, dir) = (self.port, self.dir.display());
-        // The store is bounded in memory and on disk, so that a test can't fill the machine.
+        // Limit the store so that a test cannot exhaust the machine's memory or disk.
         let mut config = format!(
             "server_name: outbox-{port}\nlisten: 127.0.0.1:{port}\n\
              jetstream {{ store_dir: \"{dir}/store\", max_mem: 64MB, max_file: 1GB }}\n"
@@ -310,14 +310,14 @@ impl Drop for Nats {
     }
 }
 
-/// Whether a server introduces itself, which it does also where TLS is to follow.
+/// Whether the server sends `INFO`, which it does in plaintext even if TLS is enabled.
 fn greets(port: u16) -> bool {
     let greeted = || -> std::io::Result<[u8; 4]> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         let mut first = [0; 4];
         socket.read_exact(&mut first)?;
-        // A client that leaves without a word is an error in the server's log.
+        // The server logs an error if a client disconnects without sending anything.
         socket.write_all(b"PING\r\n")?;
         Ok(first)
     };

@@ -1,18 +1,18 @@
-//! The server that all ordinary tests of a run share.
+//! The server shared by the tests of a run.
 
 use std::sync::OnceLock;
 
 use super::{Nats, Version};
 use crate::{Result, require_or_skip};
 
-/// The address of a running server with JetStream, 2.10 or newer, for example `nats://127.0.0.1:4222`.
+/// Holds the URL of an existing server, such as `nats://127.0.0.1:4222`. It must be 2.10 or newer, with JetStream.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_NATS_URL";
 
-/// The address of the shared server of a line: [`URL_VARIABLE`] for the new one, else a server started for this process
-/// at the first call. Never stop, pause or reload it.
+/// Returns the URL of the shared server of a release series. [`Version::New`] uses [`URL_VARIABLE`] if it is set;
+/// otherwise the first call starts a server for this process. Tests must not stop, pause or reload it.
 ///
 /// # Errors
-/// When the variable is not set and no server can be started here.
+/// Fails if the variable is not set and a server cannot be started.
 pub fn shared(line: Version) -> Result<String> {
     if let (Version::New, Ok(url)) = (line, std::env::var(URL_VARIABLE)) {
         return Ok(url);
@@ -20,12 +20,12 @@ pub fn shared(line: Version) -> Result<String> {
     own(line).as_ref().map(Nats::url).map_err(Clone::clone)
 }
 
-/// [`shared`] for a test that skips visibly without NATS, or fails where it is required.
+/// Like [`shared`], but skips the test if NATS is unavailable. See [`require_or_skip`].
 pub fn shared_or_skip(line: Version) -> Option<String> {
     require_or_skip("nats", shared(line))
 }
 
-/// A static is never dropped: the server's guard ends it with this process.
+/// Starts the server on first use. Statics are never dropped, so the watchdog kills it when this process exits.
 fn own(line: Version) -> &'static Result<Nats> {
     static NEW: OnceLock<Result<Nats>> = OnceLock::new();
     static OLD: OnceLock<Result<Nats>> = OnceLock::new();

@@ -1,4 +1,4 @@
-//! Which PostgreSQL binaries to run.
+//! Locates the PostgreSQL binaries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,24 +8,24 @@ use crate::install;
 use crate::process::run;
 use crate::{Result, ServiceError};
 
-/// A directory with `initdb`, `postgres` and `psql` to use before any other.
+/// Names a directory with `initdb`, `postgres` and `psql` that takes precedence over other installations.
 pub const BIN_VARIABLE: &str = "OUTBOX_TEST_PG_BIN";
 
 /// A directory with PostgreSQL's server binaries and their major version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binaries {
-    /// Holds `initdb`, `postgres` and `psql`.
+    /// The directory that contains `initdb`, `postgres` and `psql`.
     pub dir: PathBuf,
-    /// For example 15.
+    /// The major version, such as 15.
     pub major: u32,
 }
 
 impl Binaries {
-    /// Looks, in this order, at [`BIN_VARIABLE`], the `PATH`, `/usr/lib/postgresql/*/bin` (newest first) and what
-    /// `cargo xtask services up` has downloaded.
+    /// Searches [`BIN_VARIABLE`], the `PATH`, `/usr/lib/postgresql/*/bin` (newest first) and the downloads of
+    /// `cargo xtask services up`, in that order.
     ///
     /// # Errors
-    /// When there are none, or none of the major version asked for.
+    /// Fails if no installation is found, or none has the requested major version.
     pub fn find(major: Option<u32>) -> Result<Self> {
         let found = candidates().into_iter().filter_map(|dir| Self::in_dir(&dir).ok());
         let fits = |binaries: &Self| major.is_none_or(|wanted| wanted == binaries.major);
@@ -40,10 +40,10 @@ impl Binaries {
         })
     }
 
-    /// The binaries in this directory.
+    /// Uses the binaries in `dir`.
     ///
     /// # Errors
-    /// When one is missing, or `initdb` does not tell its version.
+    /// Fails if a binary is missing or `initdb` does not report its version.
     pub fn in_dir(dir: &Path) -> Result<Self> {
         for name in ["initdb", "postgres", "psql"] {
             if !dir.join(name).is_file() {
@@ -64,7 +64,7 @@ impl Binaries {
     }
 }
 
-/// `psql` for a server that is not ours: beside server binaries, else on the `PATH`.
+/// Returns a `psql` that does not depend on a launched server: from any server installation, or else the `PATH`.
 pub(super) fn any_psql() -> PathBuf {
     let beside = candidates().into_iter().map(|dir| dir.join("psql")).find(|psql| psql.is_file());
     beside.unwrap_or_else(|| PathBuf::from("psql"))
@@ -73,7 +73,7 @@ pub(super) fn any_psql() -> PathBuf {
 fn candidates() -> Vec<PathBuf> {
     let mut dirs: Vec<PathBuf> = std::env::var_os(BIN_VARIABLE).map(PathBuf::from).into_iter().collect();
     for dir in std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()) {
-        // A link on the PATH leads to the directory that holds the others.
+        // `initdb` on the `PATH` may be a symlink into the directory that contains the other binaries.
         if let Ok(real) = dir.join("initdb").canonicalize() {
             dirs.extend(real.parent().map(Path::to_owned));
         }
@@ -93,7 +93,7 @@ fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// `initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)` → 15.
+/// Extracts 15 from `initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)`.
 fn major_in(said: &str) -> Option<u32> {
     let (_, after) = said.split_once("(PostgreSQL) ")?;
     after.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
@@ -104,7 +104,7 @@ mod tests {
     use super::major_in;
 
     #[test]
-    fn the_major_version_is_read() {
+    fn parses_major_version_from_initdb_output() {
         assert_eq!(major_in("initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
         assert_eq!(major_in("initdb (PostgreSQL) 18beta1\n"), Some(18));
         assert_eq!(major_in("initdb: nonsense"), None);

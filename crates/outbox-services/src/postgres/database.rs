@@ -9,31 +9,31 @@ use super::{Options, Postgres};
 use crate::process::run;
 use crate::{Result, ServiceError, require_or_skip};
 
-/// The address of a running server on which the user may create databases.
+/// Holds the URL of an existing server. Its user must be allowed to create databases.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_PG_URL";
 
-/// PostgreSQL cuts names after 63 bytes; the unique ending takes up to 24 of them.
+/// PostgreSQL truncates identifiers to 63 bytes, and the unique suffix needs up to 24 of them.
 const NAME_LIMIT: usize = 36;
 
-/// The address of the shared server: [`URL_VARIABLE`], else one started for this process at the first call. Never stop
-/// or reconfigure it.
+/// Returns the URL of the shared server: [`URL_VARIABLE`] if it is set, or else a server that the first call starts for
+/// this process. Tests must not stop or reconfigure it.
 ///
 /// # Errors
-/// When the variable is not set and no server can be started here.
+/// Fails if the variable is not set and a server cannot be started.
 pub fn shared() -> Result<String> {
     static OWN: OnceLock<Result<Postgres>> = OnceLock::new();
     if let Ok(url) = std::env::var(URL_VARIABLE) {
         return Ok(url);
     }
-    // A static is never dropped: the server's guard ends it with this process.
+    // Statics are never dropped, so the watchdog kills the server when this process exits.
     OWN.get_or_init(|| Postgres::start(Options::default())).as_ref().map(Postgres::url).map_err(Clone::clone)
 }
 
-/// A database of one test. Dropped with its sessions when the test passes, kept for inspection when it panics (on a
-/// server that outlives the test).
+/// A database for one test. `Drop` terminates its sessions and drops it. If the test panics, the database is kept for
+/// inspection for as long as the server runs.
 #[derive(Debug)]
 pub struct TestDb {
-    /// The address of the database, for sqlx, psql and libpq.
+    /// The URL of the database, for sqlx, psql and libpq.
     pub url: String,
     /// The name of the database.
     pub name: String,
@@ -44,14 +44,14 @@ pub struct TestDb {
 /// 0.1 s.
 ///
 /// # Errors
-/// When there is no server, or it refuses to create a database.
+/// Fails if no server is available or `CREATE DATABASE` fails.
 pub fn test_database(name: &str) -> Result<TestDb> {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let server_url = shared()?;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let mut stem = name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
     stem.truncate(NAME_LIMIT);
-    // Pids come again while kept databases stay: the time makes the name unique.
+    // The timestamp keeps the name unique when a PID is reused and an earlier database was kept.
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let micros = now.map_or(0, |since| since.as_micros() % 1_000_000_000_000);
     let name = format!("{stem}_{micros:x}_{:x}_{number}", std::process::id());
@@ -59,16 +59,16 @@ pub fn test_database(name: &str) -> Result<TestDb> {
     Ok(TestDb { url: with_database(&server_url, &name)?, name, server_url })
 }
 
-/// [`test_database`] for a test that skips visibly without PostgreSQL, or fails where it is required.
+/// Like [`test_database`], but skips the test if PostgreSQL is unavailable. See [`require_or_skip`].
 pub fn test_database_or_skip(name: &str) -> Option<TestDb> {
     require_or_skip("pg", test_database(name))
 }
 
 impl TestDb {
-    /// Runs SQL in this database with `psql`, as a producer without a driver would, and returns its bare output.
+    /// Runs SQL in this database with `psql` and returns the unaligned rows.
     ///
     /// # Errors
-    /// When the server is away or refuses a statement.
+    /// Fails if the server is unreachable or a statement fails.
     pub fn psql(&self, sql: &str) -> Result<String> {
         psql(&super::binaries::any_psql(), &self.url, sql)
     }
@@ -87,7 +87,7 @@ impl Drop for TestDb {
     }
 }
 
-/// Runs SQL with `psql`: no driver is needed here, and tests see what a foreign producer sees.
+/// Runs SQL with `psql`. This avoids a driver dependency and lets tests act as a producer that uses plain SQL.
 pub(super) fn psql(program: &Path, url: &str, sql: &str) -> Result<String> {
     let mut command = Command::new(program);
     command.args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-d", url, "-c", sql]);
@@ -95,7 +95,7 @@ pub(super) fn psql(program: &Path, url: &str, sql: &str) -> Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
-/// The same address with another database.
+/// Replaces the database name in a URL.
 fn with_database(url: &str, database: &str) -> Result<String> {
     let wrong = || ServiceError::new(format!("{URL_VARIABLE} must look like postgres://user@host:port/database"));
     let (scheme, rest) = url.split_once("://").ok_or_else(wrong)?;
@@ -109,7 +109,7 @@ mod tests {
     use super::with_database;
 
     #[test]
-    fn the_database_is_replaced_in_every_form_of_url() {
+    fn replaces_database_name_in_urls() {
         let cases = [
             ("postgres://u:p@h:5432/a?sslmode=require", Some("postgres://u:p@h:5432/x?sslmode=require")),
             ("postgres://h", Some("postgres://h/x")),

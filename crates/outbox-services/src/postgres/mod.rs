@@ -1,7 +1,7 @@
-//! PostgreSQL: a private server of one's own, the shared server of a test run, and a fresh database per test.
+//! PostgreSQL: private servers, the shared server of a test run, and a separate database for each test.
 //!
-//! A test of ordinary work takes a database from [`test_database`]; a test that stops or kills its server starts its
-//! own with [`Postgres::start`].
+//! Most tests use [`test_database`]. A test that stops or kills its server starts a private one with
+//! [`Postgres::start`].
 
 mod binaries;
 mod database;

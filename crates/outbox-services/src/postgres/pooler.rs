@@ -1,4 +1,4 @@
-//! PgBouncer in front of a server, in transaction mode.
+//! Launches PgBouncer in transaction pooling mode.
 
 use std::fs;
 use std::process::{Child, Command};
@@ -10,16 +10,16 @@ use crate::process::{
 };
 use crate::{Result, ServiceError, install};
 
-/// A start takes some hundredths of a second; on a loaded machine longer.
+/// Start-up takes tens of milliseconds, or longer on a loaded machine.
 const START_LIMIT: Duration = Duration::from_secs(30);
 
-/// Server connections for each database: few enough that clients take turns on them.
+/// Server connections per database. The pool is small, so that clients have to share connections.
 const POOL_SIZE: u32 = 4;
 
 /// A pooler on a free loopback port. `Drop` kills it and removes its directory.
 ///
-/// It is as hard on its clients as it can be: each transaction gets the server connection that has rested longest, what is
-/// prepared under a name is not followed, and no start-up parameter is ignored.
+/// The configuration exposes any reliance on session state: server connections are assigned round-robin, named prepared
+/// statements are not tracked, and no start-up parameter is ignored.
 #[derive(Debug)]
 pub struct Pooler {
     port: u16,
@@ -28,11 +28,12 @@ pub struct Pooler {
 }
 
 impl Pooler {
-    /// Starts one for all databases of the server that listens at `upstream` (`host:port`), where it logs in as `postgres`
-    /// whoever comes. Downloads the program if the system has none; `progress` is told.
+    /// Starts a pooler for all databases of the server at `upstream` (`host:port`). Every client is logged in as
+    /// `postgres`. Downloads PgBouncer if it is not installed, and reports that to `progress`.
     ///
     /// # Errors
-    /// When there is no program, `upstream` is no address or the pooler does not come up; the text holds its log's end.
+    /// Fails if PgBouncer is unavailable, `upstream` is malformed or the pooler does not start. The message includes
+    /// the end of the log.
     pub fn start(upstream: &str, progress: &dyn Fn(&str)) -> Result<Self> {
         let (host, server_port) = upstream
             .rsplit_once(':')
@@ -52,7 +53,7 @@ impl Pooler {
         give_to_unprivileged(&dir)?;
         let mut command = Command::new(program);
         command.arg(&config).env("LD_LIBRARY_PATH", libraries).current_dir(&dir);
-        // It refuses to run as root, as PostgreSQL does.
+        // PgBouncer, like PostgreSQL, refuses to run as root.
         let child = spawn_server(unprivileged(&mut command), &log)?;
         if let Some(process) = Identity::of(child.id()) {
             guard.watch(&process)?;
@@ -69,7 +70,7 @@ impl Pooler {
         Err(ServiceError::new(format!("PgBouncer did not come up: {}", log_tail(&log))))
     }
 
-    /// The address of one database behind it.
+    /// The URL that connects to a database through the pooler.
     #[must_use]
     pub fn url_of(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)

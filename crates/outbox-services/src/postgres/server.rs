@@ -1,4 +1,4 @@
-//! A PostgreSQL server of one's own.
+//! Launches a private PostgreSQL server.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,13 +13,13 @@ use crate::process::{
 };
 use crate::{Result, ServiceError, install};
 
-/// A start takes 0.2 s here; recovery of a big WAL on a loaded machine takes longer.
+/// Start-up normally takes 0.2 s, but replaying a large WAL on a loaded machine takes much longer.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// A fast stop ends sessions and writes a checkpoint.
+/// A fast shutdown terminates sessions and writes a checkpoint.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// How to start a server.
+/// Options for starting a server.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     major: Option<u32>,
@@ -29,29 +29,29 @@ pub struct Options {
 }
 
 impl Options {
-    /// Asks for a major version; default: the first found.
+    /// Selects a major version. By default, the first installation found is used.
     #[must_use]
     pub fn with_major(mut self, major: u32) -> Self {
         self.major = Some(major);
         self
     }
 
-    /// Keeps `fsync` and `full_page_writes` on: for benchmarks and tests of lost power. Default: off, which a killed
-    /// server survives as well (the operating system keeps what was written).
+    /// Enables `fsync` and `full_page_writes`, for benchmarks and power loss tests. They are off by default, which is
+    /// safe when only the server is killed, because the operating system keeps the written data.
     #[must_use]
     pub fn durable(mut self) -> Self {
         self.durable = true;
         self
     }
 
-    /// Gives the server a system identifier of its own; default: all servers are copies of one `initdb`.
+    /// Gives the server a unique system identifier. By default, all servers are copies of one data directory.
     #[must_use]
     pub fn with_own_identity(mut self) -> Self {
         self.own_identity = true;
         self
     }
 
-    /// One more server setting, for example `("max_connections", "20")`; the last one for a name counts.
+    /// Adds a server setting, such as `("max_connections", "20")`. The last value for a name takes effect.
     #[must_use]
     pub fn with_setting(mut self, name: &str, value: &str) -> Self {
         self.settings.push((name.to_owned(), value.to_owned()));
@@ -59,12 +59,12 @@ impl Options {
     }
 }
 
-/// How a server is stopped.
+/// The shutdown mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Ends sessions, writes a checkpoint.
+    /// Terminates sessions and writes a checkpoint.
     Fast,
-    /// Ends at once; recovers at the next start.
+    /// Exits without a checkpoint, so the next start runs crash recovery.
     Immediate,
 }
 
@@ -91,10 +91,10 @@ pub struct Detached {
 }
 
 impl Postgres {
-    /// Starts a server and waits until it accepts connections. Trusts every loopback connection as user `postgres`.
+    /// Starts a server and waits until it accepts connections. The user `postgres` needs no password on loopback.
     ///
     /// # Errors
-    /// When there are no binaries ([`Binaries::find`]) or the server does not come up; the text holds its log's end.
+    /// Fails if [`Binaries::find`] fails or the server does not start. The message includes the end of the log.
     pub fn start(options: Options) -> Result<Self> {
         let mut server = Self::without_data(Binaries::find(options.major)?, options)?;
         server.make_data()?;
@@ -102,7 +102,7 @@ impl Postgres {
         Ok(server)
     }
 
-    /// A server that has a directory and nothing in it.
+    /// Allocates the directory and port of a server without initializing or starting it.
     pub(super) fn without_data(binaries: Binaries, options: Options) -> Result<Self> {
         let dir = private_dir("outbox-pg")?;
         let guard = Guard::new(&dir)?;
@@ -111,19 +111,19 @@ impl Postgres {
         Ok(server)
     }
 
-    /// The address of the database `postgres`, for sqlx, psql and libpq.
+    /// The URL of the `postgres` database, for sqlx, psql and libpq.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_of("postgres")
     }
 
-    /// The address of one database of this server.
+    /// The URL of a database on this server.
     #[must_use]
     pub fn url_of(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
     }
 
-    /// The loopback port; it stays the same over restarts.
+    /// The loopback port, which does not change across restarts.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
@@ -141,21 +141,21 @@ impl Postgres {
         self.dir.join("log")
     }
 
-    /// The server process; `None` while it is stopped.
+    /// The postmaster process, or `None` if the server is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
         self.child.as_ref().and_then(|child| Identity::of(child.id()))
     }
 
-    /// Runs SQL with `psql` in the database `postgres` and returns its bare output.
+    /// Runs SQL with `psql` in the `postgres` database and returns the unaligned rows.
     ///
     /// # Errors
-    /// When the server is away or refuses a statement.
+    /// Fails if the server is unreachable or a statement fails.
     pub fn psql(&self, sql: &str) -> Result<String> {
         super::database::psql(&self.binaries.path("psql"), &self.url(), sql)
     }
 
-    /// Stops and starts again on the same port.
+    /// Restarts the server on the same port.
     ///
     /// # Errors
     /// As [`Self::stop`] and [`Self::start_again`].
@@ -164,10 +164,10 @@ impl Postgres {
         self.start_again()
     }
 
-    /// Stops the server and waits until it is gone; the data stays for [`Self::start_again`].
+    /// Stops the server and waits for it to exit. The data is kept for [`Self::start_again`].
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the server does not exit within 60 s.
     pub fn stop(&mut self, mode: Mode) -> Result<()> {
         let signal = match mode {
             Mode::Fast => "INT",
@@ -176,11 +176,11 @@ impl Postgres {
         self.end(signal)
     }
 
-    /// Kills the server process as the kernel would. Its sessions notice and end a moment later;
-    /// [`Self::start_again`] waits for that.
+    /// Kills the postmaster with `SIGKILL`. Its backends exit shortly afterwards, which [`Self::start_again`] waits
+    /// for.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
         self.end("KILL")
     }
@@ -188,7 +188,7 @@ impl Postgres {
     /// Starts a stopped or killed server on its port and waits until it accepts connections.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the server is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
         if self.child.is_some() {
             return Err(ServiceError::new("PostgreSQL runs already"));
@@ -204,10 +204,10 @@ impl Postgres {
         }
     }
 
-    /// Lets the server outlive this process.
+    /// Leaves the server running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
+    /// Fails if the server is not running.
     pub fn detach(mut self) -> Result<Detached> {
         let stopped = || ServiceError::new("PostgreSQL is stopped: nothing to leave running");
         let process = self.process().ok_or_else(stopped)?;
@@ -277,7 +277,7 @@ impl Postgres {
             own("timezone", "UTC"),
         ];
         if !self.options.durable {
-            // Never `synchronous_commit`: without it a killed server loses commits that it has acknowledged.
+            // `synchronous_commit` stays on; otherwise a killed server would lose acknowledged commits.
             all.extend([own("fsync", "off"), own("full_page_writes", "off")]);
         }
         all.extend(self.options.settings.iter().cloned());
@@ -309,20 +309,20 @@ impl Drop for Postgres {
     }
 }
 
-/// Whether the server with this pid has written in its pid file that it accepts connections, be it as a standby.
+/// Whether `postmaster.pid` shows that the server with this PID accepts connections, as a primary or a standby.
 fn says_ready(data: &Path, pid: u32) -> bool {
     let Ok(text) = fs::read_to_string(data.join("postmaster.pid")) else { return false };
     let mut lines = text.lines();
-    // The first line is the pid, the eighth the state. An older file may still lie there.
+    // The first line is the PID and the eighth is the status. The file may be left over from a previous run.
     lines.next().is_some_and(|first| first.trim() == pid.to_string())
         && lines.nth(6).is_some_and(|state| matches!(state.trim(), "ready" | "standby"))
 }
 
-/// A data directory made once and copied for each server: `initdb` takes a second, a copy a tenth of it.
+/// Returns a cached data directory to copy for each server. `initdb` takes 1 s, and a copy takes 0.1 s.
 fn template(binaries: &Binaries) -> Result<PathBuf> {
     let shelf = install::make_base_dir()?.join("templates");
     fs::create_dir_all(&shelf).map_err(|error| ServiceError::while_doing("can't make the template's place", error))?;
-    // The version and the path: two builds of one version may differ in what their data needs.
+    // The cache key includes the path, because two builds of one version may have incompatible data directories.
     let name: String = binaries.dir.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let user = if crate::process::is_root() { "nobody" } else { "own" };
     let version = run(Command::new(binaries.path("initdb")).arg("--version"))?;
@@ -334,12 +334,12 @@ fn template(binaries: &Binaries) -> Result<PathBuf> {
     let work = private_dir("outbox-pg-template")?;
     give_to_unprivileged(&work)?;
     initdb(binaries, &work.join("data"))?;
-    // Copied beside its place, then renamed: another process sees a whole template or none.
+    // Copy to a temporary name and then rename, so that other processes never see a partial template.
     let part = shelf.join(format!("part-{}-{version}", std::process::id()));
     run(Command::new("cp").arg("-a").arg(&work).arg(&part))?;
     fs::remove_dir_all(&work).map_err(|error| ServiceError::while_doing("can't remove a work directory", error))?;
     if fs::rename(&part, &place).is_err() {
-        // Another process was faster.
+        // Another process created the template first.
         fs::remove_dir_all(&part).map_err(|error| ServiceError::while_doing("can't remove a spare template", error))?;
     }
     Ok(place.join("data"))

@@ -1,4 +1,4 @@
-//! A streaming replica of a server, and its promotion.
+//! Starts and promotes a streaming replica.
 
 use std::fs;
 use std::process::Command;
@@ -8,18 +8,18 @@ use super::Postgres;
 use crate::process::{log_tail, run, unprivileged, wait_until};
 use crate::{Result, ServiceError};
 
-/// A standby that does not find its upstream at once tries again every five seconds.
+/// A standby retries a failed connection to its primary every 5 s.
 const FOLLOW_LIMIT: Duration = Duration::from_secs(60);
 
 impl Postgres {
-    /// Takes a base backup of this server and starts a standby from it, which answers reads and follows this server
-    /// asynchronously, from the return of this call on. It has this server's settings.
+    /// Starts an asynchronous hot standby from a base backup of this server, with the same settings, and waits until it
+    /// is streaming.
     ///
-    /// `upstream` is where the standby finds this server (`host:port`): its own address, or that of a proxy that can
-    /// keep the standby behind.
+    /// `upstream` is the `host:port` that the standby replicates from: this server, or a proxy that can delay
+    /// replication.
     ///
     /// # Errors
-    /// When `pg_basebackup` is missing or fails, or the standby does not come up or does not follow.
+    /// Fails if `pg_basebackup` is missing or fails, or the standby does not start streaming.
     pub fn start_standby(&self, upstream: &str) -> Result<Self> {
         let (host, port) = upstream
             .rsplit_once(':')
@@ -34,8 +34,9 @@ impl Postgres {
         fs::write(standby.data().join("standby.signal"), "")
             .map_err(|error| ServiceError::while_doing("can't mark the standby", error))?;
         standby.start_again()?;
-        // It answers before it has found its upstream, and a primary that stops waits only for those that follow.
-        // tidy: the launcher speaks to its own server and knows no outbox
+        // The standby accepts queries before it starts streaming, and a primary that shuts down waits only for
+        // connected standbys.
+        // tidy: controls a test server, not the outbox schema
         let follows = "SELECT EXISTS (SELECT FROM pg_stat_replication \
                        WHERE application_name = 'standby' AND state = 'streaming')";
         if wait_until(FOLLOW_LIMIT, || self.psql(follows).is_ok_and(|answer| answer == "t")) {
@@ -45,12 +46,12 @@ impl Postgres {
         Err(ServiceError::new(format!("the standby did not follow within {FOLLOW_LIMIT:?}: {log}")))
     }
 
-    /// Makes a standby a primary, on a timeline of its own, and waits until it takes writes. Its sessions stay.
+    /// Promotes a standby to a primary on a new timeline and waits until it accepts writes. Sessions stay connected.
     ///
     /// # Errors
-    /// When it is no standby, or is not promoted within a minute.
+    /// Fails if the server is not a standby or is not promoted within 60 s.
     pub fn promote(&self) -> Result<()> {
-        // tidy: the launcher speaks to its own server and knows no outbox
+        // tidy: controls a test server, not the outbox schema
         match self.psql("SELECT pg_promote(true, 60)")?.as_str() {
             "t" => Ok(()),
             other => Err(ServiceError::new(format!("the standby was not promoted: pg_promote said `{other}`"))),

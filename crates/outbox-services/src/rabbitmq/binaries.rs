@@ -1,4 +1,4 @@
-//! Where RabbitMQ and its Erlang are on this machine.
+//! Locates RabbitMQ and its Erlang runtime.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,14 +12,15 @@ pub const VERSION: &str = "4.2.5";
 /// Selects an installation: a conda prefix, or a tree containing `usr/lib/rabbitmq` and `usr/lib/erlang`.
 pub const ROOT_VARIABLE: &str = "OUTBOX_TEST_RABBITMQ_ROOT";
 
-/// The scripts and the Erlang that run a broker.
+/// The paths of a RabbitMQ installation and its Erlang runtime.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binaries {
-    /// Holds `rabbitmq-server` and `rabbitmqctl`: those of the release, for the packaged ones insist on a user.
+    /// The directory with the upstream `rabbitmq-server` and `rabbitmqctl` scripts. The distribution's wrapper scripts
+    /// require a specific user.
     pub sbin: PathBuf,
-    /// Holds `erl`.
+    /// The directory that contains `erl`.
     pub erlang_bin: PathBuf,
-    /// Holds `epmd`.
+    /// The `epmd` executable.
     pub epmd: PathBuf,
 }
 
@@ -27,7 +28,7 @@ impl Binaries {
     /// Searches [`ROOT_VARIABLE`], the conda-forge download, the system packages and the Debian download, in order.
     ///
     /// # Errors
-    /// When there are none.
+    /// Fails if no installation is found.
     pub fn find() -> Result<Self> {
         let roots = [
             std::env::var_os(ROOT_VARIABLE).map(PathBuf::from),

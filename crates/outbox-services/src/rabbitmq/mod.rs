@@ -1,8 +1,8 @@
-//! RabbitMQ: a private node of one's own, and the shared broker of a test run.
+//! RabbitMQ: private nodes, and the shared broker of a test run.
 //!
-//! A private node has its own ports, port mapper, cookie and directories, and needs no root. It starts in 4 to 7 s, so
-//! ordinary tests share one broker ([`shared`]) with names of their own; a test that kills, pauses or blocks the broker
-//! starts its own with [`RabbitMq::start`].
+//! A private node has its own ports, port mapper, Erlang cookie and directories, and does not need root. Start-up takes
+//! 4 to 7 s, so most tests use unique queue and exchange names on one [`shared`] broker. A test that kills, pauses or
+//! blocks the broker starts a private node with [`RabbitMq::start`].
 
 mod binaries;
 mod node;

@@ -1,4 +1,4 @@
-//! A private node: started, stopped, killed, paused and blocked by its owner.
+//! Launches a private RabbitMQ node that tests can stop, kill, pause and block.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -13,10 +13,10 @@ use super::tls::{self, Tls};
 use crate::process::{Guard, Identity, free_port, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
 use crate::{Result, ServiceError};
 
-/// A first start takes 4 to 7 s on a free machine, 17 s on a busy one.
+/// The first start takes 4 to 7 s on an idle machine and 17 s on a loaded one.
 const START_LIMIT: Duration = Duration::from_secs(120);
 
-/// A polite stop takes up to 7 s.
+/// A graceful shutdown takes up to 7 s.
 const STOP_LIMIT: Duration = Duration::from_secs(60);
 
 /// The shared secret of a cluster, which Erlang generates when the first node starts.
@@ -48,7 +48,7 @@ impl Ports {
     }
 }
 
-/// A node on free loopback ports with its own directory. `Drop` kills it with its port mapper and removes the
+/// A node on free loopback ports with its own directory. `Drop` kills the node and its port mapper and removes the
 /// directory.
 #[derive(Debug)]
 pub struct RabbitMq {
@@ -60,29 +60,29 @@ pub struct RabbitMq {
     guard: Option<Guard>,
 }
 
-/// What is needed to find a broker again that outlives the process that started it.
+/// A node that keeps running after the process that started it has exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Detached {
     /// The node and its port mapper.
     pub processes: Vec<Identity>,
-    /// Their directory, to be removed after the processes.
+    /// The node's directory, which the caller must remove after stopping the processes.
     pub dir: PathBuf,
-    /// Where the node listens.
+    /// The AMQP URL.
     pub url: String,
-    /// Its management interface.
+    /// The URL of the management API.
     pub management_url: String,
 }
 
 impl RabbitMq {
-    /// Starts a node and waits until it accepts work. User and password are `guest`.
+    /// Starts a node and waits until it accepts connections. The user name and password are `guest`.
     ///
     /// # Errors
-    /// When there are no binaries ([`Binaries::find`]) or the node does not come up; the text holds its log's end.
+    /// Fails if [`Binaries::find`] fails or the node does not start. The message includes the end of the log.
     pub fn start() -> Result<Self> {
         Self::start_node(None, &[])
     }
 
-    /// Starts a node that also speaks TLS, see [`RabbitMq::tls_port`].
+    /// Starts a node with an additional TLS listener on [`RabbitMq::tls_port`].
     ///
     /// # Errors
     /// As [`RabbitMq::start`].
@@ -127,72 +127,72 @@ impl RabbitMq {
         format!("outbox{}@localhost", self.ports.amqp)
     }
 
-    /// The AMQP address of the default virtual host.
+    /// The AMQP URL of the default virtual host.
     #[must_use]
     pub fn url(&self) -> String {
         format!("amqp://guest:guest@127.0.0.1:{}/%2f", self.ports.amqp)
     }
 
-    /// The management interface, for example for `GET /api/queues`.
+    /// The base URL of the management API, for requests such as `GET /api/queues`.
     #[must_use]
     pub fn management_url(&self) -> String {
         format!("http://guest:guest@127.0.0.1:{}", self.ports.management)
     }
 
-    /// The AMQP port; it stays the same over restarts.
+    /// The AMQP port, which does not change across restarts.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.ports.amqp
     }
 
-    /// The port of AMQP over TLS, where the node was started with it.
+    /// The port of the TLS listener. Requires [`RabbitMq::start_with_tls`].
     #[must_use]
     pub fn tls_port(&self) -> u16 {
         self.ports.tls
     }
 
-    /// Gives the node another certificate, which new connections see. Takes 1 to 3 s.
+    /// Replaces the certificate that the node presents to new connections. Takes 1 to 3 s.
     ///
     /// # Errors
-    /// When the files can't be written or the node does not take the command.
+    /// Fails if the files cannot be written or `rabbitmqctl` fails.
     pub fn renew_certificate(&self, cert_pem: &str, key_pem: &str) -> Result<()> {
         tls::renew(&self.dir, cert_pem, key_pem)
             .map_err(|error| ServiceError::while_doing("can't write the broker's certificate", error))?;
         self.ctl(&["eval", "ssl:clear_pem_cache()."]).map(|_| ())
     }
 
-    /// What the node prints.
+    /// The node's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// The node's process; `None` while it is stopped.
+    /// The node's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
         self.server.as_ref().and_then(|child| Identity::of(child.id()))
     }
 
-    /// Kills the node as the kernel would. Persistent messages in durable queues survive.
+    /// Kills the node with `SIGKILL`. Persistent messages in durable queues survive.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
         self.end("KILL")
     }
 
-    /// Stops the node politely and waits until it is gone (up to 7 s).
+    /// Shuts the node down gracefully and waits for it to exit, which takes up to 7 s.
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the node does not exit within 60 s.
     pub fn stop(&mut self) -> Result<()> {
         self.end("TERM")
     }
 
-    /// Starts a stopped or killed node on its ports and waits until it accepts work.
+    /// Starts a stopped or killed node on the same ports and waits until it accepts connections.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the node is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
         if self.server.is_some() {
             return Err(ServiceError::new("RabbitMQ runs already"));
@@ -207,51 +207,51 @@ impl RabbitMq {
         }
     }
 
-    /// Stops the node in its tracks: connections stay open, nothing is answered.
+    /// Suspends the node with `SIGSTOP`. Connections stay open but receive no responses.
     ///
     /// # Errors
-    /// When it is not running, or does not stand still.
+    /// Fails if the node is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
         self.running()?.pause()
     }
 
-    /// Lets a paused node go on.
+    /// Resumes a paused node.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the node is not running.
     pub fn resume(&self) -> Result<()> {
         self.running()?.signal("CONT")
     }
 
-    /// Raises the memory alarm: publishing connections are blocked, without an error. Takes 1 to 3 s.
+    /// Raises the memory alarm, which blocks publishing connections without returning an error. Takes 1 to 3 s.
     ///
     /// # Errors
-    /// When the node does not take the command.
+    /// Fails if `rabbitmqctl` fails.
     pub fn block_memory(&self) -> Result<()> {
         self.ctl(&["set_vm_memory_high_watermark", "0"]).map(|_| ())
     }
 
-    /// Ends the memory alarm.
+    /// Clears the memory alarm.
     ///
     /// # Errors
-    /// When the node does not take the command.
+    /// Fails if `rabbitmqctl` fails.
     pub fn unblock_memory(&self) -> Result<()> {
         self.ctl(&["set_vm_memory_high_watermark", "0.4"]).map(|_| ())
     }
 
-    /// Runs `rabbitmqctl` and returns what it prints. Costs 1 to 3 s a call.
+    /// Runs `rabbitmqctl` and returns its output. Each call takes 1 to 3 s.
     ///
     /// # Errors
-    /// When the command fails.
+    /// Fails if the command exits with an error.
     pub fn ctl(&self, arguments: &[&str]) -> Result<String> {
         let output = run(self.command("rabbitmqctl").arg("--quiet").args(arguments))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Lets the node outlive this process.
+    /// Leaves the node running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
+    /// Fails if the node is not running.
     pub fn detach(mut self) -> Result<Detached> {
         let mut processes = vec![self.running()?];
         processes.extend(self.mapper.as_ref().and_then(|child| Identity::of(child.id())));
@@ -269,7 +269,8 @@ impl RabbitMq {
 
     fn write_config(&self, tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<()> {
         let Ports { amqp, management, .. } = self.ports;
-        // A queue that nobody reads yet passes 512 MB at some 20 000 messages; then publishers are blocked, time and again.
+        // The memory limit is high because a queue without consumers exceeds 512 MB at about 20,000 messages, after
+        // which publishers would be blocked repeatedly.
         let mut config = format!(
             "listeners.tcp.default = 127.0.0.1:{amqp}\n\
              management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {management}\n\
@@ -310,7 +311,7 @@ impl RabbitMq {
         Ok(())
     }
 
-    /// The port mapper is started by us, so that we know its pid: one that Erlang starts outlives the node.
+    /// Starts `epmd` explicitly so that it can be killed. An `epmd` that Erlang starts would outlive the node.
     fn start_mapper(&mut self) -> Result<()> {
         let port = self.ports.mapper;
         let log = self.dir.join("mapper.log");
@@ -359,7 +360,7 @@ impl RabbitMq {
         }
     }
 
-    /// A script of the release with the environment that ties it to this node.
+    /// Builds a command that runs a RabbitMQ script with this node's environment.
     fn command(&self, script: &str) -> Command {
         let mut path = vec![self.binaries.erlang_bin.clone(), self.binaries.sbin.clone()];
         path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
@@ -380,7 +381,7 @@ impl RabbitMq {
             command.env(name, self.dir.join(file));
         }
         command
-            // Joining fails only on a path that holds a colon, which then was not on the PATH.
+            // `join_paths` fails only if a path contains a colon, which no `PATH` entry can.
             .env("PATH", std::env::join_paths(&path).unwrap_or_default())
             .env("RABBITMQ_NODENAME", self.name())
             .env("RABBITMQ_DIST_PORT", self.ports.distribution.to_string())
@@ -390,7 +391,7 @@ impl RabbitMq {
             // By default, the only scheduler of every node would be bound to the first CPU.
             .env("RABBITMQ_SCHEDULER_BIND_TYPE", "u")
             .env("RABBITMQ_CTL_ERL_ARGS", ERLANG_FLAGS)
-            // The script then becomes the node instead of a parent that would stay behind after a kill.
+            // This makes the script `exec` the Erlang VM, so that the child process is the node itself.
             .env("RABBITMQ_ALLOW_INPUT", "true")
             .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", format!("-noinput -start_epmd false {ERLANG_FLAGS}"))
             .current_dir(&self.dir);
@@ -422,10 +423,11 @@ impl Drop for RabbitMq {
     }
 }
 
-/// Loopback only, one scheduler, and no busy waiting: on a loaded machine, spinning threads make a start many times slower.
+/// Binds to loopback, uses one scheduler and disables busy waiting. On a loaded machine, spinning threads make start-up
+/// many times slower.
 const ERLANG_FLAGS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none";
 
-/// Whether a broker answers the AMQP protocol header with its first frame.
+/// Whether the broker responds to the AMQP protocol header with a method frame.
 fn greets(port: u16) -> bool {
     let limit = Duration::from_secs(5);
     let greeted = || -> std::io::Result<u8> {
@@ -436,6 +438,6 @@ fn greets(port: u16) -> bool {
         socket.read_exact(&mut frame_type)?;
         Ok(frame_type[0])
     };
-    // 1 is a method frame: `connection.start`.
+    // Type 1 is a method frame, in this case `connection.start`.
     greeted().is_ok_and(|frame_type| frame_type == 1)
 }

@@ -1,29 +1,29 @@
-//! The broker that all ordinary tests of a run share.
+//! The broker shared by the tests of a run.
 
 use std::sync::OnceLock;
 
 use super::RabbitMq;
 use crate::{Result, ServiceError, require_or_skip};
 
-/// The AMQP address of a running broker.
+/// Holds the AMQP URL of an existing broker.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_AMQP_URL";
 
-/// The address of its management interface, for example `http://guest:guest@127.0.0.1:15672`; may be absent.
+/// Optionally holds the URL of that broker's management API, such as `http://guest:guest@127.0.0.1:15672`.
 pub const MANAGEMENT_URL_VARIABLE: &str = "OUTBOX_TEST_AMQP_MGMT_URL";
 
-/// The address of the shared broker: [`URL_VARIABLE`], else a node started for this process at the first call. Never
-/// stop, pause or block it.
+/// Returns the URL of the shared broker: [`URL_VARIABLE`] if it is set, or else a node that the first call starts for
+/// this process. Tests must not stop, pause or block it.
 ///
 /// # Errors
-/// When the variable is not set and no node can be started here.
+/// Fails if the variable is not set and a node cannot be started.
 pub fn shared() -> Result<String> {
     std::env::var(URL_VARIABLE).or_else(|_| own().as_ref().map(RabbitMq::url).map_err(Clone::clone))
 }
 
-/// The management interface of the shared broker.
+/// Returns the URL of the shared broker's management API.
 ///
 /// # Errors
-/// When the broker was given by [`URL_VARIABLE`] without [`MANAGEMENT_URL_VARIABLE`], or there is none.
+/// Fails if [`URL_VARIABLE`] is set without [`MANAGEMENT_URL_VARIABLE`], or a node cannot be started.
 pub fn shared_management() -> Result<String> {
     if let Ok(url) = std::env::var(MANAGEMENT_URL_VARIABLE) {
         return Ok(url);
@@ -34,12 +34,12 @@ pub fn shared_management() -> Result<String> {
     own().as_ref().map(RabbitMq::management_url).map_err(Clone::clone)
 }
 
-/// [`shared`] for a test that skips visibly without RabbitMQ, or fails where it is required.
+/// Like [`shared`], but skips the test if RabbitMQ is unavailable. See [`require_or_skip`].
 pub fn shared_or_skip() -> Option<String> {
     require_or_skip("amqp", shared())
 }
 
-/// A static is never dropped: the node's guard ends it with this process.
+/// Starts the node on first use. Statics are never dropped, so the watchdog kills it when this process exits.
 fn own() -> &'static Result<RabbitMq> {
     static OWN: OnceLock<Result<RabbitMq>> = OnceLock::new();
     OWN.get_or_init(RabbitMq::start)

@@ -1,4 +1,4 @@
-//! What a node needs to speak TLS. The files lie in the node's directory, which is closed to others.
+//! TLS settings of a node. The key and certificates are stored in its directory, which only the owner can read.
 
 use std::path::Path;
 use std::{fs, io};
@@ -7,10 +7,10 @@ const CA_FILE: &str = "ca.pem";
 const CERT_FILE: &str = "cert.pem";
 const KEY_FILE: &str = "key.pem";
 
-/// What a node needs to speak TLS as well. All texts are PEM.
+/// The certificates and key for a node's TLS listener, in PEM.
 #[derive(Clone, Copy)]
 pub struct Tls<'a> {
-    /// The authority that clients' certificates must come from.
+    /// The CA certificate that client certificates are verified against.
     pub ca_pem: &'a str,
     /// The node's certificate.
     pub cert_pem: &'a str,
@@ -20,17 +20,17 @@ pub struct Tls<'a> {
     pub clients: ClientCertificates,
 }
 
-/// Whether clients of a node that speaks TLS need a certificate.
+/// Whether the TLS listener requires a client certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ClientCertificates {
-    /// It is not asked for.
+    /// The node does not request a client certificate.
     Ignored,
-    /// Without a good one the connection is refused.
+    /// The node rejects connections without a valid client certificate.
     Required,
 }
 
 impl Tls<'_> {
-    /// The lines of the node's configuration.
+    /// Returns the TLS section of `rabbitmq.conf`.
     pub(super) fn config(&self, dir: &Path, port: u16) -> String {
         let file = |name: &str| dir.join(name).display().to_string();
         let (verify, needed) = match self.clients {
@@ -59,7 +59,7 @@ impl std::fmt::Debug for Tls<'_> {
     }
 }
 
-/// Puts another certificate where the node finds its own.
+/// Overwrites the node's certificate and key files.
 pub(super) fn renew(dir: &Path, cert_pem: &str, key_pem: &str) -> io::Result<()> {
     fs::write(dir.join(CERT_FILE), cert_pem)?;
     fs::write(dir.join(KEY_FILE), key_pem)

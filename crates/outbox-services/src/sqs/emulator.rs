@@ -1,4 +1,4 @@
-//! Which emulators there are, and how each is started.
+//! The supported SQS emulators and their command lines.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -6,21 +6,22 @@ use std::process::Command;
 use super::URL_VARIABLE;
 use crate::{Result, ServiceError, install};
 
-/// A server that speaks SQS.
+/// An SQS emulator.
 ///
-/// Neither enforces the ten attributes of a message, their names, or that a standard queue gets no deduplication id.
+/// Unlike AWS, neither emulator enforces the limit of 10 message attributes, validates attribute names, or rejects a
+/// deduplication ID on a standard queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Emulator {
-    /// `fauxqs`, of Node.js: close to AWS in partial failures, sizes and FIFO. Everything is in memory: queues go with
-    /// the process.
+    /// `fauxqs`, which runs on Node.js. It closely matches AWS in partial batch failures, size limits and FIFO queues.
+    /// All state is in memory and is lost when the process exits.
     Fauxqs,
-    /// `ministack`, of Python: as close, slower, and after a polite stop its queues and messages are there again. After
-    /// a kill they are not.
+    /// `ministack`, which runs on Python. It matches AWS equally well but is slower. Queues and messages survive a
+    /// graceful shutdown but not `SIGKILL`.
     Ministack,
 }
 
 impl Emulator {
-    /// The name of its package, and of its directory below [`install::base_dir`].
+    /// The package name, which is also the name of its directory in [`crate::install::base_dir`].
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
@@ -39,10 +40,10 @@ impl Emulator {
         }
     }
 
-    /// Where it is.
+    /// Returns the installation directory.
     ///
     /// # Errors
-    /// When it is not there.
+    /// Fails if the emulator has not been downloaded.
     pub fn find(self) -> Result<PathBuf> {
         let dir = install::base_dir().join(self.name());
         if self.is_in(&dir) {
@@ -61,7 +62,7 @@ impl Emulator {
         }
     }
 
-    /// The path that answers when it is ready.
+    /// The path of the HTTP health check.
     pub(crate) const fn health_path(self) -> &'static str {
         match self {
             Self::Fauxqs => "/health",
@@ -69,17 +70,17 @@ impl Emulator {
         }
     }
 
-    /// The command that runs what lies in `root` on a loopback port, with `dir` for what it keeps.
+    /// Builds the command that runs the installation at `root` on a loopback port, with its state in `dir`.
     pub(crate) fn command(self, root: &Path, port: u16, dir: &Path) -> Command {
         match self {
-            // Its own program listens on all interfaces and has no setting for that, so its application is started here.
+            // The fauxqs CLI always binds to all interfaces, so start the application through its API instead.
             Self::Fauxqs => {
                 let script = format!(
                     "import {{ buildApp }} from 'fauxqs';\
                      await buildApp({{ logger: false }}).listen({{ port: {port}, host: '127.0.0.1' }});"
                 );
                 let mut command = Command::new("node");
-                // Packages are looked for from the current directory on.
+                // Node.js resolves the import relative to the working directory.
                 command.args(["--input-type=module", "--eval", &script]).current_dir(root);
                 command
             }

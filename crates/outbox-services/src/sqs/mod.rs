@@ -1,8 +1,8 @@
-//! SQS: emulators of it, a private one of one's own or the shared one of a test run.
+//! SQS emulators: private instances, and the shared emulator of a test run.
 //!
-//! Nothing here is Amazon's: [`Emulator`] says which one it is and what it does not do. An emulator starts in half a
-//! second. Ordinary tests share one ([`shared()`]) with queues of their own; a test that kills or pauses its server starts
-//! one with [`Sqs::start`]. All listen on loopback only and take any credentials.
+//! These servers are not AWS; [`Emulator`] lists the differences. An emulator starts in 0.5 s. Most tests create their
+//! own queues on the [`shared()`] one. A test that kills or pauses its server starts a private one with [`Sqs::start`].
+//! Emulators listen only on loopback and accept any credentials.
 
 mod emulator;
 mod install;

@@ -1,4 +1,4 @@
-//! A private emulator: started, stopped, killed and paused by its owner.
+//! Launches a private SQS emulator that tests can stop, kill and pause.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -12,10 +12,10 @@ use super::Emulator;
 use crate::process::{Guard, Identity, free_port, log_tail, private_dir, spawn_server, wait_until};
 use crate::{Result, ServiceError};
 
-/// A start takes half a second on a free machine.
+/// Start-up takes 0.5 s on an idle machine.
 const START_LIMIT: Duration = Duration::from_secs(60);
 
-/// A polite stop writes what ministack keeps.
+/// During a graceful shutdown, ministack writes its state to disk.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// An emulator on a free loopback port. `Drop` kills it and removes its directory.
@@ -41,10 +41,10 @@ pub struct Detached {
 }
 
 impl Sqs {
-    /// Starts an emulator and waits until it answers.
+    /// Starts an emulator and waits until its health check passes.
     ///
     /// # Errors
-    /// When it is not there ([`Emulator::find`]) or does not come up; the text holds its log's end.
+    /// Fails if [`Emulator::find`] fails or the emulator does not start. The message includes the end of the log.
     pub fn start(emulator: Emulator) -> Result<Self> {
         let root = emulator.find()?;
         let dir = private_dir("outbox-sqs")?;
@@ -55,50 +55,50 @@ impl Sqs {
         Ok(server)
     }
 
-    /// The endpoint of all queues. Any region and credentials do.
+    /// The endpoint URL. It accepts any region and credentials.
     #[must_use]
     pub fn url(&self) -> String {
         format!("http://127.0.0.1:{}", self.port)
     }
 
-    /// The port; it stays the same over restarts.
+    /// The port, which does not change across restarts.
     #[must_use]
     pub const fn port(&self) -> u16 {
         self.port
     }
 
-    /// What the emulator prints.
+    /// The emulator's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.dir.join("log")
     }
 
-    /// The emulator's process; `None` while it is stopped.
+    /// The emulator's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
         self.server.as_ref().and_then(|child| Identity::of(child.id()))
     }
 
-    /// Kills the emulator as the kernel would. No queue and no message survives.
+    /// Kills the emulator with `SIGKILL`. All queues and messages are lost.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
         self.end("KILL")
     }
 
-    /// Stops the emulator politely and waits until it is gone. [`Emulator::Ministack`] keeps queues and messages.
+    /// Shuts the emulator down gracefully and waits for it to exit. [`Emulator::Ministack`] keeps queues and messages.
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the emulator does not exit within 30 s.
     pub fn stop(&mut self) -> Result<()> {
         self.end("TERM")
     }
 
-    /// Starts a stopped or killed emulator on its port and waits until it answers.
+    /// Starts a stopped or killed emulator on the same port and waits until its health check passes.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the emulator is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
         if self.server.is_some() {
             return Err(ServiceError::new(format!("{} runs already", self.emulator.name())));
@@ -125,26 +125,26 @@ impl Sqs {
         Err(ServiceError::new(format!("{name} was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
     }
 
-    /// Stops the emulator in its tracks: connections stay open, nothing is answered.
+    /// Suspends the emulator with `SIGSTOP`. Connections stay open but receive no responses.
     ///
     /// # Errors
-    /// When it is not running, or does not stand still.
+    /// Fails if the emulator is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
         self.running()?.pause()
     }
 
-    /// Lets a paused emulator go on.
+    /// Resumes a paused emulator.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the emulator is not running.
     pub fn resume(&self) -> Result<()> {
         self.running()?.signal("CONT")
     }
 
-    /// Lets the emulator outlive this process.
+    /// Leaves the emulator running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
+    /// Fails if the emulator is not running.
     pub fn detach(mut self) -> Result<Detached> {
         let process = self.running()?;
         if let Some(guard) = self.guard.take() {
@@ -188,7 +188,7 @@ impl Drop for Sqs {
     }
 }
 
-/// Whether a GET is answered with success.
+/// Whether a `GET` request for `path` returns status 200.
 fn answers(port: u16, path: &str) -> bool {
     let limit = Duration::from_secs(5);
     let asked = || -> std::io::Result<bool> {

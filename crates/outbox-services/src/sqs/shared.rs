@@ -1,28 +1,29 @@
-//! The emulator that all ordinary tests of a run share.
+//! The emulator shared by the tests of a run.
 
 use std::sync::OnceLock;
 
 use super::{Emulator, Sqs};
 use crate::{Result, require_or_skip};
 
-/// The endpoint of a running server that speaks SQS and takes any credentials, for example `http://127.0.0.1:4566`.
+/// Holds the endpoint of an existing SQS-compatible server that accepts any credentials, such as
+/// `http://127.0.0.1:4566`.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_SQS_URL";
 
-/// The endpoint of the shared emulator: [`URL_VARIABLE`], else a [`Emulator::Fauxqs`] started for this process at the
-/// first call. Never stop or pause it.
+/// Returns the endpoint of the shared emulator: [`URL_VARIABLE`] if it is set, or else an [`Emulator::Fauxqs`] that the
+/// first call starts for this process. Tests must not stop or pause it.
 ///
 /// # Errors
-/// When the variable is not set and no emulator can be started here.
+/// Fails if the variable is not set and an emulator cannot be started.
 pub fn shared() -> Result<String> {
     std::env::var(URL_VARIABLE).or_else(|_| own().as_ref().map(Sqs::url).map_err(Clone::clone))
 }
 
-/// [`shared`] for a test that skips visibly without SQS, or fails where it is required.
+/// Like [`shared`], but skips the test if SQS is unavailable. See [`require_or_skip`].
 pub fn shared_or_skip() -> Option<String> {
     require_or_skip("sqs", shared())
 }
 
-/// A static is never dropped: the emulator's guard ends it with this process.
+/// Starts the emulator on first use. Statics are never dropped, so the watchdog kills it when this process exits.
 fn own() -> &'static Result<Sqs> {
     static OWN: OnceLock<Result<Sqs>> = OnceLock::new();
     OWN.get_or_init(|| Sqs::start(Emulator::Fauxqs))
