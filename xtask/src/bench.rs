@@ -1,11 +1,11 @@
-//! `cargo xtask bench`: the scenarios of `docs/performance.md`, optimized, against servers of their own.
+//! `cargo xtask bench`: runs the scenarios of `docs/performance.md` in a release build against private servers.
 
 use crate::Outcome;
 use crate::cargo::{cargo, must};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== build, optimized (ten minutes the first time)");
-    // With the relay as people run it, which the scenario `latency` starts.
+    // The `latency` scenario starts the relay binary, so build that too.
     let packages = ["build", "--release", "-p", "outbox-tests", "-p", "outbox-relay"];
     must(cargo(&packages).args(["--bin", "bench", "--bin", "outbox-relay"]))?;
     println!("== benchmark");

@@ -1,4 +1,4 @@
-//! Running cargo, always in the workspace's root.
+//! Runs Cargo and other commands. Cargo runs in the workspace root.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,7 +31,7 @@ pub(crate) fn root() -> &'static Path {
     })
 }
 
-/// A cargo command; the toolchain that runs us is the one that is used.
+/// Builds a Cargo command that uses the same toolchain as `xtask`.
 pub(crate) fn cargo(arguments: &[&str]) -> Command {
     in_workspace(Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into())), arguments)
 }
@@ -44,8 +44,8 @@ pub(crate) fn nextest() -> Outcome<Command> {
 
 fn in_workspace(mut command: Command, arguments: &[&str]) -> Command {
     command.args(arguments).current_dir(root());
-    // What `cargo run` tells us about ourselves. The build script of `ring` asks for these names, so that every crate
-    // above it would be compiled anew after each change between `cargo xtask` and plain cargo.
+    // Remove the package variables that `cargo run` set for `xtask`. The build script of `ring` tracks them, so
+    // alternating between `cargo xtask` and plain Cargo would rebuild `ring` and all its dependents.
     for (name, _) in std::env::vars_os().filter(|(name, _)| is_about_us(&name.to_string_lossy())) {
         command.env_remove(name);
     }
@@ -56,14 +56,14 @@ fn is_about_us(variable: &str) -> bool {
     variable.starts_with("CARGO_PKG_") || variable.starts_with("CARGO_MANIFEST_")
 }
 
-/// Gives a package that is no member of the workspace the workspace's versions of all dependencies.
+/// Copies the workspace's lock file to a package outside the workspace, so that both use the same dependency versions.
 pub(crate) fn share_lock(package: &str) -> Outcome {
     let lock = root().join(package).join("Cargo.lock");
     let copied = fs::copy(root().join("Cargo.lock"), &lock);
     copied.map(|_| ()).map_err(|error| format!("can't write {}: {error}", lock.display()))
 }
 
-/// Runs a command to its end with its output on ours.
+/// Prints and runs a command with inherited output. Fails if the command fails.
 pub(crate) fn must(command: &mut Command) -> Outcome {
     let shown = shown(command);
     println!("$ {shown}");
@@ -74,7 +74,7 @@ pub(crate) fn must(command: &mut Command) -> Outcome {
     }
 }
 
-/// Runs a command and returns what it prints.
+/// Runs a command and returns its standard output.
 pub(crate) fn output(command: &mut Command) -> Outcome<String> {
     let shown = shown(command);
     let output = command.output().map_err(|error| format!("`{shown}` could not be started: {error}"))?;
@@ -95,7 +95,7 @@ pub(crate) fn has_program(name: &str) -> bool {
     std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()).any(|dir| dir.join(name).is_file())
 }
 
-/// Where debug binaries are put.
+/// The output directory of debug builds.
 pub(crate) fn bin_dir() -> PathBuf {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or_else(|| PathBuf::from("target"), PathBuf::from);
     root().join(target).join("debug")

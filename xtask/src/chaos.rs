@@ -1,4 +1,4 @@
-//! `cargo xtask chaos`: three relays, a database and a broker under a schedule of faults that follows from a seed.
+//! `cargo xtask chaos`: runs three relays, a database and a broker under a seeded fault schedule.
 
 use outbox_services::REQUIRE_VARIABLE;
 

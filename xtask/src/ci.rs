@@ -1,5 +1,5 @@
-//! `cargo xtask ci`: everything a change must pass, the cheapest first; it stops at the first failure, and goes on from
-//! there with `--from`.
+//! `cargo xtask ci`: runs the checks that every change must pass, cheapest first. It stops at the first failure, and
+//! `--from` resumes at a given step.
 
 use std::process::Command;
 use std::time::Instant;
@@ -9,8 +9,8 @@ use outbox_services::install::POSTGRES_MAJORS;
 use crate::cargo::{LIBRARIES, bin_dir, cargo, has_subcommand, must, share_lock};
 use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, scripts, test, tidy};
 
-/// Features of `outbox-relay` that `--full` checks one by one, as it does what each crate offers by default. The short run
-/// leaves them to the look that `tidy` takes at each one's dependencies: every set builds them anew.
+/// Feature sets of `outbox-relay` that `--full` lints separately, in addition to each crate's default features. Each
+/// set needs a rebuild, so the short run relies on the dependency rules of `tidy` instead.
 const RELAY_FEATURES: [&str; 5] = ["", "postgres", "cli", "traces", "cli,traces"];
 
 /// The relay's brokers, each of them a feature: `--full` checks the library and the binary with each of them alone.
@@ -19,14 +19,14 @@ pub(crate) const RELAY_BROKERS: [&str; 5] = ["rabbitmq", "nats", "sqs", "kafka",
 /// Every broker of the demo.
 const DEMOS: [&str; 6] = ["stdout", "rabbitmq", "nats", "sqs", "kafka", "webhook"];
 
-/// What must hold as well when three relays share the work.
+/// Arguments for the end-to-end tests that must also pass with three relays.
 const SHARED_BY_THREE: &str = "--relays 3 --run-ignored=all -E \
     package(outbox-tests)&test(/^(order|atomicity|retries|kills|refusals|names_and_ids|bad_events|outages)::/)";
 
 /// The store's tests, without the model checks that use no server.
 const STORE_TESTS: &str = "-E package(outbox-pg)&!test(/^(doorbell::state|reader::cursor|reader::watermark)::/)";
 
-/// Tools that deepen `--full` where they are installed, and what each adds.
+/// Optional Cargo subcommands for `--full`, and what each one checks.
 const OPTIONAL_TOOLS: [(&str, &str); 4] = [
     ("deny", "licences, bans and sources of dependencies"),
     ("fuzz", "fuzz the input parsers"),
@@ -34,7 +34,7 @@ const OPTIONAL_TOOLS: [(&str, &str); 4] = [
     ("semver-checks", "accidental breaks of the public interface"),
 ];
 
-/// What no step looks at, said at the end of `--full`.
+/// Checks that no step performs. `--full` lists them at the end.
 const NEVER_CHECKED: [&str; 2] = [
     "that the oldest compiler named by `rust-version` builds it: the one that is installed is used",
     "security advisories: their database would have to be downloaded",
@@ -49,7 +49,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         _ => return Err("usage: cargo xtask ci [--full] [--from STEP]".to_owned()),
     };
     if from.is_some() {
-        // The steps that are passed over would have.
+        // Later steps need the binaries that the skipped steps would have built.
         test::build()?;
     }
     let mut steps = Steps { from: from.map(str::to_owned), done: Vec::new() };
@@ -61,11 +61,11 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     }
 }
 
-/// The steps of a run.
+/// Runs the CI steps and records their durations.
 struct Steps {
-    /// The first one to be done: those before it have passed earlier.
+    /// The step to resume at. Earlier steps are skipped.
     from: Option<String>,
-    /// What was done so far, with durations.
+    /// The name and duration in seconds of each step that has run.
     done: Vec<(String, u64)>,
 }
 
@@ -95,7 +95,8 @@ impl Steps {
                 self.step(&format!("chaos on {broker}, ten seeds"), || chaos::run(&words(&seeds)))?;
             }
         }
-        // What differs between servers is seen by the store's tests. Before a release the oldest one gets all of them.
+        // The store tests cover the differences between PostgreSQL versions. `--full` also runs the whole suite on the
+        // oldest version.
         let majors = if full { oldest..=newest - 1 } else { oldest..=oldest };
         for major in majors {
             let is_short = !(full && major == oldest);
@@ -133,10 +134,10 @@ impl Steps {
             })?;
         }
         self.step("clippy, the examples for no broker", || clippy(&["-p", "outbox-examples"]))?;
-        // Not for its figures: that it runs, as the tests have built it.
+        // Checks only that the benchmark runs, using the debug build from the test step.
         self.step("benchmark, a smoke run", || must(Command::new(bin_dir().join("bench")).arg("--quick")))?;
         self.step("release archives", || dist::run(&[]))?;
-        // Each is built from its package: it has all that it needs.
+        // Building each crate from its package verifies that the package includes every file it needs.
         self.step("packages", || must(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
         self.step("installation from packages and Git", || dist::install::run(&[]))?;
         self.step("diesel-async, SeaORM and sqlx 0.8", || drivers::run(&[]))?;
@@ -189,12 +190,12 @@ impl Steps {
     }
 }
 
-/// Builds and runs a package that is no member of the workspace, with the workspace's versions of all dependencies.
+/// Builds and runs `tests/two-providers`, which is outside the workspace, with the workspace's dependency versions.
 fn two_providers() -> Outcome {
     share_lock("tests/two-providers")?;
     must(&mut cargo(&["fmt", "--check", "--manifest-path", "tests/two-providers/Cargo.toml"]))?;
     let mut run = cargo(&["run", "--manifest-path", "tests/two-providers/Cargo.toml"]);
-    // Beside the workspace's own, so that what they share is compiled once.
+    // Share the workspace's target directory, so that common dependencies are compiled once.
     must(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
 }
 

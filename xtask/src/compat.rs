@@ -10,7 +10,7 @@ use crate::Outcome;
 use crate::cargo::{bin_dir, cargo, has_subcommand, must, nextest, root};
 use crate::servers::{Purpose, Servers};
 
-/// Each release with its commit and the tests that run its binary.
+/// The version and commit of each release, and a filter for the tests that run its binary.
 const RELEASES: [(&str, &str, &str); 2] =
     [("0.1.0", "e82dd5c", "test(/^released::/)"), ("0.1.1", "1d55605", "test(/^released::|::released_relay_/)")];
 

@@ -11,13 +11,13 @@ use crate::Outcome;
 use crate::cargo::root;
 use crate::servers::variable;
 
-/// The page, below the workspace's root.
+/// The path of the page, relative to the workspace root.
 const PAGE: &str = "docs/brokers/conformance.md";
 
-/// Set to write the page instead of comparing with it.
+/// If this variable is set, the page is regenerated instead of checked.
 const UPDATE_VARIABLE: &str = "UPDATE_DOCS";
 
-/// Its harnesses judge the suite itself, with publishers in memory: no broker.
+/// This package tests the suite itself with in-memory publishers, so its results are left out.
 const SUITES_OWN: &str = "outbox-testkit";
 
 const TITLE: &str = "# Conformance
@@ -62,7 +62,7 @@ when the page was generated. Other machines may test other versions.
 
 ";
 
-/// One check of one variant.
+/// The result of one check for one publisher variant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Line<'a> {
     check: &'a str,
@@ -138,7 +138,7 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
             [CHECK, package, variant, check, result, remarks] => {
                 let broker = package.strip_prefix("outbox-").unwrap_or(package);
                 let column = match broker {
-                    // The relay's own publishers have no broker.
+                    // The relay's built-in publishers have no broker name to add.
                     "relay" => variant.to_owned(),
                     "sqs" => format!("sqs {variant} (emulator)"),
                     _ => format!("{broker} {variant}"),
@@ -153,7 +153,7 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
     Ok(lines)
 }
 
-/// A table in Markdown, with its notes.
+/// Renders the results as a Markdown table with footnotes.
 fn table(lines: &BTreeSet<Line<'_>>) -> String {
     if lines.is_empty() {
         return String::new();
@@ -173,7 +173,7 @@ fn table(lines: &BTreeSet<Line<'_>>) -> String {
         rows.entry(line.check).or_default().insert(&line.column, cell);
     }
     let cells = rows.iter().map(|(check, row)| {
-        // An empty cell: that check did not run there.
+        // The cell is empty if the check did not run for that variant.
         let cells = columns.iter().map(|column| row.get(column).map_or("", String::as_str));
         std::iter::once(*check).chain(cells).collect::<Vec<_>>()
     });
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn each_result_has_its_place_and_each_reason_its_note() {
+    fn renders_results_as_table_with_footnotes() {
         let ledger = "pg\tused\tsome::test\n\
             check\toutbox-sqs\tfifo\tb\tpassed\t\n\
             check\toutbox-sqs\tstandard\tb\tpassed\tfaults; a part\n\
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_cut_short_is_told() {
+    fn truncated_ledger_line_is_rejected() {
         assert!(lines("check\toutbox-sqs\tfifo\tb\n").is_err());
         assert_eq!(table(&lines("pg\tused\ta\n").unwrap()), "");
     }

@@ -1,4 +1,4 @@
-//! `cargo xtask demo`: the demo of the examples package, with the services that it needs.
+//! `cargo xtask demo`: starts the required services and runs the demo from the examples package.
 
 use crate::Outcome;
 use crate::cargo::{bin_dir, cargo, must};
@@ -16,13 +16,13 @@ const BROKERS: [(&str, Option<Broker>); 5] = [
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== build (minutes the first time)");
-    // For the broker that was asked for only: the clients of all of them take longer to compile than all the rest.
+    // Build only the requested broker: all the clients together take longer to compile than everything else.
     let packages = ["build", "-p", "outbox-relay", "-p", "outbox-examples", "--bins", "--features"];
     must(cargo(&packages).arg(features(arguments)))?;
     run_built(arguments)
 }
 
-/// Runs binaries that stand built: `ci` has them from the tests.
+/// Runs the demo without building it. `ci` calls this after the test step has built the binaries.
 pub(crate) fn run_built(arguments: &[String]) -> Outcome {
     let servers = if arguments.iter().any(|argument| argument == "--help" || argument == "-h") {
         Servers::default()
@@ -42,11 +42,11 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
     must(&mut command)
 }
 
-/// What is built into relay and demo.
+/// Returns the Cargo features that the relay and the demo need for these arguments.
 fn features(arguments: &[String]) -> String {
     let is_custom = arguments.iter().any(|argument| argument == "--custom-relay");
     let is_ui = arguments.iter().any(|argument| argument == "--ui");
-    // That relay is one file with all brokers in it.
+    // The custom relay example is a single file that uses every broker.
     let chosen =
         BROKERS.iter().filter(|(name, _)| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");
     let mut features = vec!["outbox-relay/cli".to_owned()];
@@ -55,7 +55,7 @@ fn features(arguments: &[String]) -> String {
     features.join(",")
 }
 
-/// The servers that the arguments ask for.
+/// Returns the servers of the brokers selected with `--broker`.
 fn servers(arguments: &[String]) -> Vec<Broker> {
     let named = BROKERS.iter().filter(|(name, _)| is_named(arguments, name));
     named.filter_map(|(_, server)| *server).collect()
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_demo_needs_the_server_of_the_broker_that_it_names() {
+    fn starts_only_the_server_of_the_selected_broker() {
         assert_eq!(servers(&words("--broker rabbitmq --events 5")), [Broker::RabbitMq]);
         assert_eq!(servers(&words("--broker=nats")), [Broker::Nats]);
         assert_eq!(servers(&words("--broker=sqs")), [Broker::Sqs]);
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_demo_is_built_for_its_broker_only() {
+    fn enables_only_the_features_of_the_selected_broker() {
         assert_eq!(features(&words("--events 5")), "outbox-relay/cli");
         assert_eq!(features(&words("--broker=webhook")), "outbox-relay/cli,outbox-examples/webhook");
         assert_eq!(features(&words("--ui")), "outbox-relay/cli,outbox-examples/webhook");

@@ -1,4 +1,4 @@
-//! `cargo xtask fuzz`: fuzz the input parsers, led by what they reach.
+//! `cargo xtask fuzz`: runs coverage-guided fuzzing on the input parsers.
 
 use std::fs;
 
@@ -12,7 +12,7 @@ const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 
 Failing inputs are saved in fuzz/artifacts. Reproduce each in a unit test before fixing it.";
 
-/// An input that takes longer is a finding too, in seconds; a busy machine may stand still for some.
+/// An input that runs for longer than 60 s counts as a failure. The timeout allows for stalls on a loaded machine.
 const TOO_LONG: &str = "-timeout=60";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
@@ -44,14 +44,14 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         println!("== {target}: {minutes} min");
         let (found, seeds) = (format!("fuzz/corpus/{target}"), format!("fuzz/seeds/{target}"));
         fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't make {found}: {error}"))?;
-        // Without a sanitizer, which only a nightly compiler has: they look for what unsafe code does, and ours has none.
+        // Sanitizers need a nightly compiler and detect bugs in unsafe code, which this project forbids.
         let mut fuzz = cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", TOO_LONG]);
         must(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;
     }
     Ok(())
 }
 
-/// The names of all targets, in their order.
+/// Returns the sorted names of the fuzz targets.
 fn targets() -> Outcome<Vec<String>> {
     let unreadable = |error| format!("can't read fuzz/targets: {error}");
     let mut names = Vec::new();

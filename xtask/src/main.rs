@@ -1,5 +1,5 @@
-//! The task runner: `cargo xtask <command>`. It depends on std, a JSON reader and the service launchers only, so that
-//! it compiles in seconds.
+//! The task runner: `cargo xtask <command>`. It depends only on `serde_json` and the service launchers, so that it
+//! compiles in seconds.
 
 mod bench;
 mod cargo;
@@ -43,7 +43,7 @@ cargo xtask <command>
 To use an existing service, set OUTBOX_TEST_<PG|AMQP|NATS|SQS|KAFKA>_URL. Otherwise the service is started from
 installed binaries or downloaded to target/services. Root access is not required.";
 
-/// What a command returns: the text of a failure stands alone.
+/// The result of a command. An error is a complete message for the user.
 type Outcome<T = ()> = Result<T, String>;
 
 fn main() -> ExitCode {

@@ -1,4 +1,4 @@
-//! Lints the console's scripts and style sheet, and type-checks the script that ships.
+//! Lints the console's scripts and style sheet, and type-checks `console.js`.
 
 use std::process::Command;
 

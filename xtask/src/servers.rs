@@ -1,4 +1,4 @@
-//! The servers of one run: taken from URLs, from `services up`, or started here and ended with the run.
+//! Provides the servers for one run. Each comes from a URL variable or `services up`, or is started for the run.
 
 use std::any::Any;
 use std::path::PathBuf;
@@ -14,24 +14,24 @@ use outbox_services::{ServiceError, install};
 use crate::prerequisites::progress;
 use crate::{Outcome, services};
 
-/// The newest supported PostgreSQL is what a machine without one gets.
+/// The version to download if PostgreSQL is not installed: the newest supported one.
 const DOWNLOADED_POSTGRES: u32 = *install::POSTGRES_MAJORS.end();
 
-/// Servers that live as long as this value, and the environment that leads tests to them.
+/// The servers of a run and the environment variables that point to them. `Drop` kills those started for the run.
 #[derive(Debug, Default)]
 pub(crate) struct Servers {
     environment: Vec<(&'static str, String)>,
-    // Held for their `Drop`.
+    // Kept so that the servers are dropped with this value.
     _started: Vec<Box<dyn Any>>,
 }
 
-/// What servers are taken for.
+/// The kind of run that needs the servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Purpose {
-    /// Some tests start servers of their own beside those of the run: of other versions, or to kill, stop or configure
-    /// them. Their binaries are needed too, also where a URL names a server.
+    /// Some tests also start private servers, to kill or reconfigure them or to use another version. They need the
+    /// server binaries even if a URL variable is set.
     Tests,
-    /// One server of each kind is enough.
+    /// The demo needs only one server of each kind.
     Demo,
 }
 
@@ -72,7 +72,7 @@ impl Broker {
 }
 
 impl Servers {
-    /// Takes or starts what is needed; starting all at once costs what the slowest one does.
+    /// Reuses or starts PostgreSQL and the given brokers. They start concurrently.
     pub(crate) fn acquire(purpose: Purpose, pg_major: Option<u32>, brokers: &[Broker]) -> Outcome<Self> {
         let start = |broker: Broker| (broker, std::thread::spawn(move || broker.take(purpose)));
         let starting: Vec<_> = brokers.iter().copied().map(start).collect();
@@ -97,7 +97,7 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Leads a command to these servers.
+    /// Sets the environment variables that point a command to these servers.
     pub(crate) fn lead(&self, command: &mut Command) {
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
     }
@@ -182,7 +182,7 @@ fn take_kafka() -> Outcome<Taken> {
     Ok((vec![(kafka::URL_VARIABLE, broker.url())], Some(Box::new(broker))))
 }
 
-/// Starts PostgreSQL, after downloading it where it is absent.
+/// Starts PostgreSQL, downloading it if necessary.
 pub(crate) fn start_postgres(major: Option<u32>) -> Outcome<Postgres> {
     let binaries = find_postgres(major)?;
     println!("PostgreSQL: starting version {} from {}", binaries.major, binaries.dir.display());

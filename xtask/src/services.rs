@@ -1,4 +1,4 @@
-//! `cargo xtask services up|down|status`: services that stay up between runs.
+//! `cargo xtask services up|down|status`: manages servers that keep running between runs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,10 +14,10 @@ use crate::{Outcome, test};
 const USAGE: &str =
     "usage: cargo xtask services up [--pg MAJOR] [postgres] [rabbitmq] [nats] [sqs] [kafka] | down | status";
 
-/// A killed server is gone at once; only a machine in trouble takes longer.
+/// A killed server exits immediately unless the machine is overloaded.
 const KILL_LIMIT: Duration = Duration::from_secs(10);
 
-/// A polite stop of RabbitMQ takes up to 7 s, of PostgreSQL as long as its checkpoint.
+/// A graceful shutdown takes up to 7 s for RabbitMQ, and one checkpoint for PostgreSQL.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// What is said of each service: its key in the state, its name, its variable.
@@ -44,7 +44,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     }
 }
 
-/// Starts those that are named; all when none is.
+/// Starts the named services, or all services if `names` is empty.
 fn up(major: Option<u32>, names: &[&str]) -> Outcome {
     let mut state = read_state()?;
     let is_missing = |state: &Map<String, Value>, key: &str, url: &str| {
@@ -99,7 +99,7 @@ fn down() -> Outcome {
         let Some(entry) = state.get(key) else { continue };
         let processes = identities(entry);
         let alive = processes.iter().any(Identity::is_alive);
-        // The first process is the server itself and gets the chance to end politely.
+        // The first process is the server itself. Try a graceful shutdown before killing it.
         if let Some(server) = processes.first() {
             let polite = if key == "postgres" { "INT" } else { "TERM" };
             server.signal(polite).map_err(|error| error.to_string())?;
@@ -192,7 +192,7 @@ fn write_state(state: &Map<String, Value>) -> Outcome {
     fs::write(&path, text).map_err(|error| format!("can't write {}: {error}", path.display()))
 }
 
-/// Removes a server's directory, and nothing but a launcher's directory.
+/// Removes a server's directory. Rejects any path that a launcher would not have created.
 fn remove_dir(dir: &Path) -> Outcome {
     let ours = dir.parent() == Some(&std::env::temp_dir())
         && dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("outbox-"));
@@ -207,7 +207,7 @@ fn remove_dir(dir: &Path) -> Outcome {
     }
 }
 
-/// A URL without its user and password, to be printed; a path stays as it is.
+/// Removes the credentials and query string from a URL so that it can be printed. File paths are returned unchanged.
 pub(crate) fn without_password(url: &str) -> String {
     if url.starts_with('/') {
         return url.to_owned();
@@ -225,7 +225,7 @@ mod tests {
     use super::without_password;
 
     #[test]
-    fn no_secret_is_printed() {
+    fn printed_urls_omit_credentials() {
         assert_eq!(without_password("amqp://u:p@h:1/%2f"), "amqp://h:1/%2f");
         assert_eq!(without_password("postgres://h/d?password=p"), "postgres://h/d");
         assert_eq!(without_password("/usr/bin"), "/usr/bin");

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: all tests against real services, with proof that they were used.
+//! `cargo xtask test`: runs the tests against real services and verifies that every service was used.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,19 +11,19 @@ use crate::cargo::{bin_dir, cargo, must, nextest};
 use crate::servers::{Broker, Purpose, Servers};
 use crate::{Outcome, conformance, prerequisites};
 
-/// The services without which a run has not tested the project.
+/// The services that a complete run must use.
 const REQUIRED: [&str; 5] = ["pg", "amqp", "nats", "sqs", "kafka"];
 
-/// Where tests find the `outbox-relay` binary.
+/// Holds the path of the `outbox-relay` binary for tests.
 pub(crate) const RELAY_VARIABLE: &str = "OUTBOX_RELAY_BIN";
 
-/// Where tests find all binaries of the workspace.
+/// Holds the directory of the workspace's binaries for tests.
 pub(crate) const BIN_DIR_VARIABLE: &str = "OUTBOX_BIN_DIR";
 
-/// Makes the end-to-end tests use their long forms.
+/// Selects the long variants of the end-to-end tests.
 const FULL_VARIABLE: &str = "OUTBOX_TEST_FULL";
 
-/// So many relays stand wherever an end-to-end test starts one.
+/// Holds the number of relays to run wherever an end-to-end test would start one.
 const RELAYS_VARIABLE: &str = "OUTBOX_TEST_RELAYS";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
@@ -66,19 +66,19 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     conformed
 }
 
-/// Builds the binaries that tests run. With the tests in one go: their features are then unified once, and nothing is
+/// Builds the binaries that tests run. Building them together with the tests unifies features once, so that no crate is
 /// compiled twice.
 pub(crate) fn build() -> Outcome {
     must(&mut cargo(&["build", "--workspace", "--all-features", "--bins", "--tests"]))
 }
 
-/// Tells a command where the workspace's binaries are.
+/// Sets the environment variables that point a command to the workspace's binaries.
 pub(crate) fn lead_to_binaries(command: &mut Command) {
     let dir = bin_dir();
     command.env(RELAY_VARIABLE, dir.join("outbox-relay")).env(BIN_DIR_VARIABLE, dir);
 }
 
-/// Takes `--pg MAJOR` out of the arguments.
+/// Parses `--pg MAJOR` and returns the version and the remaining arguments.
 pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<String>)> {
     let mut rest = arguments.to_vec();
     let Some(at) = rest.iter().position(|argument| argument == "--pg") else { return Ok((None, rest)) };
@@ -90,7 +90,7 @@ pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<Stri
     Ok((Some(major), rest))
 }
 
-/// Takes `--relays N` out of the arguments.
+/// Removes `--relays N` from the arguments and returns `N`.
 fn take_relays(arguments: &mut Vec<String>) -> Outcome<Option<u32>> {
     let Some(at) = arguments.iter().position(|argument| argument == "--relays") else { return Ok(None) };
     let relays = arguments.get(at + 1).and_then(|value| value.parse().ok()).filter(|relays| (1..=9).contains(relays));
@@ -99,7 +99,7 @@ fn take_relays(arguments: &mut Vec<String>) -> Outcome<Option<u32>> {
     Ok(Some(relays))
 }
 
-/// The file in which each test notes the service that it used, and each conformance check its result.
+/// A temporary file in which tests record the services that they used and conformance checks record their results.
 struct Ledger {
     path: PathBuf,
 }
@@ -129,7 +129,7 @@ fn remove(path: &Path) {
     }
 }
 
-/// Prints how many tests used each service; fails on any that was skipped, and on a service that nobody used.
+/// Prints how many tests used each service. Fails if a test skipped a service, or if an unfiltered run left one unused.
 fn judge_services(ledger: &str, all_ran: bool) -> Outcome {
     let (report, problems) = judge(ledger, all_ran);
     print!("{report}");
@@ -167,7 +167,7 @@ mod tests {
     use super::{judge, take_major, take_relays};
 
     #[test]
-    fn a_service_that_nobody_used_or_somebody_skipped_fails() {
+    fn unused_or_skipped_service_fails_the_run() {
         let others = "nats\tused\tc\nsqs\tused\td\nkafka\tused\te\n";
         let all = format!("pg\tused\ta\npg\tused\ta\namqp\tused\tb\n{others}");
         assert_eq!(judge(&all, true).1, Vec::<String>::new());
@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_version_is_taken_out() {
+    fn parses_and_removes_pg_and_relays_options() {
         let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(take_major(&words("a --pg 14 b")), Ok((Some(14), words("a b"))));
         assert_eq!(take_major(&words("a b")), Ok((None, words("a b"))));

@@ -1,4 +1,4 @@
-//! Everything that is given away with the binary, in one archive with its checksum.
+//! Packs the binary and its supporting files into a release archive with checksums.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -9,20 +9,20 @@ use super::quietly;
 use crate::Outcome;
 use crate::cargo::{output, root};
 
-/// The shells with completions, and the name that each looks for.
+/// Each supported shell and the file name that it expects for completions.
 const SHELLS: [(&str, &str); 3] =
     [("bash", "outbox-relay.bash"), ("zsh", "_outbox-relay"), ("fish", "outbox-relay.fish")];
 
-/// Copied as they are.
+/// Files that are copied into the archive unchanged.
 const FILES: [&str; 4] =
     ["LICENSE-MIT", "LICENSE-APACHE", "deploy/systemd/outbox-relay.service", "deploy/systemd/outbox.toml"];
 
-/// Writes `NAME.tar.gz` with its bill of materials and their checksums, and returns the archive.
+/// Writes `NAME.tar.gz`, its software bill of materials (SBOM) and their checksums. Returns the archive's path.
 pub(super) fn pack(binary: &Path, name: &str, components: &[Component]) -> Outcome<PathBuf> {
     let dist = root().join("target/dist");
     let dir = dist.join(name);
     let failed = |error: std::io::Error| format!("can't write {}: {error}", dir.display());
-    // What an earlier run has left is not a part of this one.
+    // Remove files left over from an earlier run.
     if dir.exists() {
         fs::remove_dir_all(&dir).map_err(failed)?;
     }

@@ -1,4 +1,4 @@
-//! The packages that a binary is made of: their licences, and the same as a bill of materials (SBOM).
+//! Lists the binary's third-party crates as a licence file and a software bill of materials (SBOM).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -9,21 +9,21 @@ use serde_json::{Value, json};
 use crate::Outcome;
 use crate::cargo::{cargo, output};
 
-/// How the names of files begin that hold a licence, in upper case.
+/// Upper-case prefixes of the names of licence files.
 const LICENCE_FILES: [&str; 5] = ["LICEN", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
 
-/// A package that is not ours.
+/// A third-party crate.
 #[derive(Debug)]
 pub(super) struct Component {
     name: String,
     version: String,
     /// An SPDX expression.
     licence: String,
-    /// The texts that its source brings.
+    /// The contents of the crate's licence files.
     texts: Vec<String>,
 }
 
-/// What the relay with these features is made of, besides our own code. Build scripts and tests are not.
+/// Returns the third-party crates in a relay with these features, excluding build and dev dependencies.
 pub(super) fn of_relay(features: &str) -> Outcome<Vec<Component>> {
     let mut tree = cargo(&["tree", "--locked", "-p", "outbox-relay", "-e", "normal", "--prefix", "none"]);
     let tree = output(tree.args(["--format", "{p}", "--no-default-features", "--features", features]))?;
@@ -48,7 +48,7 @@ pub(super) fn of_relay(features: &str) -> Outcome<Vec<Component>> {
     Ok(components)
 }
 
-/// Name and version in a line such as `serde v1.0.229 (proc-macro)`.
+/// Parses the name and version from a `cargo tree` line such as `serde v1.0.229 (proc-macro)`.
 fn package(line: &str) -> Option<(&str, &str)> {
     let mut words = line.split_whitespace();
     Some((words.next()?, words.next()?.strip_prefix('v')?))
@@ -68,7 +68,7 @@ fn texts(source: &Path) -> Outcome<Vec<String>> {
     files.iter().map(|file| fs::read_to_string(file).map_err(unreadable)).collect()
 }
 
-/// Every licence text once, with the packages that it is for.
+/// Renders each distinct licence text once, with the crates that use it.
 pub(super) fn licences(components: &[Component]) -> String {
     let mut page = "The relay contains these packages. Their licences follow, each text once.\n\n".to_owned();
     let mut users: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -84,7 +84,7 @@ pub(super) fn licences(components: &[Component]) -> String {
     page
 }
 
-/// The same list for programs that look for known vulnerabilities: CycloneDX 1.5.
+/// Renders the components as a CycloneDX 1.5 document for vulnerability scanners.
 pub(super) fn bill_of_materials(components: &[Component]) -> Value {
     let version = env!("CARGO_PKG_VERSION");
     let component = |kind: &str, name: &str, version: &str, licence: &str| {
@@ -106,7 +106,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_text_stands_once_for_all_that_use_it() {
+    fn shared_licence_text_is_listed_once() {
         let component = |name: &str, text: &str| {
             let (name, version, licence) = (name.to_owned(), "1.0.0".to_owned(), "MIT".to_owned());
             Component { name, version, licence, texts: vec![text.to_owned()] }

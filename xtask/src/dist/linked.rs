@@ -1,14 +1,14 @@
-//! What a binary asks of the machine that it runs on.
+//! Checks which shared libraries and glibc version a binary requires.
 
 use crate::Outcome;
 
-/// Libraries that every system with glibc has: its own, and the compiler's, which it needs itself.
+/// Libraries present on every glibc system: glibc's own, and `libgcc_s`, which glibc depends on.
 const EVERYWHERE: [&str; 4] = ["libc.so.6", "libm.so.6", "libgcc_s.so.1", "ld-linux"];
 
-/// The oldest glibc that a binary runs on, from what `objdump -p` tells of it.
+/// Returns the minimum glibc version that a binary requires, given its `objdump -p` output.
 ///
 /// # Errors
-/// When it needs a library that not every system has.
+/// Fails if the binary links a library that is not present on every glibc system.
 pub(super) fn needs(told: &str) -> Outcome<String> {
     let libraries = told.lines().filter_map(|line| line.trim().strip_prefix("NEEDED"));
     for library in libraries.map(str::trim) {
@@ -27,7 +27,7 @@ mod tests {
     use super::needs;
 
     #[test]
-    fn the_newest_symbol_decides() {
+    fn newest_symbol_version_determines_required_glibc() {
         let told = "  NEEDED    libgcc_s.so.1\n  NEEDED    libc.so.6\n  required from libc.so.6:\n    \
                     0x09691a75 0x00 03 GLIBC_2.2.5\n    0x069691b4 0x00 02 GLIBC_2.34\n    0x0d69 0x00 11 GLIBC_2.4\n";
         assert_eq!(needs(told), Ok("glibc 2.34".to_owned()));

@@ -1,4 +1,4 @@
-//! `cargo xtask dist`: the relay as people install it, in `target/dist`, tried out before it is called done.
+//! `cargo xtask dist`: builds a release archive in `target/dist` and smoke-tests it.
 
 mod archive;
 mod components;
@@ -15,7 +15,7 @@ use crate::ci::RELAY_BROKERS;
 
 const USAGE: &str = "usage: cargo xtask dist [--broker rabbitmq|nats|sqs|kafka|webhook]";
 
-/// Beside `target/dist`, where the archives go: cargo would name its own directory after the profile.
+/// A separate target directory. Cargo would otherwise build the `dist` profile in `target/dist`, next to the archives.
 const BUILD_DIR: &str = "target/dist-build";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
@@ -48,21 +48,21 @@ fn features(broker: Option<&str>) -> String {
     format!("cli,traces,{brokers}")
 }
 
-/// The workspace's version, which is ours too, and for which machines it is.
+/// Returns the workspace version followed by the host's target triple.
 fn version() -> Outcome<String> {
     let said = output(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("-vV"))?;
     let target = said.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc does not tell its host")?;
     Ok(format!("{}-{target}", env!("CARGO_PKG_VERSION")))
 }
 
-/// The commit, and whether more than that is built; `None` in a source tree without git.
+/// Returns the commit hash, with `-dirty` if there are uncommitted changes, or `None` outside a Git checkout.
 fn commit() -> Option<String> {
     let mut git = Command::new("git");
     let said = output(git.args(["describe", "--always", "--abbrev=12", "--dirty", "--exclude=*"]).current_dir(root()));
     said.ok().map(|text| text.trim().to_owned())
 }
 
-/// The flags of the environment, and that no text of a panic holds a path of this machine.
+/// Returns `RUSTFLAGS` in Cargo's encoded form, with path remapping that keeps local paths out of panic messages.
 fn flags() -> String {
     let given = std::env::var("RUSTFLAGS").unwrap_or_default();
     let mut flags: Vec<String> = given.split_whitespace().map(str::to_owned).collect();
@@ -73,7 +73,7 @@ fn flags() -> String {
     flags.join("\u{1f}")
 }
 
-/// Runs a command in a directory to its end, and tells of it only when it fails.
+/// Runs a command in `directory` and captures its output, which is reported only on failure.
 fn quietly(directory: &Path, command: &mut Command) -> Outcome {
     output(command.current_dir(directory)).map(drop)
 }
@@ -83,7 +83,7 @@ mod tests {
     use super::features;
 
     #[test]
-    fn a_relay_for_one_broker_has_only_that() {
+    fn single_broker_build_enables_only_that_broker() {
         assert_eq!(features(Some("nats")), "cli,traces,nats");
         assert!(features(None).contains(",rabbitmq,") && features(None).contains(",sqs,"));
     }

@@ -16,7 +16,7 @@ use crate::servers::start_postgres;
 
 const EVENTS: usize = 1000;
 
-/// A start takes a second where everything is there.
+/// The timeout for each step. Start-up normally takes 1 s.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 /// `install` must put `outbox-relay` in the directory that it is given.
@@ -63,7 +63,7 @@ pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome
     Ok(())
 }
 
-/// Whether `/readyz` says so; while nobody listens it does not.
+/// Whether `/readyz` returns status 200. A connection error counts as not ready.
 fn is_ready(address: &str) -> bool {
     let ask = || {
         let mut stream = TcpStream::connect(address)?;

@@ -1,14 +1,14 @@
-//! Publishers are built alike: who knows one finds the way in the next.
+//! Checks that every publisher crate has the standard file layout.
 
 use std::collections::BTreeSet;
 
 use super::Finding;
 
-/// Each with one purpose: what is public, what can be set, the trait, an event on the wire, what an answer is called, and
-/// what users read.
+/// The required files: public API, configuration, `Publisher` implementation, message encoding, error classification
+/// and user documentation.
 const FILES: [&str; 6] = ["lib.rs", "config.rs", "publisher.rs", "encode.rs", "error.rs", "docs.md"];
 
-/// The crates that publish to no broker. A new one publishes unless it is named here.
+/// The crates that are not publishers. Every other crate is checked.
 const OTHERS: [&str; 8] = [
     "outbox-core",
     "outbox-derive",
@@ -38,7 +38,7 @@ mod tests {
     use super::{FILES, check};
 
     #[test]
-    fn a_missing_file_of_a_publisher_is_found_and_other_crates_are_free() {
+    fn reports_missing_files_only_in_publisher_crates() {
         let mut paths: Vec<String> = FILES.iter().map(|file| format!("crates/outbox-new/src/{file}")).collect();
         paths.extend(["crates/outbox-core/src/lib.rs".to_owned(), "docs/encode.rs".to_owned()]);
         let missing = |paths: &[String]| {

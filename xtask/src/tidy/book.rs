@@ -1,10 +1,10 @@
-//! The table of contents has each page of the documentation, and nothing else.
+//! Checks that the manual's table of contents lists exactly the pages that exist.
 
 use std::collections::BTreeSet;
 
 use super::Finding;
 
-/// The pages, and the table of contents among them as mdBook wants it.
+/// The manual's source directory, which also contains mdBook's `SUMMARY.md`.
 const PAGES: &str = "docs/";
 const CONTENTS: &str = "docs/SUMMARY.md";
 
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_that_is_not_listed_and_an_entry_without_a_page_are_found() {
+    fn reports_unlisted_pages_and_dangling_entries() {
         let found = |contents: &str| {
             let files = [CONTENTS, "docs/a.md", "docs/b/c.md", "docs/b/d.json", "README.md"];
             let files = files.map(|path| (path, if path == CONTENTS { contents.to_owned() } else { String::new() }));

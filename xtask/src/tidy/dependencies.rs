@@ -1,4 +1,4 @@
-//! Who may depend on whom, read from `cargo tree`.
+//! Checks the dependency rules against the output of `cargo tree`.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use super::Finding;
 use crate::Outcome;
 use crate::cargo::{cargo, output};
 
-/// A package with features, and what its normal and build dependencies must not hold.
+/// The crates that a package must not have as normal or build dependencies when built with the given features.
 struct Rule {
     package: &'static str,
     features: Vec<&'static str>,
@@ -25,11 +25,11 @@ const ADAPTERS: [(&str, &str, &str); 6] = [
     ("outbox-webhook", "webhook", "outbox-webhook"),
 ];
 
-/// Second crypto providers, system libraries, and test code.
+/// Crates that no published crate may depend on: other crypto providers, system TLS libraries and test code.
 const NOWHERE: [&str; 6] =
     ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls", "outbox-testkit", "outbox-services"];
 
-/// All adapters and clients but those of one adapter.
+/// Returns the crate and client library of every adapter except `adapter`.
 fn others(adapter: &str) -> Vec<&'static str> {
     let other = ADAPTERS.into_iter().filter(|(name, ..)| *name != adapter);
     other.flat_map(|(name, _, client)| [name, client]).collect()
@@ -117,7 +117,7 @@ mod tests {
     use super::{Rule, broken};
 
     #[test]
-    fn a_forbidden_name_is_found_whole_and_the_package_itself_is_not() {
+    fn matches_exact_dependency_names_and_ignores_the_root_package() {
         let rule = Rule { package: "a", features: vec![], forbidden: vec!["a", "tokio"], remedy: "" };
         assert_eq!(broken(&rule, "a v0.1.0 (/a)\ntokio-util v1.0.0\nserde v1.0.0\n"), []);
         assert_eq!(broken(&rule, "a v0.1.0 (/a)\ntokio v1.0.0 (*)\n").len(), 1);

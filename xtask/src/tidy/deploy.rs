@@ -1,5 +1,5 @@
-//! What systemd says to the unit, where it is installed. The rest of `deploy` has tests beside the relay's:
-//! `tests/cli/deploy.rs` and `kubernetes.rs`.
+//! Checks the systemd unit with `systemd-analyze`, if that is installed. The other files in `deploy` are covered by the
+//! relay's `tests/cli/deploy.rs` and `kubernetes.rs`.
 
 use std::fs;
 use std::process::Command;
@@ -12,7 +12,7 @@ use crate::cargo::{has_program, output, root};
 
 const UNIT: &str = "outbox-relay.service";
 
-/// The exposure that systemd finds in the unit, times ten; it was 12 of 100.
+/// The maximum security exposure score, on a scale of 0 to 100. The unit scores 12.
 const MOST_EXPOSURE: &str = "--threshold=15";
 
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
@@ -27,11 +27,11 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
     Ok(())
 }
 
-/// What systemd refuses in a unit.
+/// Returns the problems that `systemd-analyze` reports for a unit file.
 fn refusals(unit: &str) -> Outcome<Vec<String>> {
     let dir = private_dir("outbox-tidy").map_err(|error| error.to_string())?;
     let copy = dir.join(UNIT);
-    // A program that is there: the relay need not be installed.
+    // Substitute an executable that exists, so that the relay does not have to be installed.
     let written = fs::write(&copy, unit.replace("=/usr/local/bin/outbox-relay ", "=/bin/true "));
     written.map_err(|error| format!("can't write {}: {error}", copy.display()))?;
     let questions: [&[&str]; 2] = [
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_misspelled_and_a_missing_protection_are_found() {
+    fn reports_misspelled_and_missing_hardening_options() {
         if !has_program("systemd-analyze") {
             println!("SKIPPED: `systemd-analyze` is not installed");
             return;

@@ -1,4 +1,4 @@
-//! Migrations: the link, the pairs, and released files that never change.
+//! Checks the migrations symlink, that each migration has a down script, and that released migrations are unchanged.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -50,7 +50,8 @@ fn names() -> Outcome<Vec<String>> {
     Ok(names)
 }
 
-/// The released files that are not what was released. Lines are `<sha256>  <name>`; `#` starts a comment.
+/// Reports released migrations that are missing or changed. Lines of `frozen` are `<sha256> <name>`; `#` starts a
+/// comment.
 fn changed(frozen: &str, sums: &BTreeMap<String, String>) -> Vec<Finding> {
     const REMEDY: &str = "databases have run it as it was: restore the file and write a new migration";
     let mut findings = Vec::new();
@@ -76,7 +77,7 @@ mod tests {
     use super::changed;
 
     #[test]
-    fn a_changed_or_missing_released_file_is_found() {
+    fn reports_changed_or_missing_released_migrations() {
         let sums = [("a.sql".to_owned(), "11".to_owned())].into();
         assert_eq!(changed("# none yet\n\n11  a.sql\n", &sums), []);
         assert_eq!(changed("12  a.sql\n", &sums).len(), 1);

@@ -1,4 +1,4 @@
-//! `cargo xtask tidy`: the invariants that the compiler does not check. Each finding says where, what and the remedy.
+//! `cargo xtask tidy`: checks invariants that the compiler cannot. Each finding has a location, a problem and a fix.
 
 mod adapters;
 mod book;
@@ -17,10 +17,10 @@ use std::fmt;
 
 use crate::Outcome;
 
-/// One broken rule at one place.
+/// A rule violation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Finding {
-    /// A path below the workspace's root, with the line where there is one.
+    /// A path relative to the workspace root, with a line number if there is one.
     place: String,
     problem: String,
     remedy: &'static str,

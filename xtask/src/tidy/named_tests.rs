@@ -1,4 +1,4 @@
-//! Documents that name the test for a promise name one that is there.
+//! Checks that the tests cited in the documentation exist.
 
 use super::Finding;
 
@@ -19,7 +19,7 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     }
 }
 
-/// `module::name` in backticks, all in lower case: a type's name is no test.
+/// Extracts each `module::name` in backticks. Names with upper-case letters refer to types and are ignored.
 fn names(line: &str) -> impl Iterator<Item = (&str, &str)> {
     let plain = |part: &str| {
         !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_that_is_not_there_is_found() {
+    fn reports_references_to_missing_tests() {
         let document = "| a | `kills::there`, `kills::gone` | `Order::take` and `outbox-relay` |";
         let files = [
             ("docs/guarantees.md", document.to_owned()),

@@ -3,7 +3,7 @@
 /// A path from the crate root.
 pub(super) type Path<'a> = Vec<&'a str>;
 
-/// What one file refers to, without its `#[cfg(test)]` items.
+/// The paths that one file refers to, excluding its `#[cfg(test)]` items.
 #[derive(Default)]
 pub(super) struct Outline<'a> {
     /// Every imported or qualified path. Paths of other crates appear as if below the current module.

@@ -1,4 +1,4 @@
-//! Each alert has a page that tells what to do at night, and each such page an alert.
+//! Checks that every alert has a runbook and every runbook has an alert.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use super::Finding;
 
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
 
-/// Where the pages are. One that is named in lower case, or `README`, is about something else.
+/// The directory of the runbooks. Only pages whose names start with `Outbox` are runbooks.
 const PAGES: &str = "docs/operations/";
 
-/// Has a link to each.
+/// The index page, which must link to every runbook.
 const INDEX: &str = "docs/operations/README.md";
 
 pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alert_without_a_page_and_a_page_without_an_alert_are_found() {
+    fn reports_alerts_without_runbooks_and_runbooks_without_alerts() {
         let found = |alerts: &str, pages: &[&str]| {
             let mut files = vec![(ALERTS, alerts.to_owned()), (INDEX, "[A](OutboxA.md)".to_owned())];
             files.extend(pages.iter().map(|page| (*page, String::new())));

@@ -1,31 +1,31 @@
-//! One Rust file as the rules see it: which lines are test code, which are comments.
+//! Classifies the lines of a Rust file as production code, test code or comments.
 
 /// A Rust source file.
 pub(super) struct Source<'a> {
-    /// Below the workspace's root, with `/`.
+    /// The path relative to the workspace root, with `/` as the separator.
     pub(super) path: &'a str,
     lines: Vec<&'a str>,
-    /// The first line (from 0) of the tests at the file's end.
+    /// The zero-based index of the line that starts the test module at the end of the file.
     tests_from: usize,
 }
 
-/// One line that is not a comment.
+/// A line that is not a comment.
 pub(super) struct Line<'a> {
-    /// From 1.
+    /// The one-based line number.
     pub(super) number: usize,
     pub(super) text: &'a str,
     pub(super) in_tests: bool,
-    /// Whether this line or the one before carries a comment that may explain it.
+    /// Whether this line or the previous one has a comment, which counts as a justification.
     pub(super) explained: bool,
-    /// Whether a comment `// tidy: <reason>` on this line or a few before lifts the rules.
+    /// Whether a `// tidy: <reason>` comment on this line or shortly before it exempts it from the rules.
     pub(super) lifted: bool,
 }
 
-/// How many lines after a `// tidy: <reason>` it still counts: the length of one statement.
+/// The number of lines that a `// tidy: <reason>` comment exempts, which is enough for one statement.
 const LIFTED_LINES: usize = 6;
 
 impl<'a> Source<'a> {
-    /// `is_test`: whether all of the file is test code.
+    /// Splits `text` into lines. `is_test` marks the whole file as test code.
     pub(super) fn new(path: &'a str, text: &'a str, is_test: bool) -> Self {
         let lines: Vec<&str> = text.lines().collect();
         let tests_from = if is_test {
@@ -39,7 +39,7 @@ impl<'a> Source<'a> {
         Self { path, lines, tests_from }
     }
 
-    /// Whether the file starts with the documentation of its module.
+    /// Whether the file starts with a module doc comment.
     pub(super) fn is_documented(&self) -> bool {
         self.lines
             .iter()
@@ -48,7 +48,7 @@ impl<'a> Source<'a> {
             .is_some_and(|line| line.starts_with("//!") || line.starts_with("#![doc = include_str!("))
     }
 
-    /// The lines that hold code.
+    /// Returns the lines that are not comments.
     pub(super) fn code(&self) -> impl Iterator<Item = Line<'a>> {
         self.lines.iter().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")).map(|(at, text)| {
             let before = at.checked_sub(1).map_or("", |before| self.lines[before]).trim_start();
@@ -58,19 +58,19 @@ impl<'a> Source<'a> {
         })
     }
 
-    /// All lines with their numbers, comments too.
+    /// Returns all lines, including comments, with their line numbers.
     pub(super) fn all(&self) -> impl Iterator<Item = (usize, &'a str)> {
         self.lines.iter().enumerate().map(|(at, line)| (at + 1, *line))
     }
 }
 
-/// Whether a path says that all of its file is test code.
+/// Whether the path belongs to a file that contains only test code.
 pub(super) fn is_test_path(path: &str) -> bool {
     let stem = path.rsplit('/').next().unwrap_or(path);
     path.starts_with("tests/") || path.contains("/tests/") || path.contains("/benches/") || stem.contains("_tests")
 }
 
-/// The files that a file declares as modules for tests: `#[cfg(test)] mod name;`, with or without a path.
+/// Returns the possible paths of modules declared as `#[cfg(test)] mod name;`, taking `#[path]` into account.
 pub(super) fn test_modules(path: &str, text: &str) -> Vec<String> {
     let (folder, file) = path.rsplit_once('/').unwrap_or(("", path));
     let inner = match file.trim_end_matches(".rs") {
@@ -101,7 +101,7 @@ mod tests {
     use super::{Source, is_test_path, test_modules};
 
     #[test]
-    fn tests_at_the_end_are_told_from_code() {
+    fn distinguishes_test_code_from_production_code() {
         let text = "//! Doc.\n#[cfg(test)]\nmod other;\nlet a = 1;\n\n#[cfg(test)]\n#[allow(x)]\nmod tests {\n}\n";
         let source = Source::new("crates/a/src/lib.rs", text, false);
         assert!(source.is_documented());
@@ -114,21 +114,21 @@ mod tests {
     }
 
     #[test]
-    fn declared_test_files_are_found() {
+    fn finds_files_of_declared_test_modules() {
         let text = "#[cfg(test)]\nmod a;\nmod b;\n#[cfg(test)]\n#[path = \"c_tests.rs\"]\nmod tests;\n";
         assert_eq!(test_modules("x/src/lib.rs", text), ["x/src/a.rs", "x/src/a/mod.rs", "x/src/c_tests.rs"]);
         assert_eq!(test_modules("x/src/y.rs", "#[cfg(test)]\nmod a;")[0], "x/src/y/a.rs");
     }
 
     #[test]
-    fn a_reason_lifts_the_rules_for_a_statement() {
+    fn tidy_annotation_exempts_the_following_lines() {
         let text = format!("// tidy: why\n{}", "a();\n".repeat(8));
         let source = Source::new("a.rs", &text, false);
         assert_eq!(source.code().filter(|line| line.lifted).map(|line| line.number).max(), Some(7));
     }
 
     #[test]
-    fn a_comment_on_the_line_or_before_explains() {
+    fn comment_on_same_or_previous_line_counts_as_justification() {
         let source = Source::new("a.rs", "// Why.\na();\nb(); // why\nc();\nd();\n/// Doc.\ne();\n", false);
         let explained: Vec<usize> = source.code().filter(|line| line.explained).map(|line| line.number).collect();
         assert_eq!(explained, [2, 3, 4]);

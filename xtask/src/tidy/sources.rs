@@ -1,4 +1,4 @@
-//! Rules for single source files.
+//! Reads the repository's files, applies the per-file rules and runs the cross-file checks.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use super::{Finding, adapters, book, links, named_tests, runbooks, structure};
 use crate::Outcome;
 use crate::cargo::{output, root};
 
-/// Where the environment and files may be touched: the command line, and what never ships.
+/// Paths that may access environment variables and files: the relay binary and the development tools.
 const MAY_TOUCH_SYSTEM: [&str; 10] = [
     "crates/outbox-relay/src/brokers/",
     "crates/outbox-relay/src/cli/",
@@ -22,7 +22,7 @@ const MAY_TOUCH_SYSTEM: [&str; 10] = [
     "tests/",
 ];
 
-/// Written in two halves, so that this list does not find itself.
+/// Machine-specific paths and registry hosts. Each is split in two so that the rule does not match this list.
 const NOT_FOR_THE_REPOSITORY: [(&str, &str); 7] = [
     ("/wo", "rk/"),
     ("/ho", "me/"),
@@ -33,14 +33,14 @@ const NOT_FOR_THE_REPOSITORY: [(&str, &str); 7] = [
     ("index.crates", ".io"),
 ];
 
-/// Module names that say nothing.
+/// Module names that do not describe a purpose.
 const EMPTY_NAMES: [&str; 4] = ["utils", "common", "helpers", "types"];
 
-/// Checks every file that git knows or would add, and returns how many it saw.
+/// Checks every tracked or untracked file that Git does not ignore, and returns the number of files.
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome<usize> {
     let mut git = std::process::Command::new("git");
     let listed = output(git.args(["ls-files", "--cached", "--others", "--exclude-standard"]).current_dir(root()))?;
-    // Pictures and the like hold no rules to break; a deleted file is still listed until that is committed.
+    // Skip binary files, and deleted files that are still in the Git index.
     let read = |path: &str| String::from_utf8(fs::read(root().join(path)).ok()?).ok();
     let files: Vec<(&str, String)> = listed.lines().filter_map(|path| Some((path, read(path)?))).collect();
     let is_rust = |path: &str| path.ends_with(".rs");
@@ -80,7 +80,7 @@ fn check_any(path: &str, text: &str, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Whether a function of exactly this name is called.
+/// Whether `text` calls a function with exactly this name.
 fn calls(text: &str, name: &str) -> bool {
     let continues = |c: char| c.is_alphanumeric() || c == '_';
     text.match_indices(&format!("{name}(")).any(|(at, _)| !text[..at].ends_with(continues))
@@ -125,13 +125,13 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
             findings.push(Finding::new(at(line.number), "SQL in Rust", remedy));
         }
         let touched = ["std::env::", "std::fs::", "tokio::fs::", "use std::env;", "use std::fs;", "env::var("];
-        // Taking over a handle opens nothing.
+        // `File::from` wraps an existing descriptor and does not open a file.
         let code = text.replace("std::fs::File::from(", "");
         if !touches_system && path != "build.rs" && touched.iter().any(|what| code.contains(what)) {
             let remedy = "only the relay's `cli` reads the environment and files: pass the value in";
             findings.push(Finding::new(at(line.number), "touches the environment or files", remedy));
         }
-        // The testkit is test code as a whole: a panic is how it reports.
+        // The whole testkit is test code, and it reports failures by panicking.
         let panics = [".unwrap()", ".expect("].iter().any(|call| text.contains(call));
         if panics
             && !line.explained
@@ -149,10 +149,10 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
     }
 }
 
-/// Whether a line of code holds a statement; upper-case words as all SQL here has them.
+/// Whether a line contains an SQL statement. Matches only upper-case keywords, which is the project's SQL style.
 fn holds_sql(text: &str) -> bool {
     let update = text.find("UPDATE ").is_some_and(|from| text[from..].contains(" SET "));
-    // Split, so that the rule does not find itself.
+    // The keywords are split so that the rule does not match this line.
     update
         || [["SEL", "ECT "], ["INS", "ERT INTO"], ["DEL", "ETE FROM"]].iter().any(|word| text.contains(&word.concat()))
 }
@@ -168,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_finds_its_breach_and_its_place() {
+    fn each_rule_reports_its_violation_and_line() {
         let lib = "crates/outbox-core/src/lib.rs";
         let cases = [
             ("fn a() {}", vec!["1 no module documentation"]),
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_statement_needs_its_header() {
+    fn sql_file_requires_a_header() {
         let mut findings = Vec::new();
         check_sql("a.sql", "-- Called by: x. Index: none. Locks: none.\nSELECT 1", &mut findings);
         assert_eq!(findings, []);
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_of_one_machine_is_found() {
+    fn reports_machine_specific_paths() {
         let mut findings = Vec::new();
         check_any("a.md", &format!("see\n{}{}x", "/wo", "rk/"), &mut findings);
         assert_eq!(findings[0].place, "a.md:2");
