@@ -4,7 +4,7 @@ use crate::Outcome;
 use crate::cargo::{cargo, must};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
-    println!("== build, optimized (ten minutes the first time)");
+    println!("== release build (the first build takes about 10 minutes)");
     // The `latency` scenario starts the relay binary, so build that too.
     let packages = ["build", "--release", "-p", "outbox-tests", "-p", "outbox-relay"];
     must(cargo(&packages).args(["--bin", "bench", "--bin", "outbox-relay"]))?;

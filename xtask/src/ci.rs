@@ -28,15 +28,15 @@ const STORE_TESTS: &str = "-E package(outbox-pg)&!test(/^(doorbell::state|reader
 
 /// Optional Cargo subcommands for `--full`, and what each one checks.
 const OPTIONAL_TOOLS: [(&str, &str); 4] = [
-    ("deny", "licences, bans and sources of dependencies"),
-    ("fuzz", "fuzz the input parsers"),
+    ("deny", "dependency licences, bans and sources"),
+    ("fuzz", "fuzzing of the input parsers"),
     ("hack", "every subset of features"),
-    ("semver-checks", "accidental breaks of the public interface"),
+    ("semver-checks", "breaking changes to the public API"),
 ];
 
 /// Checks that no step performs. `--full` lists them at the end.
 const NEVER_CHECKED: [&str; 2] = [
-    "that the oldest compiler named by `rust-version` builds it: the one that is installed is used",
+    "the minimum Rust version in `rust-version`: only the installed compiler is used",
     "security advisories: their database would have to be downloaded",
 ];
 
@@ -56,7 +56,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     let checked = steps.run_all(full);
     steps.report();
     match steps.from {
-        Some(step) => Err(format!("no step is called `{step}`; all names are above")),
+        Some(step) => Err(format!("unknown step `{step}`; the steps are listed above")),
         None => checked,
     }
 }
@@ -155,7 +155,7 @@ impl Steps {
         }
         for (tool, adds) in OPTIONAL_TOOLS {
             if !has_subcommand(tool) {
-                println!("not checked, for `cargo-{tool}` is not installed: {adds}");
+                println!("not checked: {adds} (`cargo-{tool}` is not installed)");
             }
         }
         for what in NEVER_CHECKED {
@@ -172,7 +172,7 @@ impl Steps {
     fn step(&mut self, name: &str, work: impl FnOnce() -> Outcome) -> Outcome {
         println!("\n==== {name}");
         if self.from.as_ref().is_some_and(|from| from != name) {
-            println!("passed over");
+            println!("skipped");
             return Ok(());
         }
         self.from = None;

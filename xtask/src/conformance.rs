@@ -146,7 +146,7 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
                 let column = column.replace('_', " ");
                 lines.insert(Line { check, column, passed: result == "passed", remarks });
             }
-            [CHECK, ..] => return Err(format!("the ledger has a line that can't be read: {text}")),
+            [CHECK, ..] => return Err(format!("malformed ledger line: {text}")),
             _ => {}
         }
     }

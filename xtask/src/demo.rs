@@ -15,7 +15,7 @@ const BROKERS: [(&str, Option<Broker>); 5] = [
 ];
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
-    println!("== build (minutes the first time)");
+    println!("== build (the first build takes several minutes)");
     // Build only the requested broker: all the clients together take longer to compile than everything else.
     let packages = ["build", "-p", "outbox-relay", "-p", "outbox-examples", "--bins", "--features"];
     must(cargo(&packages).arg(features(arguments)))?;

@@ -22,7 +22,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         match argument.as_str() {
             "--minutes" => {
                 let value = rest.next().and_then(|value| value.parse::<u32>().ok()).filter(|minutes| *minutes > 0);
-                minutes = value.ok_or_else(|| format!("--minutes needs a whole number from 1 on\n\n{HELP}"))?;
+                minutes = value.ok_or_else(|| format!("--minutes needs a positive integer\n\n{HELP}"))?;
             }
             target if !target.starts_with('-') && named.is_none() => named = Some(target),
             unknown => return Err(format!("unknown argument `{unknown}`\n\n{HELP}")),
@@ -31,7 +31,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     let known = targets()?;
     let chosen = match named {
         Some(target) if !known.iter().any(|known| known == target) => {
-            return Err(format!("no target `{target}`; there are {}", known.join(", ")));
+            return Err(format!("unknown target `{target}`; choose one of {}", known.join(", ")));
         }
         Some(target) => vec![target.to_owned()],
         None => known,
@@ -43,7 +43,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     for target in chosen {
         println!("== {target}: {minutes} min");
         let (found, seeds) = (format!("fuzz/corpus/{target}"), format!("fuzz/seeds/{target}"));
-        fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't make {found}: {error}"))?;
+        fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't create {found}: {error}"))?;
         // Sanitizers need a nightly compiler and detect bugs in unsafe code, which this project forbids.
         let mut fuzz = cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", TOO_LONG]);
         must(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;

@@ -69,7 +69,7 @@ fn main() -> ExitCode {
             println!("{HELP}");
             Ok(())
         }
-        unknown => Err(format!("no command `{unknown}`\n\n{HELP}")),
+        unknown => Err(format!("unknown command `{unknown}`\n\n{HELP}")),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -62,7 +62,7 @@ fn up(major: Option<u32>, names: &[&str]) -> Outcome {
         let running = live(&state, "postgres").and_then(|entry| entry["major"].as_u64());
         if running != Some(u64::from(major)) {
             return Err(format!(
-                "another PostgreSQL than {major} is in use: `cargo xtask services down` first, and unset {}",
+                "a PostgreSQL version other than {major} is in use: run `cargo xtask services down` and unset {}",
                 postgres::URL_VARIABLE
             ));
         }
@@ -104,7 +104,7 @@ fn down() -> Outcome {
             let polite = if key == "postgres" { "INT" } else { "TERM" };
             server.signal(polite).map_err(|error| error.to_string())?;
             if server.wait_gone(STOP_LIMIT).is_err() {
-                println!("{name}: does not stop politely; killing it");
+                println!("{name}: graceful shutdown timed out; killing it");
             }
         }
         for process in &processes {
@@ -113,7 +113,7 @@ fn down() -> Outcome {
         remove_dir(Path::new(entry["dir"].as_str().unwrap_or_default()))?;
         state.remove(key);
         write_state(&state)?;
-        println!("{name}: {}", if alive { "stopped" } else { "was not running any more" });
+        println!("{name}: {}", if alive { "stopped" } else { "had already exited" });
     }
     status(&state);
     Ok(())
@@ -182,7 +182,7 @@ fn read_state() -> Outcome<Map<String, Value>> {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Map::new()),
         Err(error) => return Err(format!("can't read {}: {error}", path.display())),
     };
-    serde_json::from_str(&text).map_err(|error| format!("{} is not readable (remove it?): {error}", path.display()))
+    serde_json::from_str(&text).map_err(|error| format!("{} is corrupt (remove it): {error}", path.display()))
 }
 
 fn write_state(state: &Map<String, Value>) -> Outcome {
@@ -197,7 +197,7 @@ fn remove_dir(dir: &Path) -> Outcome {
     let ours = dir.parent() == Some(&std::env::temp_dir())
         && dir.file_name().is_some_and(|name| name.to_string_lossy().starts_with("outbox-"));
     if !ours {
-        return Err(format!("{} is not a launcher's directory: left alone", dir.display()));
+        return Err(format!("{} was not created by a launcher; not removing it", dir.display()));
     }
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {

@@ -58,7 +58,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         println!("== documentation tests");
         prepared(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;
     }
-    println!("== conformance of publishers");
+    println!("== publisher conformance");
     let noted = ledger.text()?;
     let conformed = conformance::judge(&noted, chosen.is_empty(), full);
     println!("== services used");
@@ -84,7 +84,7 @@ pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<Stri
     let Some(at) = rest.iter().position(|argument| argument == "--pg") else { return Ok((None, rest)) };
     let major = rest.get(at + 1).and_then(|value| value.parse().ok());
     let Some(major) = major.filter(|major| install::POSTGRES_MAJORS.contains(major)) else {
-        return Err("--pg needs a major version of PostgreSQL from 14 to 18".to_owned());
+        return Err("--pg needs a PostgreSQL major version from 14 to 18".to_owned());
     };
     rest.drain(at..at + 2);
     Ok((Some(major), rest))

@@ -67,5 +67,5 @@ pub fn jdbc(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 }
 
 fn absent(driver: &str, needs: &str, error: &ServiceError) -> ServiceError {
-    ServiceError::new(format!("{driver} can't be used here (install {needs}): {error}"))
+    ServiceError::new(format!("{driver} is unavailable (install {needs}): {error}"))
 }

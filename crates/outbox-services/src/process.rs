@@ -81,7 +81,7 @@ impl Identity {
         if wait_until(PAUSE_LIMIT, || self.stands_still()) {
             return Ok(());
         }
-        Err(ServiceError::new(format!("process {} does not stand still after {PAUSE_LIMIT:?}", self.pid)))
+        Err(ServiceError::new(format!("process {} has not stopped after {PAUSE_LIMIT:?}", self.pid)))
     }
 
     /// Whether every thread is in the stopped state. `SIGSTOP` does not stop them all at once.
@@ -101,7 +101,7 @@ impl Identity {
         if wait_until(limit, || !self.is_alive()) {
             return Ok(());
         }
-        Err(ServiceError::new(format!("process {} still runs after {limit:?}", self.pid)))
+        Err(ServiceError::new(format!("process {} is still running after {limit:?}", self.pid)))
     }
 }
 
@@ -216,7 +216,7 @@ pub fn private_dir(prefix: &str) -> Result<PathBuf> {
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.subsec_nanos());
     let path = std::env::temp_dir().join(format!("{prefix}-{}-{number}-{nanos:x}", std::process::id()));
     let made = fs::DirBuilder::new().create(&path);
-    made.map_err(|error| ServiceError::while_doing(&format!("can't make {}", path.display()), error))?;
+    made.map_err(|error| ServiceError::while_doing(&format!("can't create {}", path.display()), error))?;
     Ok(path)
 }
 
@@ -224,7 +224,9 @@ pub fn private_dir(prefix: &str) -> Result<PathBuf> {
 pub(crate) fn give_to_unprivileged(path: &Path) -> Result<()> {
     let given = fs::set_permissions(path, fs::Permissions::from_mode(0o700))
         .and_then(|()| if is_root() { std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)) } else { Ok(()) });
-    given.map_err(|error| ServiceError::while_doing(&format!("can't give {} away", path.display()), error))
+    given.map_err(|error| {
+        ServiceError::while_doing(&format!("can't set the owner and permissions of {}", path.display()), error)
+    })
 }
 
 /// Spawns a server with its output appended to `log`. The server gets its own process group, so that Ctrl-C interrupts
@@ -248,7 +250,7 @@ pub(crate) fn log_tail(log: &Path) -> String {
     let mut text = String::new();
     match fs::File::open(log).and_then(|mut file| file.read_to_string(&mut text)) {
         Ok(_) => tail(&text, 1500).to_owned(),
-        Err(error) => format!("(its log {} can't be read: {error})", log.display()),
+        Err(error) => format!("(can't read the log {}: {error})", log.display()),
     }
 }
 
@@ -296,7 +298,7 @@ impl Guard {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .map_err(|error| ServiceError::while_doing("can't start the guard (`sh`)", error))?;
+            .map_err(|error| ServiceError::while_doing("can't start the watchdog (`sh`)", error))?;
         Ok(Self { shell, dir: dir.to_owned() })
     }
 
@@ -317,9 +319,9 @@ impl Guard {
     }
 
     fn write(&mut self, line: &str) -> Result<()> {
-        let gone = || ServiceError::new(format!("the guard of {} has gone", self.dir.display()));
+        let gone = || ServiceError::new(format!("the watchdog for {} has exited", self.dir.display()));
         let pipe = self.shell.stdin.as_mut().ok_or_else(gone)?;
-        pipe.write_all(line.as_bytes()).map_err(|error| ServiceError::while_doing("the guard has gone", error))
+        pipe.write_all(line.as_bytes()).map_err(|error| ServiceError::while_doing("the watchdog has exited", error))
     }
 }
 
@@ -328,7 +330,7 @@ impl Drop for Guard {
     fn drop(&mut self) {
         drop(self.shell.stdin.take());
         if let Err(error) = self.shell.wait() {
-            eprintln!("the guard of {} could not be waited for: {error}", self.dir.display());
+            eprintln!("can't wait for the watchdog for {}: {error}", self.dir.display());
         }
     }
 }

@@ -13,7 +13,9 @@ pub(super) fn needs(told: &str) -> Outcome<String> {
     let libraries = told.lines().filter_map(|line| line.trim().strip_prefix("NEEDED"));
     for library in libraries.map(str::trim) {
         if !EVERYWHERE.iter().any(|known| library.starts_with(known)) {
-            return Err(format!("the binary needs `{library}`, which not every system has: see who links it"));
+            return Err(format!(
+                "the binary needs `{library}`, which is not present on every system; find the crate that links it"
+            ));
         }
     }
     let wanted = told.split_whitespace().filter_map(|word| word.strip_prefix("GLIBC_"));

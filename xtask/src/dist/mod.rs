@@ -25,7 +25,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         _ => return Err(USAGE.to_owned()),
     };
     let features = features(broker);
-    println!("== build (a quarter of an hour the first time)");
+    println!("== build (the first build takes about 15 minutes)");
     let mut build = cargo(&["build", "--locked", "--profile", "dist", "--target-dir", BUILD_DIR, "-p", "outbox-relay"]);
     build.args(["--bin", "outbox-relay", "--no-default-features", "--features", &features]);
     build.env("CARGO_ENCODED_RUSTFLAGS", flags());
@@ -37,9 +37,9 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== archive");
     let name = format!("outbox-relay-{}{}", broker.map(|name| format!("{name}-")).unwrap_or_default(), version()?);
     let archive = archive::pack(&binary, &name, &components::of_relay(&features)?)?;
-    println!("== trial");
+    println!("== smoke test");
     let needs = linked::needs(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
-    println!("it needs {needs}");
+    println!("the binary requires {needs}");
     trial::run(&name, |dir| quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
 }
 
@@ -51,7 +51,7 @@ fn features(broker: Option<&str>) -> String {
 /// Returns the workspace version followed by the host's target triple.
 fn version() -> Outcome<String> {
     let said = output(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("-vV"))?;
-    let target = said.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc does not tell its host")?;
+    let target = said.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`rustc -vV` printed no host")?;
     Ok(format!("{}-{target}", env!("CARGO_PKG_VERSION")))
 }
 

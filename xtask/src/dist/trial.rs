@@ -29,7 +29,7 @@ pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome
     let port = free_port().map_err(text)?;
     let (url, listen) = (postgres.url(), format!("127.0.0.1:{port}"));
     let config = format!("[database]\nurl = \"{url}\"\n[admin]\nlisten = \"{listen}\"\n[[route]]\n[route.stdout]\n");
-    let failed = |error: std::io::Error| format!("the trial in {}: {error}", dir.display());
+    let failed = |error: std::io::Error| format!("smoke test in {}: {error}", dir.display());
     fs::write(dir.join("outbox.toml"), config).map_err(failed)?;
     let event = r#"{"aggregate_type":"order","aggregate_id":"1","event_type":"order.placed","payload":{}}"#;
     fs::write(dir.join("events"), format!("{event}\n").repeat(EVENTS)).map_err(failed)?;
@@ -46,7 +46,7 @@ pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome
     let (out, err) = (File::create(&delivered).map_err(failed)?, File::create(&log).map_err(failed)?);
     let begun = Instant::now();
     let mut running = relay().arg("run").stdin(Stdio::null()).stdout(out).stderr(err).spawn().map_err(failed)?;
-    let process = Identity::of(running.id()).ok_or_else(|| format!("the relay of {name} ended at once"))?;
+    let process = Identity::of(running.id()).ok_or_else(|| format!("the relay from {name} exited immediately"))?;
     guard.watch(&process).map_err(text)?;
     let ready = wait_until(PATIENCE, || is_ready(&listen));
     let took = begun.elapsed();
@@ -57,9 +57,9 @@ pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome
     let ended = running.wait().map_err(failed)?;
     if !ready || !all || lines() != EVENTS || !ended.success() {
         let log = fs::read_to_string(&log).unwrap_or_default();
-        return Err(format!("ready: {ready}, {} of {EVENTS} events, {ended}; its log:\n{log}", lines()));
+        return Err(format!("ready: {ready}, {} of {EVENTS} events, {ended}; relay log:\n{log}", lines()));
     }
-    println!("ready after {} ms; {EVENTS} events were relayed, each once", took.as_millis());
+    println!("ready after {} ms; {EVENTS} events delivered without duplicates", took.as_millis());
     Ok(())
 }
 

@@ -26,8 +26,7 @@ pub(super) fn check<'a>(paths: impl Iterator<Item = &'a str>, findings: &mut Vec
     let crates: BTreeSet<&str> = paths.iter().filter_map(named).filter(|name| !OTHERS.contains(name)).collect();
     for path in crates.iter().flat_map(|name| FILES.map(|file| format!("crates/{name}/src/{file}"))) {
         if !paths.contains(path.as_str()) {
-            let remedy =
-                "every publisher has the files lib, config, publisher, encode, error and docs.md: put it there";
+            let remedy = "add it: every publisher has lib.rs, config.rs, publisher.rs, encode.rs, error.rs and docs.md";
             findings.push(Finding::new(path, "no such file", remedy));
         }
     }

@@ -15,14 +15,14 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     let is_page = |path: &&str| path.starts_with(PAGES) && path.ends_with(".md") && *path != CONTENTS;
     let pages: BTreeSet<&str> = files.iter().map(|(path, _)| *path).filter(is_page).collect();
     for page in pages.iter().filter(|page| !listed.contains(**page)) {
-        findings.push(Finding::new(
-            *page,
-            format!("{CONTENTS} does not list it"),
-            "add it to the part where it is looked for",
-        ));
+        findings.push(Finding::new(*page, format!("{CONTENTS} does not list it"), "add it to the relevant section"));
     }
     for link in listed.iter().filter(|link| !pages.contains(link.as_str())) {
-        findings.push(Finding::new(CONTENTS, format!("there is no {link}"), "remove the entry, or correct its path"));
+        findings.push(Finding::new(
+            CONTENTS,
+            format!("{link} does not exist"),
+            "remove the entry, or correct its path",
+        ));
     }
 }
 

@@ -41,26 +41,26 @@ fn rules() -> Vec<Rule> {
             package: "outbox-core",
             features: vec!["--all-features"],
             forbidden: [others(""), vec!["tokio", "outbox-relay"]].concat(),
-            remedy: "the core is vocabulary: move what needs a runtime or a driver into an adapter or the relay",
+            remedy: "the core holds only types and traits: move code that needs a runtime or driver into an adapter or the relay",
         },
         Rule {
             package: "outbox-relay",
             features: vec!["--no-default-features"],
             forbidden: [others(""), vec!["axum", "clap"]].concat(),
-            remedy: "the engine knows `dyn Store` and `dyn Publisher`: put the dependency behind a feature",
+            remedy: "the engine uses only `dyn Store` and `dyn Publisher`: put the dependency behind a feature",
         },
         Rule {
             package: "outbox-relay",
             features: vec!["--all-features"],
             forbidden: NOWHERE.to_vec(),
-            remedy: "one crypto provider (`ring`), no system library, and no test code in the relay: see who pulls it \
-                     with `cargo tree -i`",
+            remedy: "the relay must have no crypto provider but `ring`, no system library and no test code: find the \
+                     dependent crate with `cargo tree -i`",
         },
         Rule {
             package: "outbox-examples",
             features: vec!["--no-default-features"],
             forbidden: others("outbox-pg"),
-            remedy: "business code compiles without any broker: put what needs a client behind the feature of its broker",
+            remedy: "the examples must compile without a broker: put client code behind that broker's feature",
         },
         Rule {
             package: "outbox-producer",
@@ -72,7 +72,7 @@ fn rules() -> Vec<Rule> {
             package: "xtask",
             features: vec!["--all-features"],
             forbidden: [others(""), vec!["tokio", "outbox-core"]].concat(),
-            remedy: "the task runner compiles in seconds: keep drivers and runtimes out of it",
+            remedy: "the task runner must compile in seconds: keep drivers and runtimes out of it",
         },
     ];
     for (adapter, feature, _) in ADAPTERS {
@@ -80,13 +80,13 @@ fn rules() -> Vec<Rule> {
             package: adapter,
             features: vec!["--all-features"],
             forbidden: [others(adapter), NOWHERE.to_vec(), vec!["outbox-relay", "aws-config"]].concat(),
-            remedy: "adapters know the core only: let the relay or the application bring them together",
+            remedy: "adapters must not depend on each other or on the relay: combine them in the relay or application",
         });
         rules.push(Rule {
             package: "outbox-relay",
             features: vec!["--no-default-features", "--features", feature],
             forbidden: [others(adapter), NOWHERE.to_vec()].concat(),
-            remedy: "a relay for one broker holds no other broker's client: put it behind that broker's feature",
+            remedy: "a single-broker relay must not include other clients: put each behind its broker's feature",
         });
     }
     rules

@@ -19,10 +19,10 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
     if has_program("systemd-analyze") {
         let place = format!("deploy/systemd/{UNIT}");
         let unit = fs::read_to_string(root().join(&place)).map_err(|error| format!("can't read {place}: {error}"))?;
-        let remedy = "mend the unit: systemd.exec(5) has each setting";
+        let remedy = "fix the unit; systemd.exec(5) documents the settings";
         findings.extend(refusals(&unit)?.into_iter().map(|refusal| Finding::new(&place, refusal, remedy)));
     } else {
-        println!("not checked, for `systemd-analyze` is not installed: deploy/systemd");
+        println!("not checked: deploy/systemd (`systemd-analyze` is not installed)");
     }
     Ok(())
 }

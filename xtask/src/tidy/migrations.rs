@@ -24,7 +24,7 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
         if let Some(stem) = name.strip_suffix(".up.sql")
             && !root().join(format!("migrations/{stem}.down.sql")).is_file()
         {
-            findings.push(Finding::new(&path, "can't be undone", "write the .down.sql beside it"));
+            findings.push(Finding::new(&path, "has no down migration", "add the matching .down.sql file"));
         }
         if name.ends_with(".sql") {
             let sum = output(Command::new("sha256sum").arg(root().join(&path)))?;
@@ -53,7 +53,7 @@ fn names() -> Outcome<Vec<String>> {
 /// Reports released migrations that are missing or changed. Lines of `frozen` are `<sha256> <name>`; `#` starts a
 /// comment.
 fn changed(frozen: &str, sums: &BTreeMap<String, String>) -> Vec<Finding> {
-    const REMEDY: &str = "databases have run it as it was: restore the file and write a new migration";
+    const REMEDY: &str = "databases have already applied it: restore the file and write a new migration";
     let mut findings = Vec::new();
     for (number, line) in frozen.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();

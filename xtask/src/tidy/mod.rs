@@ -48,7 +48,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     migrations::check(&mut findings)?;
     let seen = sources::check(&mut findings)?;
     if findings.is_empty() {
-        println!("tidy: {seen} files and the dependencies of all crates are in order");
+        println!("tidy: no problems in {seen} files or in the crate dependencies");
         return Ok(());
     }
     for finding in &findings {

@@ -11,8 +11,8 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
             text.lines().enumerate().flat_map(|(number, line)| names(line).map(move |name| (number, name)))
         {
             if !files.iter().any(|(path, text)| holds(path, text, named)) {
-                let problem = format!("there is no test `{}::{}`", named.0, named.1);
-                let remedy = "name the test that shows the row, by its module and name";
+                let problem = format!("test `{}::{}` does not exist", named.0, named.1);
+                let remedy = "cite an existing test as `module::name`";
                 findings.push(Finding::new(format!("{path}:{}", line + 1), problem, remedy));
             }
         }

@@ -21,12 +21,12 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     for (alert, rule) in &rules {
         let page = format!("{PAGES}{alert}.md");
         if !pages.contains(alert) {
-            let remedy = "write down what it means, how to see the cause, what to do, and when it is over";
-            findings.push(Finding::new(&page, "an alert without its page", remedy));
+            let remedy = "describe the alert's meaning, diagnosis and fix, and how to confirm recovery";
+            findings.push(Finding::new(&page, "alert has no runbook", remedy));
         }
         if !rule.lines().any(|line| line.trim() == format!("runbook: {page}")) {
-            let problem = format!("{alert} does not lead to {page}");
-            findings.push(Finding::new(ALERTS, problem, "name the page in the annotation `runbook`"));
+            let problem = format!("{alert} does not link to {page}");
+            findings.push(Finding::new(ALERTS, problem, "set the `runbook` annotation to that page"));
         }
         if !text(INDEX).contains(&format!("({alert}.md)")) {
             findings.push(Finding::new(INDEX, format!("no link to {alert}.md"), "add a line to the table"));

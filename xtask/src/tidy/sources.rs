@@ -73,8 +73,9 @@ fn check_any(path: &str, text: &str, findings: &mut Vec<Finding>) {
         for (one, two) in NOT_FOR_THE_REPOSITORY {
             let word = format!("{one}{two}");
             if line.contains(&word) {
-                let remedy = "leave paths of one machine and hosts of registries out: the clients know theirs";
-                findings.push(Finding::new(format!("{path}:{}", at + 1), format!("names `{word}`"), remedy));
+                let remedy =
+                    "remove machine-specific paths and registry hosts; package managers have their own configuration";
+                findings.push(Finding::new(format!("{path}:{}", at + 1), format!("contains `{word}`"), remedy));
             }
         }
     }
@@ -103,7 +104,7 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
     let name = path.rsplit('/').next().unwrap_or(path).trim_end_matches(".rs");
     let folder = path.rsplit('/').nth(1).unwrap_or_default();
     if EMPTY_NAMES.iter().any(|empty| *empty == name || *empty == folder) {
-        findings.push(Finding::new(path, "a module name that says nothing", "name it after its purpose"));
+        findings.push(Finding::new(path, "generic module name", "name it after its purpose"));
     }
     let is_product = path.starts_with("crates/") && path.contains("/src/");
     let touches_system = MAY_TOUCH_SYSTEM.iter().any(|place| path.starts_with(place));
@@ -114,9 +115,8 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
         }
         if line.in_tests {
             if calls(text, concat!("sle", "ep")) {
-                let remedy =
-                    "wait for the condition itself, with a deadline; pause the clock where time is the subject";
-                findings.push(Finding::new(at(line.number), "a test that sleeps", remedy));
+                let remedy = "wait for the condition with a deadline, or pause the clock to test timing";
+                findings.push(Finding::new(at(line.number), "sleep in a test", remedy));
             }
             continue;
         }
@@ -129,7 +129,7 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
         let code = text.replace("std::fs::File::from(", "");
         if !touches_system && path != "build.rs" && touched.iter().any(|what| code.contains(what)) {
             let remedy = "only the relay's `cli` reads the environment and files: pass the value in";
-            findings.push(Finding::new(at(line.number), "touches the environment or files", remedy));
+            findings.push(Finding::new(at(line.number), "accesses the environment or files", remedy));
         }
         // The whole testkit is test code, and it reports failures by panicking.
         let panics = [".unwrap()", ".expect("].iter().any(|call| text.contains(call));
@@ -138,13 +138,13 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
             && !path.starts_with("crates/outbox-testkit/")
             && path != "xtask/src/tidy/sources.rs"
         {
-            let remedy = "handle it, or say in a comment on the line before why it can't fail";
-            findings.push(Finding::new(at(line.number), "may panic, unexplained", remedy));
+            let remedy = "handle the error, or explain in a comment on the previous line why it can't occur";
+            findings.push(Finding::new(at(line.number), "unexplained unwrap or expect", remedy));
         }
     }
     for (number, line) in source.all() {
         if line.contains(concat!("unsafe", " {")) || line.contains(concat!("#[allow(unsafe", "_code")) {
-            findings.push(Finding::new(at(number), "unsafe code", "find a safe way"));
+            findings.push(Finding::new(at(number), "unsafe code", "use a safe alternative"));
         }
     }
 }
@@ -175,18 +175,18 @@ mod tests {
             ("//! D.\nlet s = \"SELECT 1\";", vec!["2 SQL in Rust"]),
             ("//! D.\nlet s = \"UPDATE t SET a = 1\";", vec!["2 SQL in Rust"]),
             ("//! D.\n// SELECT 1\nlet update = 1;", vec![]),
-            ("//! D.\nlet a = std::env::var(\"A\");", vec!["2 touches the environment or files"]),
-            ("//! D.\na.unwrap();", vec!["2 may panic, unexplained"]),
+            ("//! D.\nlet a = std::env::var(\"A\");", vec!["2 accesses the environment or files"]),
+            ("//! D.\na.unwrap();", vec!["2 unexplained unwrap or expect"]),
             ("//! D.\n// tidy: a message\nlet s = \"SELECT 1\";", vec![]),
             ("//! D.\n// Checked above.\na.unwrap();", vec![]),
-            (concat!("//! D.\n#[cfg(test)]\nmod tests {\na.unwrap();\nsle", "ep(b);\n}"), vec!["5 a test that sleeps"]),
+            (concat!("//! D.\n#[cfg(test)]\nmod tests {\na.unwrap();\nsle", "ep(b);\n}"), vec!["5 sleep in a test"]),
         ];
         for (text, expected) in cases {
             let expected: Vec<String> = expected.iter().map(|end| format!("{lib}:{end}")).collect();
             assert_eq!(rust(lib, text), expected, "{text}");
         }
         assert_eq!(rust("crates/outbox-relay/src/cli/mod.rs", "//! D.\nstd::fs::read(p)?;"), Vec::<String>::new());
-        assert_eq!(rust("xtask/src/utils.rs", "//! D.\n"), ["xtask/src/utils.rs a module name that says nothing"]);
+        assert_eq!(rust("xtask/src/utils.rs", "//! D.\n"), ["xtask/src/utils.rs generic module name"]);
     }
 
     #[test]

@@ -21,6 +21,7 @@ pub(super) fn install(packages: &[&str], target: &Path) -> Result<()> {
         .args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"])
         .arg(&home)
         .args(packages))?;
-    symlink(&home, &link).map_err(|error| ServiceError::while_doing("can't link what was installed", error))?;
+    symlink(&home, &link)
+        .map_err(|error| ServiceError::while_doing("can't create a symlink to the installation", error))?;
     publish(&link, target)
 }

@@ -52,8 +52,8 @@ impl Binary {
         places.iter().find_map(|path| Self::at(path).filter(|binary| binary.is_of(line))).ok_or_else(|| {
             let wanted = line.requirement();
             ServiceError::new(format!(
-                "no {wanted} here: set {URL_VARIABLE} to a running server with JetStream (enough for tests that need \
-                 no server of their own), or put `nats-server` on the PATH, or run `cargo xtask services up`"
+                "{wanted} is not installed: set {URL_VARIABLE} to a running server with JetStream (enough for tests \
+                 without a private server), or put `nats-server` on the PATH, or run `cargo xtask services up`"
             ))
         })
     }

@@ -231,7 +231,7 @@ impl Nats {
         if done && said.contains("Reloaded server configuration") {
             return Ok(());
         }
-        Err(ServiceError::new(format!("NATS did not take its new configuration: {}", tail(&said, 1500))))
+        Err(ServiceError::new(format!("NATS did not reload its configuration: {}", tail(&said, 1500))))
     }
 
     /// Leaves the server running after this process exits.

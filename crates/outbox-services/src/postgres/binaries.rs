@@ -33,7 +33,7 @@ impl Binaries {
             let what = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
             let flag = major.map_or_else(String::new, |major| format!(" --pg {major}"));
             ServiceError::new(format!(
-                "no {what} server here: set {} to a running one, or {BIN_VARIABLE} to a directory with initdb, or run \
+                "{what} is not installed: set {} to a running server, or {BIN_VARIABLE} to a directory with initdb, or run \
                  `cargo xtask services up{flag}`",
                 super::URL_VARIABLE
             ))
@@ -47,13 +47,13 @@ impl Binaries {
     pub fn in_dir(dir: &Path) -> Result<Self> {
         for name in ["initdb", "postgres", "psql"] {
             if !dir.join(name).is_file() {
-                return Err(ServiceError::new(format!("{} holds no `{name}`", dir.display())));
+                return Err(ServiceError::new(format!("{} does not contain `{name}`", dir.display())));
             }
         }
         let said = run(Command::new(dir.join("initdb")).arg("--version"))?;
         let said = String::from_utf8_lossy(&said.stdout).into_owned();
         let major = major_in(&said)
-            .ok_or_else(|| ServiceError::new(format!("`initdb --version` told no version: {}", said.trim())))?;
+            .ok_or_else(|| ServiceError::new(format!("`initdb --version` printed no version: {}", said.trim())))?;
         Ok(Self { dir: dir.to_owned(), major })
     }
 

@@ -77,7 +77,7 @@ impl TestDb {
 impl Drop for TestDb {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            eprintln!("kept for inspection: database {}", self.name);
+            eprintln!("keeping database {} for inspection", self.name);
             return;
         }
         let sql = format!("DROP DATABASE IF EXISTS \"{}\" WITH (FORCE)", self.name);

@@ -321,7 +321,8 @@ fn says_ready(data: &Path, pid: u32) -> bool {
 /// Returns a cached data directory to copy for each server. `initdb` takes 1 s, and a copy takes 0.1 s.
 fn template(binaries: &Binaries) -> Result<PathBuf> {
     let shelf = install::make_base_dir()?.join("templates");
-    fs::create_dir_all(&shelf).map_err(|error| ServiceError::while_doing("can't make the template's place", error))?;
+    fs::create_dir_all(&shelf)
+        .map_err(|error| ServiceError::while_doing("can't create the template directory", error))?;
     // The cache key includes the path, because two builds of one version may have incompatible data directories.
     let name: String = binaries.dir.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let user = if crate::process::is_root() { "nobody" } else { "own" };
@@ -340,7 +341,8 @@ fn template(binaries: &Binaries) -> Result<PathBuf> {
     fs::remove_dir_all(&work).map_err(|error| ServiceError::while_doing("can't remove a work directory", error))?;
     if fs::rename(&part, &place).is_err() {
         // Another process created the template first.
-        fs::remove_dir_all(&part).map_err(|error| ServiceError::while_doing("can't remove a spare template", error))?;
+        fs::remove_dir_all(&part)
+            .map_err(|error| ServiceError::while_doing("can't remove a duplicate template", error))?;
     }
     Ok(place.join("data"))
 }

@@ -32,7 +32,7 @@ impl Postgres {
         backup.args(["-c", "fast", "-X", "stream", "--no-sync", "-D"]).arg(standby.data()).current_dir(&standby.dir);
         run(unprivileged(&mut backup))?;
         fs::write(standby.data().join("standby.signal"), "")
-            .map_err(|error| ServiceError::while_doing("can't mark the standby", error))?;
+            .map_err(|error| ServiceError::while_doing("can't write standby.signal", error))?;
         standby.start_again()?;
         // The standby accepts queries before it starts streaming, and a primary that shuts down waits only for
         // connected standbys.
@@ -43,7 +43,7 @@ impl Postgres {
             return Ok(standby);
         }
         let log = log_tail(&standby.log());
-        Err(ServiceError::new(format!("the standby did not follow within {FOLLOW_LIMIT:?}: {log}")))
+        Err(ServiceError::new(format!("the standby did not start streaming within {FOLLOW_LIMIT:?}: {log}")))
     }
 
     /// Promotes a standby to a primary on a new timeline and waits until it accepts writes. Sessions stay connected.
@@ -54,7 +54,7 @@ impl Postgres {
         // tidy: controls a test server, not the outbox schema
         match self.psql("SELECT pg_promote(true, 60)")?.as_str() {
             "t" => Ok(()),
-            other => Err(ServiceError::new(format!("the standby was not promoted: pg_promote said `{other}`"))),
+            other => Err(ServiceError::new(format!("the standby was not promoted: pg_promote returned `{other}`"))),
         }
     }
 }

@@ -38,7 +38,7 @@ impl Binaries {
         ];
         roots.into_iter().flatten().find_map(|root| Self::in_root(&root)).ok_or_else(|| {
             ServiceError::new(format!(
-                "no RabbitMQ here: set {URL_VARIABLE} to a running broker, or install `rabbitmq-server`, or run \
+                "RabbitMQ is not installed: set {URL_VARIABLE} to a running broker, or install `rabbitmq-server`, or run \
                  `cargo xtask services up`"
             ))
         })

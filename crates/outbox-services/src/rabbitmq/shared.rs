@@ -29,7 +29,7 @@ pub fn shared_management() -> Result<String> {
         return Ok(url);
     }
     if std::env::var_os(URL_VARIABLE).is_some() {
-        return Err(ServiceError::new(format!("set {MANAGEMENT_URL_VARIABLE} beside {URL_VARIABLE}")));
+        return Err(ServiceError::new(format!("{URL_VARIABLE} is set, so also set {MANAGEMENT_URL_VARIABLE}")));
     }
     own().as_ref().map(RabbitMq::management_url).map_err(Clone::clone)
 }

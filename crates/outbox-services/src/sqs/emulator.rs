@@ -50,7 +50,7 @@ impl Emulator {
             return Ok(dir);
         }
         Err(ServiceError::new(format!(
-            "no {} here: set {URL_VARIABLE} to a server that speaks SQS, or run `cargo xtask services up`",
+            "{} is not installed: set {URL_VARIABLE} to an SQS-compatible server, or run `cargo xtask services up`",
             self.name()
         )))
     }

@@ -36,7 +36,7 @@ pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
             .arg(format!("ministack=={}", emulator.version())),
     };
     run(command.current_dir(&work)).map_err(|error| {
-        let advice = format!("install {needs}, or set {URL_VARIABLE} to a server that speaks SQS");
+        let advice = format!("install {needs}, or set {URL_VARIABLE} to an SQS-compatible server");
         ServiceError::new(format!("{} could not be downloaded ({advice}): {error}", emulator.name()))
     })?;
     publish(&work, &target)?;
@@ -44,5 +44,5 @@ pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     if emulator.is_in(&target) {
         return Ok(target);
     }
-    Err(ServiceError::new(format!("{} does not hold what was expected: package changed?", target.display())))
+    Err(ServiceError::new(format!("{} has no emulator; the package layout may have changed", target.display())))
 }
