@@ -1,13 +1,13 @@
 //! `cargo xtask bench`: runs the scenarios of `docs/performance.md` in a release build against private servers.
 
 use crate::Outcome;
-use crate::cargo::{cargo, must};
+use crate::cargo::{cargo, execute};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== release build (the first build takes about 10 minutes)");
     // The `latency` scenario starts the relay binary, so build that too.
     let packages = ["build", "--release", "-p", "outbox-tests", "-p", "outbox-relay"];
-    must(cargo(&packages).args(["--bin", "bench", "--bin", "outbox-relay"]))?;
+    execute(cargo(&packages).args(["--bin", "bench", "--bin", "outbox-relay"]))?;
     println!("== benchmark");
-    must(cargo(&["run", "--quiet", "--release", "-p", "outbox-tests", "--bin", "bench", "--"]).args(arguments))
+    execute(cargo(&["run", "--quiet", "--release", "-p", "outbox-tests", "--bin", "bench", "--"]).args(arguments))
 }

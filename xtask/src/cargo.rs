@@ -46,13 +46,13 @@ fn in_workspace(mut command: Command, arguments: &[&str]) -> Command {
     command.args(arguments).current_dir(root());
     // Remove the package variables that `cargo run` set for `xtask`. The build script of `ring` tracks them, so
     // alternating between `cargo xtask` and plain Cargo would rebuild `ring` and all its dependents.
-    for (name, _) in std::env::vars_os().filter(|(name, _)| is_about_us(&name.to_string_lossy())) {
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_package_variable(&name.to_string_lossy())) {
         command.env_remove(name);
     }
     command
 }
 
-fn is_about_us(variable: &str) -> bool {
+fn is_package_variable(variable: &str) -> bool {
     variable.starts_with("CARGO_PKG_") || variable.starts_with("CARGO_MANIFEST_")
 }
 
@@ -64,24 +64,24 @@ pub(crate) fn share_lock(package: &str) -> Outcome {
 }
 
 /// Prints and runs a command with inherited output. Fails if the command fails.
-pub(crate) fn must(command: &mut Command) -> Outcome {
-    let shown = shown(command);
-    println!("$ {shown}");
+pub(crate) fn execute(command: &mut Command) -> Outcome {
+    let command_line = command_line(command);
+    println!("$ {command_line}");
     match command.status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("`{shown}` failed ({status})")),
-        Err(error) => Err(format!("`{shown}` could not be started: {error}")),
+        Ok(status) => Err(format!("`{command_line}` failed ({status})")),
+        Err(error) => Err(format!("`{command_line}` could not be started: {error}")),
     }
 }
 
 /// Runs a command and returns its standard output.
 pub(crate) fn output(command: &mut Command) -> Outcome<String> {
-    let shown = shown(command);
-    let output = command.output().map_err(|error| format!("`{shown}` could not be started: {error}"))?;
+    let command_line = command_line(command);
+    let output = command.output().map_err(|error| format!("`{command_line}` could not be started: {error}"))?;
     if output.status.success() {
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     } else {
-        Err(format!("`{shown}` failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
+        Err(format!("`{command_line}` failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim()))
     }
 }
 
@@ -101,7 +101,7 @@ pub(crate) fn bin_dir() -> PathBuf {
     root().join(target).join("debug")
 }
 
-fn shown(command: &Command) -> String {
+fn command_line(command: &Command) -> String {
     let program = Path::new(command.get_program()).file_name().unwrap_or_default().to_string_lossy().into_owned();
     command.get_args().fold(program, |line, argument| format!("{line} {}", argument.to_string_lossy()))
 }

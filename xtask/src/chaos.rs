@@ -3,9 +3,9 @@
 use outbox_services::REQUIRE_VARIABLE;
 
 use crate::Outcome;
-use crate::cargo::{must, nextest};
+use crate::cargo::{execute, nextest};
 use crate::servers::{Broker, Purpose, Servers};
-use crate::test::{build, lead_to_binaries};
+use crate::test::{build, set_binary_paths};
 
 const HELP: &str = "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats|kafka]
 
@@ -47,11 +47,11 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         println!("== seed {seed}: {minutes} min on {broker}");
         let mut command = nextest()?;
         command.args(["--no-capture", "-E", TEST]);
-        servers.lead(&mut command);
-        lead_to_binaries(&mut command);
+        servers.set_environment(&mut command);
+        set_binary_paths(&mut command);
         command.env(REQUIRE_VARIABLE, "pg,amqp,nats,kafka");
         command.env("OUTBOX_CHAOS_SEED", seed.to_string()).env("OUTBOX_CHAOS_BROKER", &broker);
-        must(command.env("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()))?;
+        execute(command.env("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()))?;
     }
     Ok(())
 }

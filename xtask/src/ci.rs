@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use outbox_services::install::POSTGRES_MAJORS;
 
-use crate::cargo::{LIBRARIES, bin_dir, cargo, has_subcommand, must, share_lock};
+use crate::cargo::{LIBRARIES, bin_dir, cargo, execute, has_subcommand, share_lock};
 use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, scripts, test, tidy};
 
 /// Feature sets of `outbox-relay` that `--full` lints separately, in addition to each crate's default features. Each
@@ -20,7 +20,7 @@ pub(crate) const RELAY_BROKERS: [&str; 5] = ["rabbitmq", "nats", "sqs", "kafka",
 const DEMOS: [&str; 6] = ["stdout", "rabbitmq", "nats", "sqs", "kafka", "webhook"];
 
 /// Arguments for the end-to-end tests that must also pass with three relays.
-const SHARED_BY_THREE: &str = "--relays 3 --run-ignored=all -E \
+const THREE_RELAY_TESTS: &str = "--relays 3 --run-ignored=all -E \
     package(outbox-tests)&test(/^(order|atomicity|retries|kills|refusals|names_and_ids|bad_events|outages)::/)";
 
 /// The store's tests, without the model checks that use no server.
@@ -71,7 +71,7 @@ struct Steps {
 
 impl Steps {
     fn run_all(&mut self, full: bool) -> Outcome {
-        self.step("format", || must(&mut cargo(&["fmt", "--all", "--check"])))?;
+        self.step("format", || execute(&mut cargo(&["fmt", "--all", "--check"])))?;
         self.step("tidy", || tidy::run(&[]))?;
         self.step("console scripts", scripts::lint)?;
         self.step("Java source", || outbox_services::debezium::lint().map_err(|error| error.to_string()))?;
@@ -89,7 +89,7 @@ impl Steps {
                 demo::run_built(&words("--broker rabbitmq --kill 4 --events 8000"))
             })?;
             self.step("demo with capture", || demo::run_built(&words("--capture --kill 2 --events 2000")))?;
-            self.step("tests with three relays", || test::run(&words(SHARED_BY_THREE)))?;
+            self.step("tests with three relays", || test::run(&words(THREE_RELAY_TESTS)))?;
             for broker in ["rabbitmq", "nats"] {
                 let seeds = format!("--minutes 1 --seeds 10 --broker {broker}");
                 self.step(&format!("chaos on {broker}, ten seeds"), || chaos::run(&words(&seeds)))?;
@@ -112,7 +112,7 @@ impl Steps {
         }
         self.step("documentation", || {
             let mut doc = cargo(&["doc", "--workspace", "--all-features", "--no-deps"]);
-            must(doc.args((!full).then_some("--lib")).env("RUSTDOCFLAGS", "-D warnings"))
+            execute(doc.args((!full).then_some("--lib")).env("RUSTDOCFLAGS", "-D warnings"))
         })?;
         if full { self.run_full() } else { Ok(()) }
     }
@@ -135,23 +135,23 @@ impl Steps {
         }
         self.step("clippy, the examples for no broker", || clippy(&["-p", "outbox-examples"]))?;
         // Checks only that the benchmark runs, using the debug build from the test step.
-        self.step("benchmark, a smoke run", || must(Command::new(bin_dir().join("bench")).arg("--quick")))?;
+        self.step("benchmark, a smoke run", || execute(Command::new(bin_dir().join("bench")).arg("--quick")))?;
         self.step("release archives", || dist::run(&[]))?;
         // Building each crate from its package verifies that the package includes every file it needs.
-        self.step("packages", || must(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
+        self.step("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
         self.step("installation from packages and Git", || dist::install::run(&[]))?;
         self.step("diesel-async, SeaORM and sqlx 0.8", || drivers::run(&[]))?;
         self.step("compatibility with earlier releases", || compat::run(&[]))?;
         self.step("TLS with two crypto providers in one application", two_providers)?;
         if has_subcommand("deny") {
-            self.step("dependencies", || must(&mut cargo(&["deny", "check", "licenses", "bans", "sources"])))?;
+            self.step("dependencies", || execute(&mut cargo(&["deny", "check", "licenses", "bans", "sources"])))?;
         }
         if has_subcommand("fuzz") {
             self.step("fuzzing, a minute each", || fuzz::run(&words("--minutes 1")))?;
         }
         if has_subcommand("hack") {
             let powerset = ["hack", "check", "--feature-powerset", "-p", "outbox-relay"];
-            self.step("every subset of features", || must(&mut cargo(&powerset)))?;
+            self.step("every subset of features", || execute(&mut cargo(&powerset)))?;
         }
         for (tool, adds) in OPTIONAL_TOOLS {
             if !has_subcommand(tool) {
@@ -193,14 +193,14 @@ impl Steps {
 /// Builds and runs `tests/two-providers`, which is outside the workspace, with the workspace's dependency versions.
 fn two_providers() -> Outcome {
     share_lock("tests/two-providers")?;
-    must(&mut cargo(&["fmt", "--check", "--manifest-path", "tests/two-providers/Cargo.toml"]))?;
+    execute(&mut cargo(&["fmt", "--check", "--manifest-path", "tests/two-providers/Cargo.toml"]))?;
     let mut run = cargo(&["run", "--manifest-path", "tests/two-providers/Cargo.toml"]);
     // Share the workspace's target directory, so that common dependencies are compiled once.
-    must(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
+    execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
 }
 
 fn clippy(what: &[&str]) -> Outcome {
-    must(cargo(&["clippy", "--all-targets"]).args(what).args(["--", "-D", "warnings"]))
+    execute(cargo(&["clippy", "--all-targets"]).args(what).args(["--", "-D", "warnings"]))
 }
 
 fn words(text: &str) -> Vec<String> {

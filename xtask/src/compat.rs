@@ -7,7 +7,7 @@ use std::{fs, io};
 use outbox_services::REQUIRE_VARIABLE;
 
 use crate::Outcome;
-use crate::cargo::{bin_dir, cargo, has_subcommand, must, nextest, root};
+use crate::cargo::{bin_dir, cargo, execute, has_subcommand, nextest, root};
 use crate::servers::{Purpose, Servers};
 
 /// The version and commit of each release, and a filter for the tests that run its binary.
@@ -21,21 +21,21 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     // One checkout for all releases, so that their dependencies are compiled once.
     let checkout = bin_dir().with_file_name("releases");
     if !checkout.is_dir() {
-        must(Command::new("git").args(["clone", "--quiet", "--no-checkout"]).arg(root()).arg(&checkout))?;
+        execute(Command::new("git").args(["clone", "--quiet", "--no-checkout"]).arg(root()).arg(&checkout))?;
     }
-    must(Command::new("git").args(["fetch", "--quiet"]).current_dir(&checkout))?;
+    execute(Command::new("git").args(["fetch", "--quiet"]).current_dir(&checkout))?;
     let servers = Servers::acquire(Purpose::Tests, None, &[])?;
     for (version, commit, tests) in RELEASES {
         println!("== release {version}");
-        must(Command::new("git").args(["checkout", "--quiet", commit]).current_dir(&checkout))?;
-        must(
+        execute(Command::new("git").args(["checkout", "--quiet", commit]).current_dir(&checkout))?;
+        execute(
             cargo(&["build", "--locked", "--package=outbox-relay", "--features=cli", "--target-dir=target"])
                 .current_dir(&checkout),
         )?;
         let mut test = nextest()?;
-        servers.lead(&mut test);
+        servers.set_environment(&mut test);
         test.env("OUTBOX_RELEASED_BIN", checkout.join("target/debug/outbox-relay")).env(REQUIRE_VARIABLE, "pg");
-        must(test.args(["--run-ignored=all", "-E", tests]))?;
+        execute(test.args(["--run-ignored=all", "-E", tests]))?;
         check_api(&checkout)?;
     }
     Ok(())
@@ -54,5 +54,5 @@ fn check_api(release: &Path) -> Outcome {
         check.arg("--package").arg(entry.file_name());
     }
     // By default, each crate and each baseline compiles its dependencies separately.
-    must(check.env("CARGO_BUILD_BUILD_DIR", bin_dir().with_file_name("semver-checks-build")))
+    execute(check.env("CARGO_BUILD_BUILD_DIR", bin_dir().with_file_name("semver-checks-build")))
 }

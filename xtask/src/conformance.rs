@@ -18,7 +18,7 @@ const PAGE: &str = "docs/brokers/conformance.md";
 const UPDATE_VARIABLE: &str = "UPDATE_DOCS";
 
 /// This package tests the suite itself with in-memory publishers, so its results are left out.
-const SUITES_OWN: &str = "outbox-testkit";
+const SUITE_PACKAGE: &str = "outbox-testkit";
 
 const TITLE: &str = "# Conformance
 
@@ -72,7 +72,7 @@ struct Line<'a> {
 }
 
 /// Prints the results. After an unfiltered run, compares them with the page or regenerates it.
-pub(crate) fn judge(ledger: &str, all_ran: bool, full: bool) -> Outcome {
+pub(crate) fn verify(ledger: &str, all_ran: bool, full: bool) -> Outcome {
     let table = table(&lines(ledger)?);
     print!("{table}");
     if !all_ran {
@@ -134,7 +134,7 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
     for text in ledger.lines() {
         let fields: Vec<&str> = text.split('\t').collect();
         match fields[..] {
-            [CHECK, SUITES_OWN, ..] => {}
+            [CHECK, SUITE_PACKAGE, ..] => {}
             [CHECK, package, variant, check, result, remarks] => {
                 let broker = package.strip_prefix("outbox-").unwrap_or(package);
                 let column = match broker {

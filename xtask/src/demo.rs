@@ -1,9 +1,9 @@
 //! `cargo xtask demo`: starts the required services and runs the demo from the examples package.
 
 use crate::Outcome;
-use crate::cargo::{bin_dir, cargo, must};
+use crate::cargo::{bin_dir, cargo, execute};
 use crate::servers::{Broker, Purpose, Servers, find_postgres};
-use crate::test::lead_to_binaries;
+use crate::test::set_binary_paths;
 
 /// Each broker of the demo but standard output, which needs none: its name, which is also its feature, and its server.
 const BROKERS: [(&str, Option<Broker>); 5] = [
@@ -18,7 +18,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== build (the first build takes several minutes)");
     // Build only the requested broker: all the clients together take longer to compile than everything else.
     let packages = ["build", "-p", "outbox-relay", "-p", "outbox-examples", "--bins", "--features"];
-    must(cargo(&packages).arg(features(arguments)))?;
+    execute(cargo(&packages).arg(features(arguments)))?;
     run_built(arguments)
 }
 
@@ -37,9 +37,9 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
     println!("== demo");
     let mut command = std::process::Command::new(bin_dir().join("demo"));
     command.args(arguments);
-    servers.lead(&mut command);
-    lead_to_binaries(&mut command);
-    must(&mut command)
+    servers.set_environment(&mut command);
+    set_binary_paths(&mut command);
+    execute(&mut command)
 }
 
 /// Returns the Cargo features that the relay and the demo need for these arguments.

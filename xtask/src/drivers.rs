@@ -3,7 +3,7 @@
 use outbox_services::REQUIRE_VARIABLE;
 
 use crate::Outcome;
-use crate::cargo::{bin_dir, cargo, must, root, share_lock};
+use crate::cargo::{bin_dir, cargo, execute, root, share_lock};
 use crate::servers::{Purpose, Servers};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
@@ -16,10 +16,10 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         command.current_dir(root().join("drivers")).env("CARGO_TARGET_DIR", bin_dir().with_file_name(""));
         command
     };
-    must(&mut in_drivers(&["fmt", "--check"]))?;
-    must(&mut in_drivers(&["clippy", "--all-targets", "--", "-D", "warnings"]))?;
+    execute(&mut in_drivers(&["fmt", "--check"]))?;
+    execute(&mut in_drivers(&["clippy", "--all-targets", "--", "-D", "warnings"]))?;
     let (servers, mut test) =
         (Servers::acquire(Purpose::Tests, None, &[])?, in_drivers(&["test", "--test", "drivers"]));
-    servers.lead(&mut test);
-    must(test.env(REQUIRE_VARIABLE, "pg"))
+    servers.set_environment(&mut test);
+    execute(test.env(REQUIRE_VARIABLE, "pg"))
 }

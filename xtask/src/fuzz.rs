@@ -3,7 +3,7 @@
 use std::fs;
 
 use crate::Outcome;
-use crate::cargo::{cargo, has_subcommand, must, root, share_lock};
+use crate::cargo::{cargo, execute, has_subcommand, root, share_lock};
 
 const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 
@@ -13,7 +13,7 @@ const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 Failing inputs are saved in fuzz/artifacts. Reproduce each in a unit test before fixing it.";
 
 /// An input that runs for longer than 60 s counts as a failure. The timeout allows for stalls on a loaded machine.
-const TOO_LONG: &str = "-timeout=60";
+const INPUT_TIMEOUT: &str = "-timeout=60";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     let (mut minutes, mut named) = (3, None);
@@ -45,8 +45,9 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         let (found, seeds) = (format!("fuzz/corpus/{target}"), format!("fuzz/seeds/{target}"));
         fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't create {found}: {error}"))?;
         // Sanitizers need a nightly compiler and detect bugs in unsafe code, which this project forbids.
-        let mut fuzz = cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", TOO_LONG]);
-        must(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;
+        let mut fuzz =
+            cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", INPUT_TIMEOUT]);
+        execute(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;
     }
     Ok(())
 }

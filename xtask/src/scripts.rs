@@ -3,7 +3,7 @@
 use std::process::Command;
 
 use crate::Outcome;
-use crate::cargo::{must, root};
+use crate::cargo::{execute, root};
 use crate::prerequisites::progress;
 
 const ASSETS: &str = "crates/outbox-relay/src/http/console/assets";
@@ -16,7 +16,7 @@ pub(crate) fn lint() -> Outcome {
         command
     };
     let config = ".config/eslint.config.cjs";
-    must(tool("eslint").args([
+    execute(tool("eslint").args([
         "--max-warnings=0",
         "--config",
         config,
@@ -25,5 +25,5 @@ pub(crate) fn lint() -> Outcome {
         "crates/outbox-relay/tests/cli",
     ]))?;
     let options = ["--noEmit", "--allowJs", "--checkJs", "--strict", "--skipLibCheck", "--target", "es2022"];
-    must(tool("tsc").args(options).arg(format!("{ASSETS}/console.js")))
+    execute(tool("tsc").args(options).arg(format!("{ASSETS}/console.js")))
 }

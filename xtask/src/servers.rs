@@ -98,7 +98,7 @@ impl Servers {
     }
 
     /// Sets the environment variables that point a command to these servers.
-    pub(crate) fn lead(&self, command: &mut Command) {
+    pub(crate) fn set_environment(&self, command: &mut Command) {
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
     }
 }

@@ -15,10 +15,10 @@ const USAGE: &str =
     "usage: cargo xtask services up [--pg MAJOR] [postgres] [rabbitmq] [nats] [sqs] [kafka] | down | status";
 
 /// A killed server exits immediately unless the machine is overloaded.
-const KILL_LIMIT: Duration = Duration::from_secs(10);
+const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A graceful shutdown takes up to 7 s for RabbitMQ, and one checkpoint for PostgreSQL.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What is said of each service: its key in the state, its name, its variable.
 const SERVICES: [(&str, &str, &str); 5] = [
@@ -103,12 +103,12 @@ fn down() -> Outcome {
         if let Some(server) = processes.first() {
             let polite = if key == "postgres" { "INT" } else { "TERM" };
             server.signal(polite).map_err(|error| error.to_string())?;
-            if server.wait_gone(STOP_LIMIT).is_err() {
+            if server.wait_gone(STOP_TIMEOUT).is_err() {
                 println!("{name}: graceful shutdown timed out; killing it");
             }
         }
         for process in &processes {
-            process.signal("KILL").and_then(|()| process.wait_gone(KILL_LIMIT)).map_err(|error| error.to_string())?;
+            process.signal("KILL").and_then(|()| process.wait_gone(KILL_TIMEOUT)).map_err(|error| error.to_string())?;
         }
         remove_dir(Path::new(entry["dir"].as_str().unwrap_or_default()))?;
         state.remove(key);

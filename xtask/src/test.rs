@@ -7,7 +7,7 @@ use std::process::Command;
 
 use outbox_services::{CHECK, LEDGER_VARIABLE, REQUIRE_VARIABLE, install};
 
-use crate::cargo::{bin_dir, cargo, must, nextest};
+use crate::cargo::{bin_dir, cargo, execute, nextest};
 use crate::servers::{Broker, Purpose, Servers};
 use crate::{Outcome, conformance, prerequisites};
 
@@ -29,7 +29,7 @@ const RELAYS_VARIABLE: &str = "OUTBOX_TEST_RELAYS";
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     if arguments.iter().any(|argument| argument == "--unit") {
         let rest = arguments.iter().filter(|argument| *argument != "--unit");
-        return must(nextest()?.args(["--profile", "unit"]).args(rest));
+        return execute(nextest()?.args(["--profile", "unit"]).args(rest));
     }
     let (major, mut filter) = take_major(arguments)?;
     let relays = take_relays(&mut filter)?;
@@ -40,9 +40,9 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     build()?;
     let ledger = Ledger::new()?;
     println!("== tests");
-    let prepared = |command: &mut Command| {
-        servers.lead(command);
-        lead_to_binaries(command);
+    let run_tests = |command: &mut Command| {
+        servers.set_environment(command);
+        set_binary_paths(command);
         command.env(REQUIRE_VARIABLE, REQUIRED.join(",")).env(LEDGER_VARIABLE, &ledger.path);
         if full {
             command.env(FULL_VARIABLE, "1").env("NEXTEST_PROFILE", "full");
@@ -50,30 +50,30 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         if let Some(relays) = relays {
             command.env(RELAYS_VARIABLE, relays.to_string());
         }
-        must(command)
+        execute(command)
     };
-    let chosen: Vec<&str> = filter.iter().map(String::as_str).collect();
-    prepared(nextest()?.args(full.then_some("--run-ignored=all")).args(&chosen))?;
-    if chosen.is_empty() {
+    let selection: Vec<&str> = filter.iter().map(String::as_str).collect();
+    run_tests(nextest()?.args(full.then_some("--run-ignored=all")).args(&selection))?;
+    if selection.is_empty() {
         println!("== documentation tests");
-        prepared(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;
+        run_tests(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;
     }
     println!("== publisher conformance");
-    let noted = ledger.text()?;
-    let conformed = conformance::judge(&noted, chosen.is_empty(), full);
+    let recorded = ledger.text()?;
+    let conformed = conformance::verify(&recorded, selection.is_empty(), full);
     println!("== services used");
-    judge_services(&noted, chosen.is_empty())?;
+    check_services(&recorded, selection.is_empty())?;
     conformed
 }
 
 /// Builds the binaries that tests run. Building them together with the tests unifies features once, so that no crate is
 /// compiled twice.
 pub(crate) fn build() -> Outcome {
-    must(&mut cargo(&["build", "--workspace", "--all-features", "--bins", "--tests"]))
+    execute(&mut cargo(&["build", "--workspace", "--all-features", "--bins", "--tests"]))
 }
 
 /// Sets the environment variables that point a command to the workspace's binaries.
-pub(crate) fn lead_to_binaries(command: &mut Command) {
+pub(crate) fn set_binary_paths(command: &mut Command) {
     let dir = bin_dir();
     command.env(RELAY_VARIABLE, dir.join("outbox-relay")).env(BIN_DIR_VARIABLE, dir);
 }
@@ -130,13 +130,13 @@ fn remove(path: &Path) {
 }
 
 /// Prints how many tests used each service. Fails if a test skipped a service, or if an unfiltered run left one unused.
-fn judge_services(ledger: &str, all_ran: bool) -> Outcome {
-    let (report, problems) = judge(ledger, all_ran);
+fn check_services(ledger: &str, all_ran: bool) -> Outcome {
+    let (report, problems) = summarize_services(ledger, all_ran);
     print!("{report}");
     if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
 }
 
-fn judge(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
+fn summarize_services(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
     let lines: BTreeSet<(&str, &str, &str)> = ledger
         .lines()
         .filter_map(|line| {
@@ -164,17 +164,20 @@ fn judge(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use super::{judge, take_major, take_relays};
+    use super::{summarize_services, take_major, take_relays};
 
     #[test]
     fn unused_or_skipped_service_fails_the_run() {
         let others = "nats\tused\tc\nsqs\tused\td\nkafka\tused\te\n";
         let all = format!("pg\tused\ta\npg\tused\ta\namqp\tused\tb\n{others}");
-        assert_eq!(judge(&all, true).1, Vec::<String>::new());
-        assert_eq!(judge(&format!("pg\tused\ta\n{others}"), true).1, ["no test used `amqp`"]);
-        assert_eq!(judge("pg\tused\ta\n", false).1, Vec::<String>::new());
-        assert_eq!(judge("pg\tused\ta\namqp\tused\tb\nnats\tskipped\tc\n", false).1, ["1 tests skipped `nats`"]);
-        assert!(judge("pg\tused\ta\npg\tused\tb\n", true).0.contains("pg: used by 2 tests"));
+        assert_eq!(summarize_services(&all, true).1, Vec::<String>::new());
+        assert_eq!(summarize_services(&format!("pg\tused\ta\n{others}"), true).1, ["no test used `amqp`"]);
+        assert_eq!(summarize_services("pg\tused\ta\n", false).1, Vec::<String>::new());
+        assert_eq!(
+            summarize_services("pg\tused\ta\namqp\tused\tb\nnats\tskipped\tc\n", false).1,
+            ["1 tests skipped `nats`"]
+        );
+        assert!(summarize_services("pg\tused\ta\npg\tused\tb\n", true).0.contains("pg: used by 2 tests"));
     }
 
     #[test]

@@ -6,7 +6,7 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::install::{debian, fresh, make_base_dir, npm, part_of, publish, remove};
+use crate::install::{debian, make_base_dir, move_into_place, npm, recreate_dir, remove, staging_path};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
@@ -29,14 +29,14 @@ pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
         return Ok(target);
     }
     progress("psycopg: downloading with pip (about 5 MB)");
-    let work = fresh(&part_of(&target))?;
+    let work = recreate_dir(&staging_path(&target))?;
     run(Command::new("python3")
         .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"])
         .args(["--only-binary", ":all:", "--root-user-action", "ignore", "--target"])
         .arg(&work)
         .args(PSYCOPG))
-    .map_err(|error| absent("psycopg", "python3 with pip", &error))?;
-    publish(&work, &target)?;
+    .map_err(|error| unavailable("psycopg", "python3 with pip", &error))?;
+    move_into_place(&work, &target)?;
     remove(&work)?;
     Ok(target)
 }
@@ -55,17 +55,17 @@ pub fn node_pg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 /// Fails if `javac`, `apt-get` or `dpkg` is not installed, or the download fails.
 pub fn jdbc(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     // Running a Java source file requires a JDK, not only a JRE.
-    run(Command::new("javac").arg("-version")).map_err(|error| absent("the JDBC driver", "a JDK", &error))?;
+    run(Command::new("javac").arg("-version")).map_err(|error| unavailable("the JDBC driver", "a JDK", &error))?;
     let target = make_base_dir()?.join("jdbc");
     let archive = target.join("usr/share/java/postgresql.jar");
     if archive.is_file() {
         return Ok(archive);
     }
     progress("JDBC driver: downloading with apt-get (about 1 MB)");
-    debian(&[JDBC], &target, |_| Ok(())).map_err(|error| absent("the JDBC driver", "apt-get and dpkg", &error))?;
+    debian(&[JDBC], &target, |_| Ok(())).map_err(|error| unavailable("the JDBC driver", "apt-get and dpkg", &error))?;
     Ok(archive)
 }
 
-fn absent(driver: &str, needs: &str, error: &ServiceError) -> ServiceError {
+fn unavailable(driver: &str, needs: &str, error: &ServiceError) -> ServiceError {
     ServiceError::new(format!("{driver} is unavailable (install {needs}): {error}"))
 }

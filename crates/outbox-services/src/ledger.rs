@@ -14,11 +14,11 @@ pub const CHECK: &str = "check";
 /// # Panics
 /// Panics if [`LEDGER_VARIABLE`] names a file that cannot be written.
 pub fn note_check(package: &str, variant: &str, check: &str, result: &str, remarks: &[String]) {
-    note(&[CHECK, package, variant, check, result, &remarks.join("; ")]);
+    append(&[CHECK, package, variant, check, result, &remarks.join("; ")]);
 }
 
 /// Appends one line to the ledger if [`LEDGER_VARIABLE`] is set.
-pub(crate) fn note(fields: &[&str]) {
+pub(crate) fn append(fields: &[&str]) {
     let Some(path) = std::env::var_os(LEDGER_VARIABLE) else { return };
     let line = format!("{}\n", fields.join("\t"));
     let written = std::fs::OpenOptions::new()

@@ -40,8 +40,8 @@ impl ServiceError {
     }
 
     /// Prefixes an underlying error with the operation that failed.
-    pub(crate) fn while_doing(what: &str, cause: impl std::fmt::Display) -> Self {
-        Self::new(format!("{what}: {cause}"))
+    pub(crate) fn with_context(operation: &str, cause: impl std::fmt::Display) -> Self {
+        Self::new(format!("{operation}: {cause}"))
     }
 }
 

@@ -22,10 +22,10 @@ use crate::{Result, ServiceError};
 const NOBODY: u32 = 65_534;
 
 /// The polling interval, well below the fastest server start-up (0.2 s) and well above the cost of one check.
-const LOOK_EVERY: Duration = Duration::from_millis(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
 /// The timeout for `SIGSTOP` to take effect. Each thread stops only when it is next scheduled.
-const PAUSE_LIMIT: Duration = Duration::from_secs(10);
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Identifies a process by PID and start time, so that a reused PID is not mistaken for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -78,14 +78,14 @@ impl Identity {
     /// Fails if the process cannot be signalled or has not stopped after 10 s.
     pub fn pause(&self) -> Result<()> {
         self.signal("STOP")?;
-        if wait_until(PAUSE_LIMIT, || self.stands_still()) {
+        if wait_until(PAUSE_TIMEOUT, || self.is_suspended()) {
             return Ok(());
         }
-        Err(ServiceError::new(format!("process {} has not stopped after {PAUSE_LIMIT:?}", self.pid)))
+        Err(ServiceError::new(format!("process {} has not stopped after {PAUSE_TIMEOUT:?}", self.pid)))
     }
 
     /// Whether every thread is in the stopped state. `SIGSTOP` does not stop them all at once.
-    fn stands_still(&self) -> bool {
+    fn is_suspended(&self) -> bool {
         let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else { return false };
         threads.flatten().all(|thread| {
             let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
@@ -116,7 +116,7 @@ pub fn wait_until(limit: Duration, mut condition: impl FnMut() -> bool) -> bool 
         if Instant::now() >= deadline {
             return false;
         }
-        std::thread::sleep(LOOK_EVERY);
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -136,17 +136,17 @@ pub fn unprivileged(command: &mut Command) -> &mut Command {
 /// # Errors
 /// Fails if the command cannot be started or exits with an error. The message includes the end of its output.
 pub fn run(command: &mut Command) -> Result<Output> {
-    let shown = format!("{:?}", command.get_program());
+    let label = format!("{:?}", command.get_program());
     let output = command
         .stdin(Stdio::null())
         .output()
-        .map_err(|error| ServiceError::while_doing(&format!("can't start {shown}"), error))?;
+        .map_err(|error| ServiceError::with_context(&format!("can't start {label}"), error))?;
     if output.status.success() {
         return Ok(output);
     }
-    let mut said = String::from_utf8_lossy(&output.stdout).into_owned();
-    said.push_str(&String::from_utf8_lossy(&output.stderr));
-    Err(ServiceError::new(format!("{shown} failed ({}): {}", output.status, tail(&said, 1500))))
+    let mut printed = String::from_utf8_lossy(&output.stdout).into_owned();
+    printed.push_str(&String::from_utf8_lossy(&output.stderr));
+    Err(ServiceError::new(format!("{label} failed ({}): {}", output.status, tail(&printed, 1500))))
 }
 
 /// Returns at most the last `limit` bytes of `text`, starting at a character boundary.
@@ -190,7 +190,7 @@ pub fn free_port() -> Result<u16> {
         }
     }
     let last = last.unwrap_or_else(|| std::io::ErrorKind::AddrInUse.into());
-    Err(ServiceError::while_doing("no free port on 127.0.0.1", last))
+    Err(ServiceError::with_context("no free port on 127.0.0.1", last))
 }
 
 /// Reserves a TCP port by binding the UDP port of the same number, which the kernel releases when the process exits.
@@ -216,33 +216,33 @@ pub fn private_dir(prefix: &str) -> Result<PathBuf> {
         std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).map_or(0, |since| since.subsec_nanos());
     let path = std::env::temp_dir().join(format!("{prefix}-{}-{number}-{nanos:x}", std::process::id()));
     let made = fs::DirBuilder::new().create(&path);
-    made.map_err(|error| ServiceError::while_doing(&format!("can't create {}", path.display()), error))?;
+    made.map_err(|error| ServiceError::with_context(&format!("can't create {}", path.display()), error))?;
     Ok(path)
 }
 
 /// Restricts a directory to its owner, and makes `nobody` the owner if this process is root.
-pub(crate) fn give_to_unprivileged(path: &Path) -> Result<()> {
+pub(crate) fn chown_unprivileged(path: &Path) -> Result<()> {
     let given = fs::set_permissions(path, fs::Permissions::from_mode(0o700))
         .and_then(|()| if is_root() { std::os::unix::fs::chown(path, Some(NOBODY), Some(NOBODY)) } else { Ok(()) });
     given.map_err(|error| {
-        ServiceError::while_doing(&format!("can't set the owner and permissions of {}", path.display()), error)
+        ServiceError::with_context(&format!("can't set the owner and permissions of {}", path.display()), error)
     })
 }
 
 /// Spawns a server with its output appended to `log`. The server gets its own process group, so that Ctrl-C interrupts
 /// only the test run.
 pub(crate) fn spawn_server(command: &mut Command, log: &Path) -> Result<Child> {
-    let shown = format!("can't start {:?}", command.get_program());
+    let label = format!("can't start {:?}", command.get_program());
     let out = fs::OpenOptions::new().create(true).append(true).open(log);
-    let out = out.map_err(|error| ServiceError::while_doing(&shown, error))?;
-    let err = out.try_clone().map_err(|error| ServiceError::while_doing(&shown, error))?;
+    let out = out.map_err(|error| ServiceError::with_context(&label, error))?;
+    let err = out.try_clone().map_err(|error| ServiceError::with_context(&label, error))?;
     command
         .stdin(Stdio::null())
         .stdout(out)
         .stderr(err)
         .process_group(0)
         .spawn()
-        .map_err(|error| ServiceError::while_doing(&shown, error))
+        .map_err(|error| ServiceError::with_context(&label, error))
 }
 
 /// Returns the end of a log file, for use in an error message.
@@ -298,7 +298,7 @@ impl Guard {
             .stderr(Stdio::null())
             .process_group(0)
             .spawn()
-            .map_err(|error| ServiceError::while_doing("can't start the watchdog (`sh`)", error))?;
+            .map_err(|error| ServiceError::with_context("can't start the watchdog (`sh`)", error))?;
         Ok(Self { shell, dir: dir.to_owned() })
     }
 
@@ -319,9 +319,9 @@ impl Guard {
     }
 
     fn write(&mut self, line: &str) -> Result<()> {
-        let gone = || ServiceError::new(format!("the watchdog for {} has exited", self.dir.display()));
-        let pipe = self.shell.stdin.as_mut().ok_or_else(gone)?;
-        pipe.write_all(line.as_bytes()).map_err(|error| ServiceError::while_doing("the watchdog has exited", error))
+        let exited = || ServiceError::new(format!("the watchdog for {} has exited", self.dir.display()));
+        let pipe = self.shell.stdin.as_mut().ok_or_else(exited)?;
+        pipe.write_all(line.as_bytes()).map_err(|error| ServiceError::with_context("the watchdog has exited", error))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Skips or fails a test whose service is unavailable, and records the outcome in the ledger.
 
 use crate::Result;
-use crate::ledger::note;
+use crate::ledger::append;
 
 /// Comma-separated services (`pg,amqp`) whose absence fails a test instead of skipping it.
 pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
@@ -18,7 +18,7 @@ pub const REQUIRE_VARIABLE: &str = "OUTBOX_TEST_REQUIRE";
 pub fn require_or_skip<T>(service: &str, outcome: Result<T>) -> Option<T> {
     // Both libtest and nextest name the thread after the test.
     let test = std::thread::current().name().unwrap_or("unnamed").to_owned();
-    note(&[service, if outcome.is_ok() { "used" } else { "skipped" }, &test]);
+    append(&[service, if outcome.is_ok() { "used" } else { "skipped" }, &test]);
     decide(service, outcome, &std::env::var(REQUIRE_VARIABLE).unwrap_or_default())
 }
 

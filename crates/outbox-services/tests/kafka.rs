@@ -8,15 +8,15 @@ use outbox_services::kafka::{Kafka, Options, record_count};
 use outbox_services::require_or_skip;
 
 /// Whether the broker responds to an `ApiVersions` request in time.
-fn answers(address: &str, within: Duration) -> bool {
-    let asked = || -> std::io::Result<()> {
+fn responds(address: &str, within: Duration) -> bool {
+    let request = || -> std::io::Result<()> {
         let mut socket = TcpStream::connect(address)?;
         socket.set_read_timeout(Some(within))?;
         // Length 10, API key 18, version 0, correlation ID 1, null client ID.
         socket.write_all(&[0, 0, 0, 10, 0, 18, 0, 0, 0, 0, 0, 1, 0xff, 0xff])?;
         socket.read_exact(&mut [0; 8])
     };
-    asked().is_ok()
+    request().is_ok()
 }
 
 #[test]
@@ -24,18 +24,18 @@ fn answers(address: &str, within: Duration) -> bool {
 fn broker_supports_pause_kill_and_restart_and_cleans_up_on_drop() {
     let Some(mut broker) = require_or_skip("kafka", Kafka::start(Options::default())) else { return };
     let (address, long) = (broker.address(), Duration::from_secs(20));
-    assert!(answers(&address, long));
+    assert!(responds(&address, long));
     broker.create_topic("orders", 3).unwrap();
     broker.pause().unwrap();
-    assert!(!answers(&address, Duration::from_millis(300)));
+    assert!(!responds(&address, Duration::from_millis(300)));
     broker.resume().unwrap();
-    assert!(answers(&address, long));
+    assert!(responds(&address, long));
 
     broker.kill9().unwrap();
-    assert!(!answers(&address, Duration::from_millis(100)));
+    assert!(!responds(&address, Duration::from_millis(100)));
     assert!(broker.pause().is_err(), "a killed broker cannot be paused");
     broker.start_again().unwrap();
-    assert!(answers(&address, long));
+    assert!(responds(&address, long));
     assert_eq!(record_count(&address, "orders", 3), Ok(0), "the topic survives a crash");
     let duplicate = broker.create_topic("orders", 3).unwrap_err();
     assert!(duplicate.to_string().contains("already exists"), "{duplicate}");

@@ -9,8 +9,8 @@ use outbox_services::require_or_skip;
 
 /// Sends `CONNECT` and `PING` and returns the first response line, or `None` on failure or timeout. `login` holds extra
 /// `CONNECT` fields for a server that requires authentication.
-fn answer(port: u16, login: &str, within: Duration) -> Option<String> {
-    let asked = || -> std::io::Result<String> {
+fn ping(port: u16, login: &str, within: Duration) -> Option<String> {
+    let request = || -> std::io::Result<String> {
         let socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(within))?;
         let mut lines = BufReader::new(socket.try_clone()?).lines();
@@ -25,7 +25,7 @@ fn answer(port: u16, login: &str, within: Duration) -> Option<String> {
             }
         }
     };
-    asked().ok()
+    request().ok()
 }
 
 #[test]
@@ -33,21 +33,21 @@ fn server_supports_pause_kill_and_reload_and_cleans_up_on_drop() {
     for line in [Version::New, Version::Old] {
         let Some(mut server) = require_or_skip("nats", Nats::start(line)) else { return };
         let (port, long, pong) = (server.port(), Duration::from_secs(20), Some("PONG".to_owned()));
-        assert_eq!(answer(port, "", long), pong);
+        assert_eq!(ping(port, "", long), pong);
         server.pause().unwrap();
-        assert_eq!(answer(port, "", Duration::from_millis(300)), None);
+        assert_eq!(ping(port, "", Duration::from_millis(300)), None);
         server.resume().unwrap();
-        assert_eq!(answer(port, "", long), pong);
+        assert_eq!(ping(port, "", long), pong);
 
         server.kill9().unwrap();
-        assert_eq!(answer(port, "", Duration::from_millis(100)), None);
+        assert_eq!(ping(port, "", Duration::from_millis(100)), None);
         assert!(server.pause().is_err(), "a killed server cannot be paused");
         server.start_again().unwrap();
-        assert_eq!((server.port(), answer(port, "", long)), (port, pong.clone()));
+        assert_eq!((server.port(), ping(port, "", long)), (port, pong.clone()));
 
         server.reload("authorization { user: u, password: p }\n").unwrap();
-        assert!(answer(port, "", long).unwrap().contains("Authorization Violation"));
-        assert_eq!(answer(port, ",\"user\":\"u\",\"pass\":\"p\"", long), pong);
+        assert!(ping(port, "", long).unwrap().contains("Authorization Violation"));
+        assert_eq!(ping(port, ",\"user\":\"u\",\"pass\":\"p\"", long), pong);
         assert!(server.reload("nonsense {").is_err(), "an invalid configuration must be rejected");
 
         let (process, dir) = (server.process().unwrap(), server.dir().to_owned());

@@ -87,13 +87,13 @@ fn pooler_runs_consecutive_transactions_on_different_backends() {
     let pooler = Pooler::start(&format!("127.0.0.1:{}", server.port()), &|line| println!("{line}"));
     let Some(pooler) = require_or_skip("pgbouncer", pooler) else { return };
     let url = pooler.url_of("postgres");
-    let (psql, ask) = (server.binaries().path("psql"), "SELECT pg_backend_pid()");
-    let mut said = String::new();
+    let (psql, query) = (server.binaries().path("psql"), "SELECT pg_backend_pid()");
+    let mut pids = String::new();
     // PgBouncer opens its server connections one at a time, so the pool may have only one at first.
     let changes = wait_until(Duration::from_secs(20), || {
-        let asked = Command::new(&psql).args(["-XqAt", "-d", &url, "-c", ask, "-c", ask]).output().unwrap();
-        said = String::from_utf8(asked.stdout).unwrap();
-        said.split_whitespace().count() == 2 && said.split_whitespace().next() != said.split_whitespace().last()
+        let result = Command::new(&psql).args(["-XqAt", "-d", &url, "-c", query, "-c", query]).output().unwrap();
+        pids = String::from_utf8(result.stdout).unwrap();
+        pids.split_whitespace().count() == 2 && pids.split_whitespace().next() != pids.split_whitespace().last()
     });
-    assert!(changes, "{said}");
+    assert!(changes, "{pids}");
 }

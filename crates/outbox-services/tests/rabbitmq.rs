@@ -9,35 +9,35 @@ use outbox_services::rabbitmq::RabbitMq;
 use outbox_services::require_or_skip;
 
 /// Whether the broker responds to the AMQP protocol header in time.
-fn answers(port: u16, within: Duration) -> bool {
-    let asked = || -> std::io::Result<()> {
+fn responds(port: u16, within: Duration) -> bool {
+    let send = || -> std::io::Result<()> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(within))?;
         socket.write_all(b"AMQP\x00\x00\x09\x01")?;
         socket.read_exact(&mut [0])
     };
-    asked().is_ok()
+    send().is_ok()
 }
 
 /// Calls the management API and returns the response. `rabbitmqctl` would use seconds of CPU time per call.
 fn api(broker: &RabbitMq, request: &str) -> String {
     let url = broker.management_url();
     let address = url.split_once('@').map_or(&*url, |(_, address)| address);
-    let asked = || -> std::io::Result<String> {
+    let send = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect(address)?;
         write!(socket, "{request} HTTP/1.0\r\nAuthorization: Basic Z3Vlc3Q6Z3Vlc3Q=\r\nContent-Length: 0\r\n\r\n")?;
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        socket.read_to_string(&mut response)?;
+        Ok(response)
     };
     // After a start, the management plugin responds with 500 until it has collected its first statistics.
-    let mut answer = String::new();
+    let mut response = String::new();
     let ready = wait_until(Duration::from_secs(60), || {
-        answer = asked().unwrap_or_default();
-        answer.get(8..10) == Some(" 2")
+        response = send().unwrap_or_default();
+        response.get(8..10) == Some(" 2")
     });
-    assert!(ready, "{answer}");
-    answer
+    assert!(ready, "{response}");
+    response
 }
 
 #[test]
@@ -45,11 +45,11 @@ fn api(broker: &RabbitMq, request: &str) -> String {
 fn node_supports_pause_memory_alarm_and_kill_and_cleans_up_on_drop() {
     let Some(mut broker) = require_or_skip("amqp", RabbitMq::start()) else { return };
     let (port, long) = (broker.port(), Duration::from_secs(20));
-    assert!(answers(port, long));
+    assert!(responds(port, long));
     broker.pause().unwrap();
-    assert!(!answers(port, Duration::from_millis(300)));
+    assert!(!responds(port, Duration::from_millis(300)));
     broker.resume().unwrap();
-    assert!(answers(port, long));
+    assert!(responds(port, long));
 
     let alarmed = |broker: &RabbitMq| api(broker, "GET /api/nodes").contains("\"mem_alarm\":true");
     assert!(!alarmed(&broker));
@@ -60,10 +60,10 @@ fn node_supports_pause_memory_alarm_and_kill_and_cleans_up_on_drop() {
 
     api(&broker, "PUT /api/vhosts/kept");
     broker.kill9().unwrap();
-    assert!(!answers(port, Duration::from_millis(100)));
+    assert!(!responds(port, Duration::from_millis(100)));
     assert!(broker.pause().is_err(), "a killed node cannot be paused");
     broker.start_again().unwrap();
-    assert!(answers(port, long));
+    assert!(responds(port, long));
     assert!(api(&broker, "GET /api/vhosts").contains("\"kept\""));
 
     let process = broker.process().unwrap();

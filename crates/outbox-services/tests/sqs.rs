@@ -11,8 +11,8 @@ use outbox_services::require_or_skip;
 use outbox_services::sqs::{Emulator, Sqs};
 
 /// Sends a request with the SQS JSON protocol. The emulators do not verify the signature.
-fn ask(port: u16, action: &str, body: &str, within: Duration) -> Option<String> {
-    let asked = || -> std::io::Result<String> {
+fn request(port: u16, action: &str, body: &str, within: Duration) -> Option<String> {
+    let send = || -> std::io::Result<String> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(within))?;
         write!(
@@ -23,11 +23,11 @@ fn ask(port: u16, action: &str, body: &str, within: Duration) -> Option<String> 
              Signature=0\r\n\r\n{body}",
             body.len()
         )?;
-        let mut answer = String::new();
-        socket.read_to_string(&mut answer)?;
-        Ok(answer)
+        let mut response = String::new();
+        socket.read_to_string(&mut response)?;
+        Ok(response)
     };
-    asked().ok()
+    send().ok()
 }
 
 /// Whether a socket listens on this port at a non-loopback address.
@@ -46,24 +46,24 @@ fn listens_beyond_loopback(port: u16) -> bool {
     addresses.iter().any(|address| *address != loopback)
 }
 
-fn run(emulator: Emulator, keeps: bool) {
+fn run(emulator: Emulator, keeps_queues: bool) {
     let Some(mut server) = require_or_skip("sqs", Sqs::start(emulator)) else { return };
     let (port, long, create) = (server.port(), Duration::from_secs(20), r#"{"QueueName":"kept"}"#);
-    let lists = |port| ask(port, "ListQueues", "{}", long).unwrap().contains("/kept");
+    let lists = |port| request(port, "ListQueues", "{}", long).unwrap().contains("/kept");
     assert!(!listens_beyond_loopback(port));
-    assert!(ask(port, "CreateQueue", create, long).unwrap().contains("/kept"));
+    assert!(request(port, "CreateQueue", create, long).unwrap().contains("/kept"));
     assert!(lists(port));
 
     server.pause().unwrap();
-    assert_eq!(ask(port, "ListQueues", "{}", Duration::from_millis(300)), None);
+    assert_eq!(request(port, "ListQueues", "{}", Duration::from_millis(300)), None);
     server.resume().unwrap();
     assert!(lists(port));
 
     server.stop().unwrap();
-    assert_eq!(ask(port, "ListQueues", "{}", long), None);
+    assert_eq!(request(port, "ListQueues", "{}", long), None);
     assert!(server.pause().is_err(), "a stopped emulator cannot be paused");
     server.start_again().unwrap();
-    assert_eq!(lists(port), keeps);
+    assert_eq!(lists(port), keeps_queues);
 
     server.kill9().unwrap();
     server.start_again().unwrap();

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::components::{self, Component};
-use super::quietly;
+use super::run_quietly;
 use crate::Outcome;
 use crate::cargo::{output, root};
 
@@ -34,7 +34,7 @@ pub(super) fn pack(binary: &Path, name: &str, components: &[Component]) -> Outco
         let script = output(Command::new(binary).args(["completions", shell]))?;
         fs::write(dir.join("completions").join(file), script).map_err(failed)?;
     }
-    quietly(&dir, Command::new(binary).args(["man-pages", "man"]))?;
+    run_quietly(&dir, Command::new(binary).args(["man-pages", "man"]))?;
     for file in FILES {
         let from = root().join(file);
         fs::copy(&from, dir.join(from.file_name().unwrap_or_default())).map_err(failed)?;
@@ -42,7 +42,10 @@ pub(super) fn pack(binary: &Path, name: &str, components: &[Component]) -> Outco
     fs::write(dir.join("LICENSES-OF-OTHERS"), components::licences(components)).map_err(failed)?;
     let (archive, bill) = (format!("{name}.tar.gz"), format!("{name}.cdx.json"));
     fs::write(dist.join(&bill), format!("{:#}\n", components::bill_of_materials(components))).map_err(failed)?;
-    quietly(&dist, Command::new("tar").args(["--owner=0", "--group=0", "--numeric-owner", "-czf", &archive, name]))?;
+    run_quietly(
+        &dist,
+        Command::new("tar").args(["--owner=0", "--group=0", "--numeric-owner", "-czf", &archive, name]),
+    )?;
     let sums = output(Command::new("sha256sum").args([&archive, &bill]).current_dir(&dist))?;
     fs::write(dist.join(format!("{name}.sha256")), sums).map_err(failed)?;
     fs::remove_dir_all(&dir).map_err(failed)?;

@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::{quietly, trial};
+use super::{run_quietly, trial};
 use crate::Outcome;
-use crate::cargo::{LIBRARIES, bin_dir, cargo, must, output, root};
+use crate::cargo::{LIBRARIES, bin_dir, cargo, execute, output, root};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     if !arguments.is_empty() {
@@ -25,20 +25,20 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
 
 /// Builds the packages and unpacks them into a workspace where they replace the registry's crates of the same names.
 fn unpack(workspace: &Path) -> Outcome {
-    must(cargo(&["package", "--allow-dirty", "--quiet", "--no-verify", "--exclude-lockfile"]).args(LIBRARIES))?;
+    execute(cargo(&["package", "--allow-dirty", "--quiet", "--no-verify", "--exclude-lockfile"]).args(LIBRARIES))?;
     let failed = |error| format!("cannot write to {}: {error}", workspace.display());
     let mut manifest = "[workspace]\nresolver = '3'\nmembers = ['outbox-relay']\n[patch.crates-io]\n".to_owned();
     for name in LIBRARIES.map(|argument| argument.trim_start_matches("--package=")) {
         let archive = bin_dir().with_file_name(format!("package/{name}-{}.crate", env!("CARGO_PKG_VERSION")));
         fs::create_dir_all(workspace.join(name)).map_err(failed)?;
         // Packages have fixed timestamps. `-m` resets them, so that Cargo never reuses a stale build.
-        quietly(&workspace.join(name), Command::new("tar").args(["--strip-components=1", "-xmzf"]).arg(archive))?;
+        run_quietly(&workspace.join(name), Command::new("tar").args(["--strip-components=1", "-xmzf"]).arg(archive))?;
         manifest.push_str(&format!("{name} = {{ path = '{name}' }}\n"));
     }
     fs::write(workspace.join("Cargo.toml"), manifest).map_err(failed)?;
     // Using the repository's dependency versions lets both installations share compiled dependencies.
     fs::copy(root().join("Cargo.lock"), workspace.join("Cargo.lock")).map_err(failed)?;
-    quietly(workspace, &mut cargo(&["update", "--workspace"]))
+    run_quietly(workspace, &mut cargo(&["update", "--workspace"]))
 }
 
 fn install(directory: &Path, source: &[&str]) -> Outcome {
@@ -49,7 +49,7 @@ fn install(directory: &Path, source: &[&str]) -> Outcome {
         .arg(directory)
         .arg("--target-dir")
         .arg(bin_dir().with_file_name("install-check"));
-    must(install.current_dir(directory).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
+    execute(install.current_dir(directory).env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     let moved = fs::rename(directory.join("bin/outbox-relay"), directory.join("outbox-relay"));
     moved.map_err(|error| format!("cargo did not install outbox-relay: {error}"))
 }

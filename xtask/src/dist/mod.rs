@@ -10,7 +10,7 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::Outcome;
-use crate::cargo::{cargo, must, output, root};
+use crate::cargo::{cargo, execute, output, root};
 use crate::ci::RELAY_BROKERS;
 
 const USAGE: &str = "usage: cargo xtask dist [--broker rabbitmq|nats|sqs|kafka|webhook]";
@@ -32,15 +32,15 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     if let Some(commit) = commit() {
         build.env("OUTBOX_COMMIT", commit);
     }
-    must(&mut build)?;
+    execute(&mut build)?;
     let binary = root().join(BUILD_DIR).join("dist/outbox-relay");
     println!("== archive");
     let name = format!("outbox-relay-{}{}", broker.map(|name| format!("{name}-")).unwrap_or_default(), version()?);
     let archive = archive::pack(&binary, &name, &components::of_relay(&features)?)?;
     println!("== smoke test");
-    let needs = linked::needs(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
-    println!("the binary requires {needs}");
-    trial::run(&name, |dir| quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
+    let required_glibc = linked::required_glibc(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
+    println!("the binary requires {required_glibc}");
+    trial::run(&name, |dir| run_quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
 }
 
 fn features(broker: Option<&str>) -> String {
@@ -50,16 +50,17 @@ fn features(broker: Option<&str>) -> String {
 
 /// Returns the workspace version followed by the host's target triple.
 fn version() -> Outcome<String> {
-    let said = output(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("-vV"))?;
-    let target = said.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`rustc -vV` printed no host")?;
+    let printed = output(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("-vV"))?;
+    let target = printed.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`rustc -vV` printed no host")?;
     Ok(format!("{}-{target}", env!("CARGO_PKG_VERSION")))
 }
 
 /// Returns the commit hash, with `-dirty` if there are uncommitted changes, or `None` outside a Git checkout.
 fn commit() -> Option<String> {
     let mut git = Command::new("git");
-    let said = output(git.args(["describe", "--always", "--abbrev=12", "--dirty", "--exclude=*"]).current_dir(root()));
-    said.ok().map(|text| text.trim().to_owned())
+    let printed =
+        output(git.args(["describe", "--always", "--abbrev=12", "--dirty", "--exclude=*"]).current_dir(root()));
+    printed.ok().map(|text| text.trim().to_owned())
 }
 
 /// Returns `RUSTFLAGS` in Cargo's encoded form, with path remapping that keeps local paths out of panic messages.
@@ -68,13 +69,13 @@ fn flags() -> String {
     let mut flags: Vec<String> = given.split_whitespace().map(str::to_owned).collect();
     let cargo_home =
         std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
-    let places = [(cargo_home.ok(), "/cargo"), (Some(root().display().to_string()), "/outbox")];
-    flags.extend(places.into_iter().filter_map(|(from, to)| Some(format!("--remap-path-prefix={}={to}", from?))));
+    let prefixes = [(cargo_home.ok(), "/cargo"), (Some(root().display().to_string()), "/outbox")];
+    flags.extend(prefixes.into_iter().filter_map(|(from, to)| Some(format!("--remap-path-prefix={}={to}", from?))));
     flags.join("\u{1f}")
 }
 
 /// Runs a command in `directory` and captures its output, which is reported only on failure.
-fn quietly(directory: &Path, command: &mut Command) -> Outcome {
+fn run_quietly(directory: &Path, command: &mut Command) -> Outcome {
     output(command.current_dir(directory)).map(drop)
 }
 

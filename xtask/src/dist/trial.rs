@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use outbox_services::process::{Guard, Identity, free_port, private_dir, wait_until};
 
-use super::quietly;
+use super::run_quietly;
 use crate::Outcome;
 use crate::cargo::output;
 use crate::servers::start_postgres;
@@ -17,7 +17,7 @@ use crate::servers::start_postgres;
 const EVENTS: usize = 1000;
 
 /// The timeout for each step. Start-up normally takes 1 s.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `install` must put `outbox-relay` in the directory that it is given.
 pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome {
@@ -39,25 +39,25 @@ pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome
         relay
     };
     print!("{}", output(relay().arg("--version"))?);
-    quietly(&dir, relay().args(["migrate", "up"]))?;
-    quietly(&dir, relay().args(["enqueue", "--stdin"]).stdin(File::open(dir.join("events")).map_err(failed)?))?;
+    run_quietly(&dir, relay().args(["migrate", "up"]))?;
+    run_quietly(&dir, relay().args(["enqueue", "--stdin"]).stdin(File::open(dir.join("events")).map_err(failed)?))?;
 
     let (delivered, log) = (dir.join("delivered"), dir.join("log"));
     let (out, err) = (File::create(&delivered).map_err(failed)?, File::create(&log).map_err(failed)?);
-    let begun = Instant::now();
+    let started = Instant::now();
     let mut running = relay().arg("run").stdin(Stdio::null()).stdout(out).stderr(err).spawn().map_err(failed)?;
     let process = Identity::of(running.id()).ok_or_else(|| format!("the relay from {name} exited immediately"))?;
     guard.watch(&process).map_err(text)?;
-    let ready = wait_until(PATIENCE, || is_ready(&listen));
-    let took = begun.elapsed();
+    let ready = wait_until(TIMEOUT, || is_ready(&listen));
+    let took = started.elapsed();
     let lines = || fs::read_to_string(&delivered).unwrap_or_default().lines().count();
-    let all = wait_until(PATIENCE, || lines() >= EVENTS);
+    let all = wait_until(TIMEOUT, || lines() >= EVENTS);
     process.signal("TERM").map_err(text)?;
-    process.wait_gone(PATIENCE).map_err(text)?;
-    let ended = running.wait().map_err(failed)?;
-    if !ready || !all || lines() != EVENTS || !ended.success() {
+    process.wait_gone(TIMEOUT).map_err(text)?;
+    let status = running.wait().map_err(failed)?;
+    if !ready || !all || lines() != EVENTS || !status.success() {
         let log = fs::read_to_string(&log).unwrap_or_default();
-        return Err(format!("ready: {ready}, {} of {EVENTS} events, {ended}; relay log:\n{log}", lines()));
+        return Err(format!("ready: {ready}, {} of {EVENTS} events, {status}; relay log:\n{log}", lines()));
     }
     println!("ready after {} ms; {EVENTS} events delivered without duplicates", took.as_millis());
     Ok(())
@@ -65,13 +65,13 @@ pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome
 
 /// Whether `/readyz` returns status 200. A connection error counts as not ready.
 fn is_ready(address: &str) -> bool {
-    let ask = || {
+    let request = || {
         let mut stream = TcpStream::connect(address)?;
         stream.set_read_timeout(Some(Duration::from_secs(2)))?;
         write!(stream, "GET /readyz HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")?;
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer)?;
-        Ok::<_, std::io::Error>(answer.starts_with("HTTP/1.1 200"))
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        Ok::<_, std::io::Error>(response.starts_with("HTTP/1.1 200"))
     };
-    ask().unwrap_or(false)
+    request().unwrap_or(false)
 }

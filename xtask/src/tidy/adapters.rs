@@ -9,7 +9,7 @@ use super::Finding;
 const FILES: [&str; 6] = ["lib.rs", "config.rs", "publisher.rs", "encode.rs", "error.rs", "docs.md"];
 
 /// The crates that are not publishers. Every other crate is checked.
-const OTHERS: [&str; 8] = [
+const NON_PUBLISHERS: [&str; 8] = [
     "outbox-core",
     "outbox-derive",
     "outbox-pg",
@@ -23,7 +23,7 @@ const OTHERS: [&str; 8] = [
 pub(super) fn check<'a>(paths: impl Iterator<Item = &'a str>, findings: &mut Vec<Finding>) {
     let paths: BTreeSet<&str> = paths.collect();
     let named = |path: &&'a str| path.strip_prefix("crates/")?.split_once('/').map(|(name, _)| name);
-    let crates: BTreeSet<&str> = paths.iter().filter_map(named).filter(|name| !OTHERS.contains(name)).collect();
+    let crates: BTreeSet<&str> = paths.iter().filter_map(named).filter(|name| !NON_PUBLISHERS.contains(name)).collect();
     for path in crates.iter().flat_map(|name| FILES.map(|file| format!("crates/{name}/src/{file}"))) {
         if !paths.contains(path.as_str()) {
             let remedy = "add it: every publisher has lib.rs, config.rs, publisher.rs, encode.rs, error.rs and docs.md";

@@ -26,7 +26,7 @@ const ADAPTERS: [(&str, &str, &str); 6] = [
 ];
 
 /// Crates that no published crate may depend on: other crypto providers, system TLS libraries and test code.
-const NOWHERE: [&str; 6] =
+const ALWAYS_FORBIDDEN: [&str; 6] =
     ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls", "outbox-testkit", "outbox-services"];
 
 /// Returns the crate and client library of every adapter except `adapter`.
@@ -52,7 +52,7 @@ fn rules() -> Vec<Rule> {
         Rule {
             package: "outbox-relay",
             features: vec!["--all-features"],
-            forbidden: NOWHERE.to_vec(),
+            forbidden: ALWAYS_FORBIDDEN.to_vec(),
             remedy: "the relay must have no crypto provider but `ring`, no system library and no test code: find the \
                      dependent crate with `cargo tree -i`",
         },
@@ -65,7 +65,7 @@ fn rules() -> Vec<Rule> {
         Rule {
             package: "outbox-producer",
             features: vec!["--all-features"],
-            forbidden: [others(""), NOWHERE.to_vec()].concat(),
+            forbidden: [others(""), ALWAYS_FORBIDDEN.to_vec()].concat(),
             remedy: "users of other drivers must not compile sqlx or a broker client: move the code to outbox-pg",
         },
         Rule {
@@ -79,13 +79,13 @@ fn rules() -> Vec<Rule> {
         rules.push(Rule {
             package: adapter,
             features: vec!["--all-features"],
-            forbidden: [others(adapter), NOWHERE.to_vec(), vec!["outbox-relay", "aws-config"]].concat(),
+            forbidden: [others(adapter), ALWAYS_FORBIDDEN.to_vec(), vec!["outbox-relay", "aws-config"]].concat(),
             remedy: "adapters must not depend on each other or on the relay: combine them in the relay or application",
         });
         rules.push(Rule {
             package: "outbox-relay",
             features: vec!["--no-default-features", "--features", feature],
-            forbidden: [others(adapter), NOWHERE.to_vec()].concat(),
+            forbidden: [others(adapter), ALWAYS_FORBIDDEN.to_vec()].concat(),
             remedy: "a single-broker relay must not include other clients: put each behind its broker's feature",
         });
     }
@@ -96,12 +96,12 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
     for rule in rules() {
         let arguments = ["tree", "--locked", "-e", "normal,build", "--prefix", "none", "--format", "{p}", "-p"];
         let tree = output(cargo(&arguments).arg(rule.package).args(&rule.features))?;
-        findings.extend(broken(&rule, &tree));
+        findings.extend(violations(&rule, &tree));
     }
     Ok(())
 }
 
-fn broken(rule: &Rule, tree: &str) -> Vec<Finding> {
+fn violations(rule: &Rule, tree: &str) -> Vec<Finding> {
     let names: BTreeSet<&str> = tree.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
     let found = rule.forbidden.iter().filter(|name| names.contains(**name));
     found
@@ -114,12 +114,12 @@ fn broken(rule: &Rule, tree: &str) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Rule, broken};
+    use super::{Rule, violations};
 
     #[test]
     fn matches_exact_dependency_names_and_ignores_the_root_package() {
         let rule = Rule { package: "a", features: vec![], forbidden: vec!["a", "tokio"], remedy: "" };
-        assert_eq!(broken(&rule, "a v0.1.0 (/a)\ntokio-util v1.0.0\nserde v1.0.0\n"), []);
-        assert_eq!(broken(&rule, "a v0.1.0 (/a)\ntokio v1.0.0 (*)\n").len(), 1);
+        assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio-util v1.0.0\nserde v1.0.0\n"), []);
+        assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio v1.0.0 (*)\n").len(), 1);
     }
 }

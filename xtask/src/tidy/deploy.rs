@@ -13,14 +13,14 @@ use crate::cargo::{has_program, output, root};
 const UNIT: &str = "outbox-relay.service";
 
 /// The maximum security exposure score, on a scale of 0 to 100. The unit scores 12.
-const MOST_EXPOSURE: &str = "--threshold=15";
+const MAX_EXPOSURE: &str = "--threshold=15";
 
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
     if has_program("systemd-analyze") {
         let place = format!("deploy/systemd/{UNIT}");
         let unit = fs::read_to_string(root().join(&place)).map_err(|error| format!("can't read {place}: {error}"))?;
         let remedy = "fix the unit; systemd.exec(5) documents the settings";
-        findings.extend(refusals(&unit)?.into_iter().map(|refusal| Finding::new(&place, refusal, remedy)));
+        findings.extend(analyze(&unit)?.into_iter().map(|problem| Finding::new(&place, problem, remedy)));
     } else {
         println!("not checked: deploy/systemd (`systemd-analyze` is not installed)");
     }
@@ -28,19 +28,17 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
 }
 
 /// Returns the problems that `systemd-analyze` reports for a unit file.
-fn refusals(unit: &str) -> Outcome<Vec<String>> {
+fn analyze(unit: &str) -> Outcome<Vec<String>> {
     let dir = private_dir("outbox-tidy").map_err(|error| error.to_string())?;
     let copy = dir.join(UNIT);
     // Substitute an executable that exists, so that the relay does not have to be installed.
     let written = fs::write(&copy, unit.replace("=/usr/local/bin/outbox-relay ", "=/bin/true "));
     written.map_err(|error| format!("can't write {}: {error}", copy.display()))?;
-    let questions: [&[&str]; 2] = [
-        &["verify", "--man=no", "--recursive-errors=no"],
-        &["security", "--offline=true", "--no-pager", MOST_EXPOSURE],
-    ];
-    let asked = questions.map(|question| output(Command::new("systemd-analyze").args(question).arg(&copy)));
+    let checks: [&[&str]; 2] =
+        [&["verify", "--man=no", "--recursive-errors=no"], &["security", "--offline=true", "--no-pager", MAX_EXPOSURE]];
+    let results = checks.map(|arguments| output(Command::new("systemd-analyze").args(arguments).arg(&copy)));
     fs::remove_dir_all(&dir).map_err(|error| format!("can't remove {}: {error}", dir.display()))?;
-    Ok(asked.into_iter().filter_map(Result::err).collect())
+    Ok(results.into_iter().filter_map(Result::err).collect())
 }
 
 #[cfg(test)]
@@ -54,9 +52,9 @@ mod tests {
             return;
         }
         let unit = fs::read_to_string(root().join("deploy/systemd").join(UNIT)).unwrap();
-        let refused = |from: &str, to: &str| refusals(&unit.replace(from, to)).unwrap();
-        assert_eq!(refused("", ""), Vec::<String>::new());
-        assert!(refused("LockPersonality", "LockPersonalty")[0].contains("LockPersonalty"));
-        assert_eq!(refused("DynamicUser=yes", "").len(), 1);
+        let problems = |from: &str, to: &str| analyze(&unit.replace(from, to)).unwrap();
+        assert_eq!(problems("", ""), Vec::<String>::new());
+        assert!(problems("LockPersonality", "LockPersonalty")[0].contains("LockPersonalty"));
+        assert_eq!(problems("DynamicUser=yes", "").len(), 1);
     }
 }

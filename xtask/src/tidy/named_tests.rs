@@ -10,7 +10,7 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
         for (line, named) in
             text.lines().enumerate().flat_map(|(number, line)| names(line).map(move |name| (number, name)))
         {
-            if !files.iter().any(|(path, text)| holds(path, text, named)) {
+            if !files.iter().any(|(path, text)| defines_test(path, text, named)) {
                 let problem = format!("test `{}::{}` does not exist", named.0, named.1);
                 let remedy = "cite an existing test as `module::name`";
                 findings.push(Finding::new(format!("{path}:{}", line + 1), problem, remedy));
@@ -28,7 +28,7 @@ fn names(line: &str) -> impl Iterator<Item = (&str, &str)> {
     quoted.filter_map(|text| text.split_once("::")).filter(move |(module, name)| plain(module) && plain(name))
 }
 
-fn holds(path: &str, text: &str, (module, name): (&str, &str)) -> bool {
+fn defines_test(path: &str, text: &str, (module, name): (&str, &str)) -> bool {
     let in_module = path.ends_with(&format!("/{module}.rs")) || path.contains(&format!("/{module}/"));
     in_module && path.ends_with(".rs") && text.contains(&format!("fn {name}("))
 }

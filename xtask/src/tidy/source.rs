@@ -18,11 +18,11 @@ pub(super) struct Line<'a> {
     /// Whether this line or the previous one has a comment, which counts as a justification.
     pub(super) explained: bool,
     /// Whether a `// tidy: <reason>` comment on this line or shortly before it exempts it from the rules.
-    pub(super) lifted: bool,
+    pub(super) exempt: bool,
 }
 
 /// The number of lines that a `// tidy: <reason>` comment exempts, which is enough for one statement.
-const LIFTED_LINES: usize = 6;
+const EXEMPT_LINES: usize = 6;
 
 impl<'a> Source<'a> {
     /// Splits `text` into lines. `is_test` marks the whole file as test code.
@@ -53,8 +53,8 @@ impl<'a> Source<'a> {
         self.lines.iter().enumerate().filter(|(_, line)| !line.trim_start().starts_with("//")).map(|(at, text)| {
             let before = at.checked_sub(1).map_or("", |before| self.lines[before]).trim_start();
             let explained = text.contains("// ") || (before.starts_with("// ") || before.contains(" // "));
-            let lifted = self.lines[at.saturating_sub(LIFTED_LINES)..=at].iter().any(|line| line.contains("// tidy: "));
-            Line { number: at + 1, text, in_tests: at >= self.tests_from, explained, lifted }
+            let exempt = self.lines[at.saturating_sub(EXEMPT_LINES)..=at].iter().any(|line| line.contains("// tidy: "));
+            Line { number: at + 1, text, in_tests: at >= self.tests_from, explained, exempt }
         })
     }
 
@@ -124,7 +124,7 @@ mod tests {
     fn tidy_annotation_exempts_the_following_lines() {
         let text = format!("// tidy: why\n{}", "a();\n".repeat(8));
         let source = Source::new("a.rs", &text, false);
-        assert_eq!(source.code().filter(|line| line.lifted).map(|line| line.number).max(), Some(7));
+        assert_eq!(source.code().filter(|line| line.exempt).map(|line| line.number).max(), Some(7));
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::Outcome;
 use crate::cargo::{output, root};
 
 /// Paths that may access environment variables and files: the relay binary and the development tools.
-const MAY_TOUCH_SYSTEM: [&str; 10] = [
+const MAY_ACCESS_SYSTEM: [&str; 10] = [
     "crates/outbox-relay/src/brokers/",
     "crates/outbox-relay/src/cli/",
     "crates/outbox-relay/src/daemon/",
@@ -23,7 +23,7 @@ const MAY_TOUCH_SYSTEM: [&str; 10] = [
 ];
 
 /// Machine-specific paths and registry hosts. Each is split in two so that the rule does not match this list.
-const NOT_FOR_THE_REPOSITORY: [(&str, &str); 7] = [
+const FORBIDDEN_STRINGS: [(&str, &str); 7] = [
     ("/wo", "rk/"),
     ("/ho", "me/"),
     ("py", "pi.org"),
@@ -34,7 +34,7 @@ const NOT_FOR_THE_REPOSITORY: [(&str, &str); 7] = [
 ];
 
 /// Module names that do not describe a purpose.
-const EMPTY_NAMES: [&str; 4] = ["utils", "common", "helpers", "types"];
+const GENERIC_NAMES: [&str; 4] = ["utils", "common", "helpers", "types"];
 
 /// Checks every tracked or untracked file that Git does not ignore, and returns the number of files.
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome<usize> {
@@ -70,7 +70,7 @@ fn check_any(path: &str, text: &str, findings: &mut Vec<Finding>) {
         return;
     }
     for (at, line) in text.lines().enumerate() {
-        for (one, two) in NOT_FOR_THE_REPOSITORY {
+        for (one, two) in FORBIDDEN_STRINGS {
             let word = format!("{one}{two}");
             if line.contains(&word) {
                 let remedy =
@@ -103,14 +103,14 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
     }
     let name = path.rsplit('/').next().unwrap_or(path).trim_end_matches(".rs");
     let folder = path.rsplit('/').nth(1).unwrap_or_default();
-    if EMPTY_NAMES.iter().any(|empty| *empty == name || *empty == folder) {
+    if GENERIC_NAMES.iter().any(|empty| *empty == name || *empty == folder) {
         findings.push(Finding::new(path, "generic module name", "name it after its purpose"));
     }
     let is_product = path.starts_with("crates/") && path.contains("/src/");
-    let touches_system = MAY_TOUCH_SYSTEM.iter().any(|place| path.starts_with(place));
+    let touches_system = MAY_ACCESS_SYSTEM.iter().any(|place| path.starts_with(place));
     for line in source.code() {
         let text = line.text;
-        if line.lifted {
+        if line.exempt {
             continue;
         }
         if line.in_tests {
@@ -120,7 +120,7 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
             }
             continue;
         }
-        if is_product && holds_sql(text) {
+        if is_product && contains_sql(text) {
             let remedy = "put the statement into its own file in an sql/ folder of outbox-pg";
             findings.push(Finding::new(at(line.number), "SQL in Rust", remedy));
         }
@@ -150,7 +150,7 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
 }
 
 /// Whether a line contains an SQL statement. Matches only upper-case keywords, which is the project's SQL style.
-fn holds_sql(text: &str) -> bool {
+fn contains_sql(text: &str) -> bool {
     let update = text.find("UPDATE ").is_some_and(|from| text[from..].contains(" SET "));
     // The keywords are split so that the rule does not match this line.
     update

@@ -62,7 +62,7 @@ impl Debezium {
             command.arg(write(dir, "connector.properties", &connector.properties)?);
             File::create(dir.join(LOG_FILE))
                 .and_then(|log| command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn())
-                .map_err(|error| ServiceError::while_doing("can't start Java", error))
+                .map_err(|error| ServiceError::with_context("can't start Java", error))
         })?;
         let output = debezium.child.stdout.take().ok_or_else(|| ServiceError::new("Debezium has no output pipe"))?;
         Ok((debezium, output))
@@ -136,7 +136,7 @@ fn install() -> Result<PathBuf> {
     let home = base_dir().join(format!("debezium-{VERSION}"));
     if !home.is_dir() {
         java::download(&home, include_str!("pom.xml"), &format!("release={VERSION}")).map_err(|error| {
-            ServiceError::while_doing("can't download Debezium (install Maven and JDK 17 or newer)", error)
+            ServiceError::with_context("can't download Debezium (install Maven and JDK 17 or newer)", error)
         })?;
     }
     Ok(home)
@@ -144,6 +144,6 @@ fn install() -> Result<PathBuf> {
 
 fn write(dir: &Path, name: &str, text: &str) -> Result<PathBuf> {
     let path = dir.join(name);
-    fs::write(&path, text).map_err(|error| ServiceError::while_doing(&format!("can't write {name}"), error))?;
+    fs::write(&path, text).map_err(|error| ServiceError::with_context(&format!("can't write {name}"), error))?;
     Ok(path)
 }

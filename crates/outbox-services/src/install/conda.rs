@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::Command;
 
-use super::{on_path, part_of, publish, remove};
+use super::{move_into_place, on_path, remove, staging_path};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
@@ -15,13 +15,13 @@ use crate::{Result, ServiceError};
 pub(super) fn install(packages: &[&str], target: &Path) -> Result<()> {
     let client = on_path("micromamba").ok_or_else(|| ServiceError::new("`micromamba` is not on the PATH"))?;
     // Installed files embed their absolute path and cannot be moved, so a symlink publishes them atomically.
-    let (home, link) = (target.with_extension(format!("home-{}", std::process::id())), part_of(target));
+    let (home, link) = (target.with_extension(format!("home-{}", std::process::id())), staging_path(target));
     remove(&home)?;
     run(Command::new(client)
         .args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"])
         .arg(&home)
         .args(packages))?;
     symlink(&home, &link)
-        .map_err(|error| ServiceError::while_doing("can't create a symlink to the installation", error))?;
-    publish(&link, target)
+        .map_err(|error| ServiceError::with_context("can't create a symlink to the installation", error))?;
+    move_into_place(&link, target)
 }

@@ -27,7 +27,10 @@ pub fn nextest(progress: &dyn Fn(&str)) -> Result<PathBuf> {
         progress(&format!("cargo-nextest: {error}; building it from source, which takes a few minutes"));
         let arguments = ["install", "cargo-nextest", "--locked", "--debug", "--version", VERSION, "--root"];
         run(Command::new("cargo").args(arguments).arg(&target)).map_err(|error| {
-            ServiceError::while_doing("cannot install cargo-nextest (put it on the PATH, or install micromamba)", error)
+            ServiceError::with_context(
+                "cannot install cargo-nextest (put it on the PATH, or install micromamba)",
+                error,
+            )
         })?;
     }
     Ok(program)

@@ -37,7 +37,7 @@ pub struct Partition {
 pub fn create_topic(brokers: &str, name: &str, partitions: u32, configs: &[(&str, &str)]) -> Result<()> {
     let address = brokers.split_once(',').map_or(brokers, |(first, _)| first);
     request_topic(address, name, partitions, configs)
-        .map_err(|error| ServiceError::while_doing(&format!("can't create topic {name}"), error))?;
+        .map_err(|error| ServiceError::with_context(&format!("can't create topic {name}"), error))?;
     // The controller responds before the broker has become the leader of the new partitions.
     record_count(brokers, name, partitions).map(drop)
 }
@@ -60,7 +60,7 @@ pub fn record_count(brokers: &str, topic: &str, partitions: u32) -> Result<usize
         count = (0..partitions).map(ask_leader).sum();
         count.is_ok()
     });
-    count.map_err(|error| ServiceError::while_doing(&format!("can't list the offsets of topic {topic}"), error))
+    count.map_err(|error| ServiceError::with_context(&format!("can't list the offsets of topic {topic}"), error))
 }
 
 /// Returns the partitions of a topic as the broker at `host:port` sees them, in no particular order.
@@ -68,7 +68,8 @@ pub fn record_count(brokers: &str, topic: &str, partitions: u32) -> Result<usize
 /// # Errors
 /// Fails if the broker is unreachable or the topic does not exist.
 pub fn describe_topic(address: &str, topic: &str) -> Result<Vec<Partition>> {
-    metadata(address, topic).map_err(|error| ServiceError::while_doing(&format!("can't describe topic {topic}"), error))
+    metadata(address, topic)
+        .map_err(|error| ServiceError::with_context(&format!("can't describe topic {topic}"), error))
 }
 
 /// Whether the broker serves requests, which it does only after the controller has unfenced it.

@@ -12,10 +12,10 @@ use crate::process::{Guard, Identity, is_listening, log_tail, private_dir, run, 
 use crate::{Result, ServiceError, java};
 
 /// Start-up takes about 3 s on an idle machine.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A graceful shutdown takes under 1 s, or about 5 s when the JVM writes a class archive.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 const CONFIG_FILE: &str = "server.properties";
 const CLUSTER_ID: &str = "b3V0Ym94LXRlc3RrYWZrYQ";
@@ -185,20 +185,20 @@ impl Kafka {
     fn format_storage(&self) -> Result<()> {
         fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o700))
             .and_then(|()| fs::write(self.dir.join(CONFIG_FILE), self.options.properties(self.ports)))
-            .map_err(|error| ServiceError::while_doing("can't write the broker's configuration", error))?;
+            .map_err(|error| ServiceError::with_context("can't write the broker's configuration", error))?;
         let mut command = java::command(&self.home, &self.dir, &java::Profile::FastStart, "kafka.tools.StorageTool");
         command.args(["format", "--cluster-id", CLUSTER_ID, "--config", CONFIG_FILE]);
         if let Some(security) = &self.options.security {
             security
                 .write_certificates(&self.dir)
-                .map_err(|error| ServiceError::while_doing("can't write the broker's certificates", error))?;
+                .map_err(|error| ServiceError::with_context("can't write the broker's certificates", error))?;
             for credential in security.scram_credentials() {
                 command.arg("--add-scram").arg(credential);
             }
         }
         run(&mut command)
             .map(drop)
-            .map_err(|error| ServiceError::while_doing("can't format Kafka's storage (needs Java 17 or newer)", error))
+            .map_err(|error| ServiceError::with_context("can't format Kafka's storage (needs Java 17 or newer)", error))
     }
 
     fn launch(&mut self, arguments: &[&str]) -> Result<()> {
@@ -210,7 +210,7 @@ impl Kafka {
         }
         let secured_ports = self.options.security.is_some().then_some([self.ports.tls, self.ports.sasl]);
         let mut exited = None;
-        let ready = wait_until(START_LIMIT, || {
+        let ready = wait_until(START_TIMEOUT, || {
             exited = child.try_wait().ok().flatten();
             exited.is_some() || (secured_ports.into_iter().flatten().all(is_listening) && admin::responds(&address))
         });
@@ -222,7 +222,7 @@ impl Kafka {
         if ready {
             return Ok(());
         }
-        Err(ServiceError::new(format!("Kafka was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
+        Err(ServiceError::new(format!("Kafka was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
     }
 
     fn running(&self) -> Result<Identity> {
@@ -233,12 +233,12 @@ impl Kafka {
         let Some(mut child) = self.server.take() else { return Ok(()) };
         if let Some(process) = Identity::of(child.id()) {
             process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
+            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
                 self.server = Some(child);
                 return Err(error);
             }
         }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for Kafka", error))
+        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for Kafka", error))
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::{Kafka, Options, URL_VARIABLE};
-use crate::install::{base_dir, part_of, publish};
+use crate::install::{base_dir, move_into_place, staging_path};
 use crate::java::{self, Profile, class_archive};
 use crate::{Result, ServiceError};
 
@@ -67,9 +67,9 @@ fn download_dir() -> PathBuf {
 /// The archive contains the paths of the JAR files, so they must already be in their final location.
 fn archive_classes(home: &Path) -> Result<()> {
     let archive = class_archive(home);
-    let partial = part_of(&archive);
+    let partial = staging_path(&archive);
     let mut broker = Kafka::start(Options { profile: Profile::RecordClasses(partial.clone()), ..Options::default() })?;
     broker.create_topic("warm-up", 1)?;
     broker.stop()?;
-    publish(&partial, &archive)
+    move_into_place(&partial, &archive)
 }

@@ -15,7 +15,7 @@ pub const URL_VARIABLE: &str = "OUTBOX_TEST_KAFKA_URL";
 /// # Errors
 /// Fails if the variable is not set and a broker cannot be started.
 pub fn shared() -> Result<String> {
-    std::env::var(URL_VARIABLE).or_else(|_| own().as_ref().map(Kafka::url).map_err(Clone::clone))
+    std::env::var(URL_VARIABLE).or_else(|_| local().as_ref().map(Kafka::url).map_err(Clone::clone))
 }
 
 /// Like [`shared`], but skips the test if Kafka is unavailable. See [`require_or_skip`].
@@ -24,7 +24,7 @@ pub fn shared_or_skip() -> Option<String> {
 }
 
 /// Starts the broker on first use. Statics are never dropped, so the watchdog kills it when this process exits.
-fn own() -> &'static Result<Kafka> {
-    static OWN: OnceLock<Result<Kafka>> = OnceLock::new();
-    OWN.get_or_init(|| Kafka::start(Options::default()))
+fn local() -> &'static Result<Kafka> {
+    static SERVER: OnceLock<Result<Kafka>> = OnceLock::new();
+    SERVER.get_or_init(|| Kafka::start(Options::default()))
 }

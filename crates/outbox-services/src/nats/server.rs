@@ -14,13 +14,13 @@ use crate::process::{Guard, Identity, free_port, log_tail, private_dir, spawn_se
 use crate::{Result, ServiceError};
 
 /// Start-up takes 0.1 s, or longer when JetStream recovers its store on a loaded machine.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A graceful shutdown takes milliseconds.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The server logs the result of a reload within milliseconds.
-const RELOAD_LIMIT: Duration = Duration::from_secs(10);
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The certificates and key for a TLS server, in PEM.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,16 +69,16 @@ impl Nats {
     ///
     /// # Errors
     /// Fails if [`Binary::find`] fails or the server does not start. The message includes the end of the log.
-    pub fn start(line: Version) -> Result<Self> {
-        Self::start_with(line, Options::default())
+    pub fn start(series: Version) -> Result<Self> {
+        Self::start_with(series, Options::default())
     }
 
     /// Starts a server with options and waits until it accepts connections.
     ///
     /// # Errors
     /// As [`Nats::start`].
-    pub fn start_with(line: Version, options: Options) -> Result<Self> {
-        Self::launch(Binary::find(line)?, options)
+    pub fn start_with(series: Version, options: Options) -> Result<Self> {
+        Self::launch(Binary::find(series)?, options)
     }
 
     /// Starts three clustered servers. JetStream becomes available once they have elected a leader.
@@ -100,7 +100,7 @@ impl Nats {
         let guard = Some(Guard::new(&dir)?);
         let mut server = Self { binary, options, dir, port: free_port()?, server: None, guard };
         fs::set_permissions(&server.dir, fs::Permissions::from_mode(0o700))
-            .map_err(|error| ServiceError::while_doing("can't close the server's directory", error))?;
+            .map_err(|error| ServiceError::with_context("can't close the server's directory", error))?;
         server.write_config()?;
         server.start_again()?;
         Ok(server)
@@ -172,7 +172,7 @@ impl Nats {
         let log = self.log();
         if log.exists() {
             fs::rename(&log, self.dir.join("log.before"))
-                .map_err(|error| ServiceError::while_doing("can't put the log aside", error))?;
+                .map_err(|error| ServiceError::with_context("can't put the log aside", error))?;
         }
         let mut command = Command::new(&self.binary.path);
         let mut child = spawn_server(command.arg("-c").arg(self.config_file()).current_dir(&self.dir), &log)?;
@@ -181,9 +181,9 @@ impl Nats {
         }
         let mut ended = None;
         // The server listens only after JetStream has recovered its store, so `INFO` means that it is ready.
-        let up = wait_until(START_LIMIT, || {
+        let up = wait_until(START_TIMEOUT, || {
             ended = child.try_wait().ok().flatten();
-            ended.is_some() || greets(self.port)
+            ended.is_some() || sends_info(self.port)
         });
         if let Some(status) = ended {
             return Err(ServiceError::new(format!("NATS ended at its start ({status}): {}", log_tail(&log))));
@@ -193,7 +193,7 @@ impl Nats {
         if up {
             return Ok(());
         }
-        Err(ServiceError::new(format!("NATS was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
+        Err(ServiceError::new(format!("NATS was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
     }
 
     /// Suspends the server with `SIGSTOP`. Connections stay open but receive no responses.
@@ -219,19 +219,19 @@ impl Nats {
     pub fn reload(&mut self, extra: &str) -> Result<()> {
         extra.clone_into(&mut self.options.extra);
         self.write_config()?;
-        let before = self.printed()?.len();
+        let before = self.read_log()?.len();
         self.running()?.signal("HUP")?;
-        let since = |server: &Self| server.printed().map(|text| text[before.min(text.len())..].to_owned());
-        let done = wait_until(RELOAD_LIMIT, || {
+        let since = |server: &Self| server.read_log().map(|text| text[before.min(text.len())..].to_owned());
+        let done = wait_until(RELOAD_TIMEOUT, || {
             since(self).is_ok_and(|text| {
                 text.contains("Reloaded server configuration") || text.contains("Failed to reload server configuration")
             })
         });
-        let said = since(self)?;
-        if done && said.contains("Reloaded server configuration") {
+        let logged = since(self)?;
+        if done && logged.contains("Reloaded server configuration") {
             return Ok(());
         }
-        Err(ServiceError::new(format!("NATS did not reload its configuration: {}", tail(&said, 1500))))
+        Err(ServiceError::new(format!("NATS did not reload its configuration: {}", tail(&logged, 1500))))
     }
 
     /// Leaves the server running after this process exits.
@@ -251,8 +251,8 @@ impl Nats {
         self.process().ok_or_else(|| ServiceError::new("NATS is not running"))
     }
 
-    fn printed(&self) -> Result<String> {
-        fs::read_to_string(self.log()).map_err(|error| ServiceError::while_doing("can't read the server's log", error))
+    fn read_log(&self) -> Result<String> {
+        fs::read_to_string(self.log()).map_err(|error| ServiceError::with_context("can't read the server's log", error))
     }
 
     fn config_file(&self) -> PathBuf {
@@ -268,7 +268,7 @@ impl Nats {
         );
         let write = |name: &str, text: &str| {
             fs::write(self.dir.join(name), text)
-                .map_err(|error| ServiceError::while_doing("can't write the server's configuration", error))
+                .map_err(|error| ServiceError::with_context("can't write the server's configuration", error))
         };
         if let Some(tls) = &self.options.tls {
             write("server.pem", &tls.cert_pem)?;
@@ -289,12 +289,12 @@ impl Nats {
         let Some(mut child) = self.server.take() else { return Ok(()) };
         if let Some(process) = Identity::of(child.id()) {
             process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
+            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
                 self.server = Some(child);
                 return Err(error);
             }
         }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for NATS", error))
+        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for NATS", error))
     }
 }
 
@@ -311,8 +311,8 @@ impl Drop for Nats {
 }
 
 /// Whether the server sends `INFO`, which it does in plaintext even if TLS is enabled.
-fn greets(port: u16) -> bool {
-    let greeted = || -> std::io::Result<[u8; 4]> {
+fn sends_info(port: u16) -> bool {
+    let handshake = || -> std::io::Result<[u8; 4]> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         let mut first = [0; 4];
@@ -321,5 +321,5 @@ fn greets(port: u16) -> bool {
         socket.write_all(b"PING\r\n")?;
         Ok(first)
     };
-    greeted().is_ok_and(|first| first == *b"INFO")
+    handshake().is_ok_and(|first| first == *b"INFO")
 }

@@ -13,25 +13,25 @@ pub const URL_VARIABLE: &str = "OUTBOX_TEST_NATS_URL";
 ///
 /// # Errors
 /// Fails if the variable is not set and a server cannot be started.
-pub fn shared(line: Version) -> Result<String> {
-    if let (Version::New, Ok(url)) = (line, std::env::var(URL_VARIABLE)) {
+pub fn shared(series: Version) -> Result<String> {
+    if let (Version::New, Ok(url)) = (series, std::env::var(URL_VARIABLE)) {
         return Ok(url);
     }
-    own(line).as_ref().map(Nats::url).map_err(Clone::clone)
+    local(series).as_ref().map(Nats::url).map_err(Clone::clone)
 }
 
 /// Like [`shared`], but skips the test if NATS is unavailable. See [`require_or_skip`].
-pub fn shared_or_skip(line: Version) -> Option<String> {
-    require_or_skip("nats", shared(line))
+pub fn shared_or_skip(series: Version) -> Option<String> {
+    require_or_skip("nats", shared(series))
 }
 
 /// Starts the server on first use. Statics are never dropped, so the watchdog kills it when this process exits.
-fn own(line: Version) -> &'static Result<Nats> {
+fn local(series: Version) -> &'static Result<Nats> {
     static NEW: OnceLock<Result<Nats>> = OnceLock::new();
     static OLD: OnceLock<Result<Nats>> = OnceLock::new();
-    let place = match line {
+    let server = match series {
         Version::New => &NEW,
         Version::Old => &OLD,
     };
-    place.get_or_init(|| Nats::start(line))
+    server.get_or_init(|| Nats::start(series))
 }

@@ -30,11 +30,11 @@ impl Binaries {
         let found = candidates().into_iter().filter_map(|dir| Self::in_dir(&dir).ok());
         let fits = |binaries: &Self| major.is_none_or(|wanted| wanted == binaries.major);
         found.into_iter().find(fits).ok_or_else(|| {
-            let what = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
+            let product = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
             let flag = major.map_or_else(String::new, |major| format!(" --pg {major}"));
             ServiceError::new(format!(
-                "{what} is not installed: set {} to a running server, or {BIN_VARIABLE} to a directory with initdb, or run \
-                 `cargo xtask services up{flag}`",
+                "{product} is not installed: set {} to a running server, or {BIN_VARIABLE} to a directory with \
+                 initdb, or run `cargo xtask services up{flag}`",
                 super::URL_VARIABLE
             ))
         })
@@ -50,10 +50,10 @@ impl Binaries {
                 return Err(ServiceError::new(format!("{} does not contain `{name}`", dir.display())));
             }
         }
-        let said = run(Command::new(dir.join("initdb")).arg("--version"))?;
-        let said = String::from_utf8_lossy(&said.stdout).into_owned();
-        let major = major_in(&said)
-            .ok_or_else(|| ServiceError::new(format!("`initdb --version` printed no version: {}", said.trim())))?;
+        let printed = run(Command::new(dir.join("initdb")).arg("--version"))?;
+        let printed = String::from_utf8_lossy(&printed.stdout).into_owned();
+        let major = parse_major(&printed)
+            .ok_or_else(|| ServiceError::new(format!("`initdb --version` printed no version: {}", printed.trim())))?;
         Ok(Self { dir: dir.to_owned(), major })
     }
 
@@ -94,19 +94,19 @@ fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// Extracts 15 from `initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)`.
-fn major_in(said: &str) -> Option<u32> {
-    let (_, after) = said.split_once("(PostgreSQL) ")?;
+fn parse_major(printed: &str) -> Option<u32> {
+    let (_, after) = printed.split_once("(PostgreSQL) ")?;
     after.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::major_in;
+    use super::parse_major;
 
     #[test]
     fn parses_major_version_from_initdb_output() {
-        assert_eq!(major_in("initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
-        assert_eq!(major_in("initdb (PostgreSQL) 18beta1\n"), Some(18));
-        assert_eq!(major_in("initdb: nonsense"), None);
+        assert_eq!(parse_major("initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
+        assert_eq!(parse_major("initdb (PostgreSQL) 18beta1\n"), Some(18));
+        assert_eq!(parse_major("initdb: nonsense"), None);
     }
 }

@@ -13,7 +13,7 @@ use crate::{Result, ServiceError, require_or_skip};
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_PG_URL";
 
 /// PostgreSQL truncates identifiers to 63 bytes, and the unique suffix needs up to 24 of them.
-const NAME_LIMIT: usize = 36;
+const MAX_PREFIX_LEN: usize = 36;
 
 /// Returns the URL of the shared server: [`URL_VARIABLE`] if it is set, or else a server that the first call starts for
 /// this process. Tests must not stop or reconfigure it.
@@ -21,12 +21,12 @@ const NAME_LIMIT: usize = 36;
 /// # Errors
 /// Fails if the variable is not set and a server cannot be started.
 pub fn shared() -> Result<String> {
-    static OWN: OnceLock<Result<Postgres>> = OnceLock::new();
+    static SERVER: OnceLock<Result<Postgres>> = OnceLock::new();
     if let Ok(url) = std::env::var(URL_VARIABLE) {
         return Ok(url);
     }
     // Statics are never dropped, so the watchdog kills the server when this process exits.
-    OWN.get_or_init(|| Postgres::start(Options::default())).as_ref().map(Postgres::url).map_err(Clone::clone)
+    SERVER.get_or_init(|| Postgres::start(Options::default())).as_ref().map(Postgres::url).map_err(Clone::clone)
 }
 
 /// A database for one test. `Drop` terminates its sessions and drops it. If the test panics, the database is kept for
@@ -50,7 +50,7 @@ pub fn test_database(name: &str) -> Result<TestDb> {
     let server_url = shared()?;
     let number = NEXT.fetch_add(1, Ordering::Relaxed);
     let mut stem = name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "_");
-    stem.truncate(NAME_LIMIT);
+    stem.truncate(MAX_PREFIX_LEN);
     // The timestamp keeps the name unique when a PID is reused and an earlier database was kept.
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let micros = now.map_or(0, |since| since.as_micros() % 1_000_000_000_000);
@@ -97,10 +97,10 @@ pub(super) fn psql(program: &Path, url: &str, sql: &str) -> Result<String> {
 
 /// Replaces the database name in a URL.
 fn with_database(url: &str, database: &str) -> Result<String> {
-    let wrong = || ServiceError::new(format!("{URL_VARIABLE} must look like postgres://user@host:port/database"));
-    let (scheme, rest) = url.split_once("://").ok_or_else(wrong)?;
+    let invalid = || ServiceError::new(format!("{URL_VARIABLE} must look like postgres://user@host:port/database"));
+    let (scheme, rest) = url.split_once("://").ok_or_else(invalid)?;
     let (rest, query) = rest.split_once('?').map_or((rest, String::new()), |(rest, query)| (rest, format!("?{query}")));
-    let authority = rest.split('/').next().filter(|authority| !authority.is_empty()).ok_or_else(wrong)?;
+    let authority = rest.split('/').next().filter(|authority| !authority.is_empty()).ok_or_else(invalid)?;
     Ok(format!("{scheme}://{authority}/{database}{query}"))
 }
 

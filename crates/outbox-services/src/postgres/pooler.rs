@@ -5,13 +5,13 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use crate::process::{
-    Guard, Identity, free_port, give_to_unprivileged, is_listening, log_tail, private_dir, spawn_server, unprivileged,
+    Guard, Identity, chown_unprivileged, free_port, is_listening, log_tail, private_dir, spawn_server, unprivileged,
     wait_until,
 };
 use crate::{Result, ServiceError, install};
 
 /// Start-up takes tens of milliseconds, or longer on a loaded machine.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Server connections per database. The pool is small, so that clients have to share connections.
 const POOL_SIZE: u32 = 4;
@@ -49,8 +49,8 @@ impl Pooler {
              pool_mode = transaction\nmax_client_conn = 200\ndefault_pool_size = {POOL_SIZE}\n\
              min_pool_size = {POOL_SIZE}\nserver_round_robin = 1\n"
         );
-        fs::write(&config, text).map_err(|error| ServiceError::while_doing("can't configure PgBouncer", error))?;
-        give_to_unprivileged(&dir)?;
+        fs::write(&config, text).map_err(|error| ServiceError::with_context("can't configure PgBouncer", error))?;
+        chown_unprivileged(&dir)?;
         let mut command = Command::new(program);
         command.arg(&config).env("LD_LIBRARY_PATH", libraries).current_dir(&dir);
         // PgBouncer, like PostgreSQL, refuses to run as root.
@@ -60,7 +60,7 @@ impl Pooler {
         }
         let mut pooler = Self { port, child, guard: Some(guard) };
         let mut ended = false;
-        let up = wait_until(START_LIMIT, || {
+        let up = wait_until(START_TIMEOUT, || {
             ended = !matches!(pooler.child.try_wait(), Ok(None));
             ended || is_listening(port)
         });

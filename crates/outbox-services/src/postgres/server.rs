@@ -8,23 +8,23 @@ use std::time::{Duration, Instant};
 
 use super::binaries::Binaries;
 use crate::process::{
-    Guard, Identity, free_port, give_to_unprivileged, is_listening, log_tail, private_dir, run, spawn_server,
+    Guard, Identity, chown_unprivileged, free_port, is_listening, log_tail, private_dir, run, spawn_server,
     unprivileged, wait_until,
 };
 use crate::{Result, ServiceError, install};
 
 /// Start-up normally takes 0.2 s, but replaying a large WAL on a loaded machine takes much longer.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A fast shutdown terminates sessions and writes a checkpoint.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Options for starting a server.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     major: Option<u32>,
     durable: bool,
-    own_identity: bool,
+    unique_system_id: bool,
     settings: Vec<(String, String)>,
 }
 
@@ -47,7 +47,7 @@ impl Options {
     /// Gives the server a unique system identifier. By default, all servers are copies of one data directory.
     #[must_use]
     pub fn with_own_identity(mut self) -> Self {
-        self.own_identity = true;
+        self.unique_system_id = true;
         self
     }
 
@@ -96,18 +96,18 @@ impl Postgres {
     /// # Errors
     /// Fails if [`Binaries::find`] fails or the server does not start. The message includes the end of the log.
     pub fn start(options: Options) -> Result<Self> {
-        let mut server = Self::without_data(Binaries::find(options.major)?, options)?;
-        server.make_data()?;
+        let mut server = Self::uninitialized(Binaries::find(options.major)?, options)?;
+        server.init_data_dir()?;
         server.start_again()?;
         Ok(server)
     }
 
     /// Allocates the directory and port of a server without initializing or starting it.
-    pub(super) fn without_data(binaries: Binaries, options: Options) -> Result<Self> {
+    pub(super) fn uninitialized(binaries: Binaries, options: Options) -> Result<Self> {
         let dir = private_dir("outbox-pg")?;
         let guard = Guard::new(&dir)?;
         let server = Self { binaries, options, dir, port: free_port()?, child: None, guard: Some(guard) };
-        give_to_unprivileged(&server.dir)?;
+        chown_unprivileged(&server.dir)?;
         Ok(server)
     }
 
@@ -193,7 +193,7 @@ impl Postgres {
         if self.child.is_some() {
             return Err(ServiceError::new("PostgreSQL runs already"));
         }
-        let deadline = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             match self.start_once() {
                 Ok(()) => return Ok(()),
@@ -222,8 +222,8 @@ impl Postgres {
         self.dir.join("data")
     }
 
-    fn make_data(&self) -> Result<()> {
-        if self.options.own_identity {
+    fn init_data_dir(&self) -> Result<()> {
+        if self.options.unique_system_id {
             return initdb(&self.binaries, &self.data());
         }
         let template = template(&self.binaries)?;
@@ -237,7 +237,7 @@ impl Postgres {
         // The log tells why a start failed: only this start's lines may be read for that.
         let old = self.dir.join("log.before");
         if log.exists() {
-            fs::rename(&log, &old).map_err(|error| ServiceError::while_doing("can't put the log aside", error))?;
+            fs::rename(&log, &old).map_err(|error| ServiceError::with_context("can't put the log aside", error))?;
         }
         let mut command = Command::new(self.binaries.path("postgres"));
         command.arg("-D").arg(self.data()).arg("-p").arg(self.port.to_string()).current_dir(&self.dir);
@@ -251,9 +251,9 @@ impl Postgres {
         }
         let data = self.data();
         let mut ended = None;
-        let up = wait_until(START_LIMIT, || {
+        let up = wait_until(START_TIMEOUT, || {
             ended = child.try_wait().ok().flatten();
-            ended.is_some() || (says_ready(&data, pid) && is_listening(self.port))
+            ended.is_some() || (pid_file_shows_ready(&data, pid) && is_listening(self.port))
         });
         if let Some(status) = ended {
             return Err(ServiceError::new(format!("PostgreSQL ended at its start ({status}): {}", log_tail(&log))));
@@ -263,22 +263,22 @@ impl Postgres {
         if up {
             return Ok(());
         }
-        Err(ServiceError::new(format!("PostgreSQL was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
+        Err(ServiceError::new(format!("PostgreSQL was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
     }
 
     fn settings(&self) -> Vec<(String, String)> {
-        let own = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let mut all = vec![
-            own("listen_addresses", "127.0.0.1"),
-            own("unix_socket_directories", &self.dir.to_string_lossy()),
-            own("shared_buffers", "64MB"),
-            own("max_connections", "200"),
-            own("max_prepared_transactions", "10"),
-            own("timezone", "UTC"),
+            setting("listen_addresses", "127.0.0.1"),
+            setting("unix_socket_directories", &self.dir.to_string_lossy()),
+            setting("shared_buffers", "64MB"),
+            setting("max_connections", "200"),
+            setting("max_prepared_transactions", "10"),
+            setting("timezone", "UTC"),
         ];
         if !self.options.durable {
             // `synchronous_commit` stays on; otherwise a killed server would lose acknowledged commits.
-            all.extend([own("fsync", "off"), own("full_page_writes", "off")]);
+            all.extend([setting("fsync", "off"), setting("full_page_writes", "off")]);
         }
         all.extend(self.options.settings.iter().cloned());
         all
@@ -288,12 +288,12 @@ impl Postgres {
         let Some(mut child) = self.child.take() else { return Ok(()) };
         if let Some(process) = Identity::of(child.id()) {
             process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
+            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
                 self.child = Some(child);
                 return Err(error);
             }
         }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for PostgreSQL", error))
+        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for PostgreSQL", error))
     }
 }
 
@@ -310,7 +310,7 @@ impl Drop for Postgres {
 }
 
 /// Whether `postmaster.pid` shows that the server with this PID accepts connections, as a primary or a standby.
-fn says_ready(data: &Path, pid: u32) -> bool {
+fn pid_file_shows_ready(data: &Path, pid: u32) -> bool {
     let Ok(text) = fs::read_to_string(data.join("postmaster.pid")) else { return false };
     let mut lines = text.lines();
     // The first line is the PID and the eighth is the status. The file may be left over from a previous run.
@@ -320,31 +320,31 @@ fn says_ready(data: &Path, pid: u32) -> bool {
 
 /// Returns a cached data directory to copy for each server. `initdb` takes 1 s, and a copy takes 0.1 s.
 fn template(binaries: &Binaries) -> Result<PathBuf> {
-    let shelf = install::make_base_dir()?.join("templates");
-    fs::create_dir_all(&shelf)
-        .map_err(|error| ServiceError::while_doing("can't create the template directory", error))?;
+    let templates = install::make_base_dir()?.join("templates");
+    fs::create_dir_all(&templates)
+        .map_err(|error| ServiceError::with_context("can't create the template directory", error))?;
     // The cache key includes the path, because two builds of one version may have incompatible data directories.
     let name: String = binaries.dir.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let user = if crate::process::is_root() { "nobody" } else { "own" };
     let version = run(Command::new(binaries.path("initdb")).arg("--version"))?;
     let version = String::from_utf8_lossy(&version.stdout).replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    let place = shelf.join(format!("{user}{name}{version}"));
-    if place.is_dir() {
-        return Ok(place.join("data"));
+    let cached = templates.join(format!("{user}{name}{version}"));
+    if cached.is_dir() {
+        return Ok(cached.join("data"));
     }
     let work = private_dir("outbox-pg-template")?;
-    give_to_unprivileged(&work)?;
+    chown_unprivileged(&work)?;
     initdb(binaries, &work.join("data"))?;
     // Copy to a temporary name and then rename, so that other processes never see a partial template.
-    let part = shelf.join(format!("part-{}-{version}", std::process::id()));
-    run(Command::new("cp").arg("-a").arg(&work).arg(&part))?;
-    fs::remove_dir_all(&work).map_err(|error| ServiceError::while_doing("can't remove a work directory", error))?;
-    if fs::rename(&part, &place).is_err() {
+    let staging = templates.join(format!("part-{}-{version}", std::process::id()));
+    run(Command::new("cp").arg("-a").arg(&work).arg(&staging))?;
+    fs::remove_dir_all(&work).map_err(|error| ServiceError::with_context("can't remove a work directory", error))?;
+    if fs::rename(&staging, &cached).is_err() {
         // Another process created the template first.
-        fs::remove_dir_all(&part)
-            .map_err(|error| ServiceError::while_doing("can't remove a duplicate template", error))?;
+        fs::remove_dir_all(&staging)
+            .map_err(|error| ServiceError::with_context("can't remove a duplicate template", error))?;
     }
-    Ok(place.join("data"))
+    Ok(cached.join("data"))
 }
 
 fn initdb(binaries: &Binaries, data: &Path) -> Result<()> {

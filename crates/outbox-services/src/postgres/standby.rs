@@ -9,7 +9,7 @@ use crate::process::{log_tail, run, unprivileged, wait_until};
 use crate::{Result, ServiceError};
 
 /// A standby retries a failed connection to its primary every 5 s.
-const FOLLOW_LIMIT: Duration = Duration::from_secs(60);
+const STREAMING_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Postgres {
     /// Starts an asynchronous hot standby from a base backup of this server, with the same settings, and waits until it
@@ -24,26 +24,26 @@ impl Postgres {
         let (host, port) = upstream
             .rsplit_once(':')
             .ok_or_else(|| ServiceError::new(format!("a standby's upstream must be host:port, got `{upstream}`")))?;
-        let follow = format!("host={host} port={port} user=postgres dbname=postgres application_name=standby");
-        let options = self.options.clone().with_setting("primary_conninfo", &follow);
-        let mut standby = Self::without_data(self.binaries.clone(), options)?;
+        let conninfo = format!("host={host} port={port} user=postgres dbname=postgres application_name=standby");
+        let options = self.options.clone().with_setting("primary_conninfo", &conninfo);
+        let mut standby = Self::uninitialized(self.binaries.clone(), options)?;
         let mut backup = Command::new(self.binaries.path("pg_basebackup"));
         backup.args(["-h", "127.0.0.1", "-p", &self.port().to_string(), "-U", "postgres"]);
         backup.args(["-c", "fast", "-X", "stream", "--no-sync", "-D"]).arg(standby.data()).current_dir(&standby.dir);
         run(unprivileged(&mut backup))?;
         fs::write(standby.data().join("standby.signal"), "")
-            .map_err(|error| ServiceError::while_doing("can't write standby.signal", error))?;
+            .map_err(|error| ServiceError::with_context("can't write standby.signal", error))?;
         standby.start_again()?;
         // The standby accepts queries before it starts streaming, and a primary that shuts down waits only for
         // connected standbys.
         // tidy: controls a test server, not the outbox schema
-        let follows = "SELECT EXISTS (SELECT FROM pg_stat_replication \
-                       WHERE application_name = 'standby' AND state = 'streaming')";
-        if wait_until(FOLLOW_LIMIT, || self.psql(follows).is_ok_and(|answer| answer == "t")) {
+        let query = "SELECT EXISTS (SELECT FROM pg_stat_replication \
+                     WHERE application_name = 'standby' AND state = 'streaming')";
+        if wait_until(STREAMING_TIMEOUT, || self.psql(query).is_ok_and(|answer| answer == "t")) {
             return Ok(standby);
         }
         let log = log_tail(&standby.log());
-        Err(ServiceError::new(format!("the standby did not start streaming within {FOLLOW_LIMIT:?}: {log}")))
+        Err(ServiceError::new(format!("the standby did not start streaming within {STREAMING_TIMEOUT:?}: {log}")))
     }
 
     /// Promotes a standby to a primary on a new timeline and waits until it accepts writes. Sessions stay connected.

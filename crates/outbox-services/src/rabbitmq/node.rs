@@ -14,10 +14,10 @@ use crate::process::{Guard, Identity, free_port, is_listening, log_tail, private
 use crate::{Result, ServiceError};
 
 /// The first start takes 4 to 7 s on an idle machine and 17 s on a loaded one.
-const START_LIMIT: Duration = Duration::from_secs(120);
+const START_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A graceful shutdown takes up to 7 s.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The shared secret of a cluster, which Erlang generates when the first node starts.
 const COOKIE_FILE: &str = "home/.erlang.cookie";
@@ -113,7 +113,7 @@ impl RabbitMq {
         if let Some(first) = peers.first() {
             broker.ports.mapper = first.ports.mapper;
             fs::copy(first.dir.join(COOKIE_FILE), broker.dir.join(COOKIE_FILE))
-                .map_err(|error| ServiceError::while_doing("can't copy the Erlang cookie", error))?;
+                .map_err(|error| ServiceError::with_context("can't copy the Erlang cookie", error))?;
         } else {
             broker.start_mapper()?;
         }
@@ -157,7 +157,7 @@ impl RabbitMq {
     /// Fails if the files cannot be written or `rabbitmqctl` fails.
     pub fn renew_certificate(&self, cert_pem: &str, key_pem: &str) -> Result<()> {
         tls::renew(&self.dir, cert_pem, key_pem)
-            .map_err(|error| ServiceError::while_doing("can't write the broker's certificate", error))?;
+            .map_err(|error| ServiceError::with_context("can't write the broker's certificate", error))?;
         self.ctl(&["eval", "ssl:clear_pem_cache()."]).map(|_| ())
     }
 
@@ -197,7 +197,7 @@ impl RabbitMq {
         if self.server.is_some() {
             return Err(ServiceError::new("RabbitMQ runs already"));
         }
-        let deadline = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         loop {
             match self.start_once() {
                 // The port mapper still holds the name of a node that has just been killed.
@@ -294,7 +294,7 @@ impl RabbitMq {
             .and_then(|()| write("enabled_plugins", "[rabbitmq_management].\n"))
             .and_then(|()| fs::create_dir(self.dir.join("home")))
             .and_then(|()| self.link_plugins())
-            .map_err(|error| ServiceError::while_doing("can't write the broker's configuration", error))
+            .map_err(|error| ServiceError::with_context("can't write the broker's configuration", error))
     }
 
     /// Hides the unused plugins. RabbitMQ loads even disabled ones at startup, which doubles its CPU time.
@@ -320,7 +320,7 @@ impl RabbitMq {
         let child = spawn_server(command.current_dir(&self.dir), &log)?;
         self.watch(child.id())?;
         self.mapper = Some(child);
-        if wait_until(START_LIMIT, || is_listening(port)) {
+        if wait_until(START_TIMEOUT, || is_listening(port)) {
             return Ok(());
         }
         Err(ServiceError::new(format!("Erlang's port mapper did not start: {}", log_tail(&log))))
@@ -330,7 +330,7 @@ impl RabbitMq {
         let log = self.log();
         if log.exists() {
             fs::rename(&log, self.dir.join("log.before"))
-                .map_err(|error| ServiceError::while_doing("can't put the log aside", error))?;
+                .map_err(|error| ServiceError::with_context("can't put the log aside", error))?;
         }
         let mut child = spawn_server(&mut self.command("rabbitmq-server"), &log)?;
         self.watch(child.id())?;
@@ -338,9 +338,9 @@ impl RabbitMq {
         let mut ended = None;
         // The plain listener opens before the TLS listener, so also wait for the end of the startup banner.
         let booted = || fs::read_to_string(&log).is_ok_and(|text| text.contains("completed with"));
-        let up = wait_until(START_LIMIT, || {
+        let up = wait_until(START_TIMEOUT, || {
             ended = child.try_wait().ok().flatten();
-            ended.is_some() || (booted() && greets(amqp) && is_listening(management))
+            ended.is_some() || (booted() && accepts_amqp(amqp) && is_listening(management))
         });
         if let Some(status) = ended {
             return Err(ServiceError::new(format!("RabbitMQ ended at its start ({status}): {}", log_tail(&log))));
@@ -350,7 +350,7 @@ impl RabbitMq {
         if up {
             return Ok(());
         }
-        Err(ServiceError::new(format!("RabbitMQ was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
+        Err(ServiceError::new(format!("RabbitMQ was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
     }
 
     fn watch(&mut self, pid: u32) -> Result<()> {
@@ -402,12 +402,12 @@ impl RabbitMq {
         let Some(mut child) = self.server.take() else { return Ok(()) };
         if let Some(process) = Identity::of(child.id()) {
             process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
+            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
                 self.server = Some(child);
                 return Err(error);
             }
         }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for RabbitMQ", error))
+        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for RabbitMQ", error))
     }
 }
 
@@ -428,16 +428,16 @@ impl Drop for RabbitMq {
 const ERLANG_FLAGS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none";
 
 /// Whether the broker responds to the AMQP protocol header with a method frame.
-fn greets(port: u16) -> bool {
-    let limit = Duration::from_secs(5);
-    let greeted = || -> std::io::Result<u8> {
+fn accepts_amqp(port: u16) -> bool {
+    let timeout = Duration::from_secs(5);
+    let handshake = || -> std::io::Result<u8> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-        socket.set_read_timeout(Some(limit))?;
+        socket.set_read_timeout(Some(timeout))?;
         socket.write_all(b"AMQP\x00\x00\x09\x01")?;
         let mut frame_type = [0];
         socket.read_exact(&mut frame_type)?;
         Ok(frame_type[0])
     };
     // Type 1 is a method frame, in this case `connection.start`.
-    greeted().is_ok_and(|frame_type| frame_type == 1)
+    handshake().is_ok_and(|frame_type| frame_type == 1)
 }

@@ -17,7 +17,7 @@ pub const MANAGEMENT_URL_VARIABLE: &str = "OUTBOX_TEST_AMQP_MGMT_URL";
 /// # Errors
 /// Fails if the variable is not set and a node cannot be started.
 pub fn shared() -> Result<String> {
-    std::env::var(URL_VARIABLE).or_else(|_| own().as_ref().map(RabbitMq::url).map_err(Clone::clone))
+    std::env::var(URL_VARIABLE).or_else(|_| local().as_ref().map(RabbitMq::url).map_err(Clone::clone))
 }
 
 /// Returns the URL of the shared broker's management API.
@@ -31,7 +31,7 @@ pub fn shared_management() -> Result<String> {
     if std::env::var_os(URL_VARIABLE).is_some() {
         return Err(ServiceError::new(format!("{URL_VARIABLE} is set, so also set {MANAGEMENT_URL_VARIABLE}")));
     }
-    own().as_ref().map(RabbitMq::management_url).map_err(Clone::clone)
+    local().as_ref().map(RabbitMq::management_url).map_err(Clone::clone)
 }
 
 /// Like [`shared`], but skips the test if RabbitMQ is unavailable. See [`require_or_skip`].
@@ -40,7 +40,7 @@ pub fn shared_or_skip() -> Option<String> {
 }
 
 /// Starts the node on first use. Statics are never dropped, so the watchdog kills it when this process exits.
-fn own() -> &'static Result<RabbitMq> {
-    static OWN: OnceLock<Result<RabbitMq>> = OnceLock::new();
-    OWN.get_or_init(RabbitMq::start)
+fn local() -> &'static Result<RabbitMq> {
+    static SERVER: OnceLock<Result<RabbitMq>> = OnceLock::new();
+    SERVER.get_or_init(RabbitMq::start)
 }

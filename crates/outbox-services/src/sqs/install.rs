@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::{Emulator, URL_VARIABLE};
-use crate::install::{fresh, make_base_dir, part_of, publish, remove};
+use crate::install::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
@@ -17,7 +17,7 @@ pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     if emulator.is_in(&target) {
         return Ok(target);
     }
-    let work = fresh(&part_of(&target))?;
+    let work = recreate_dir(&staging_path(&target))?;
     let (client, program, needs) = match emulator {
         Emulator::Fauxqs => ("npm", "npm", "Node.js 20 with npm"),
         Emulator::Ministack => ("pip", "python3", "python3 with pip"),
@@ -39,7 +39,7 @@ pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
         let advice = format!("install {needs}, or set {URL_VARIABLE} to an SQS-compatible server");
         ServiceError::new(format!("{} could not be downloaded ({advice}): {error}", emulator.name()))
     })?;
-    publish(&work, &target)?;
+    move_into_place(&work, &target)?;
     remove(&work)?;
     if emulator.is_in(&target) {
         return Ok(target);

@@ -13,10 +13,10 @@ use crate::process::{Guard, Identity, free_port, log_tail, private_dir, spawn_se
 use crate::{Result, ServiceError};
 
 /// Start-up takes 0.5 s on an idle machine.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// During a graceful shutdown, ministack writes its state to disk.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An emulator on a free loopback port. `Drop` kills it and removes its directory.
 #[derive(Debug)]
@@ -109,9 +109,9 @@ impl Sqs {
             guard.watch(&process)?;
         }
         let mut ended = None;
-        let up = wait_until(START_LIMIT, || {
+        let up = wait_until(START_TIMEOUT, || {
             ended = child.try_wait().ok().flatten();
-            ended.is_some() || answers(self.port, self.emulator.health_path())
+            ended.is_some() || is_healthy(self.port, self.emulator.health_path())
         });
         let name = self.emulator.name();
         if let Some(status) = ended {
@@ -122,7 +122,7 @@ impl Sqs {
         if up {
             return Ok(());
         }
-        Err(ServiceError::new(format!("{name} was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
+        Err(ServiceError::new(format!("{name} was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
     }
 
     /// Suspends the emulator with `SIGSTOP`. Connections stay open but receive no responses.
@@ -160,19 +160,19 @@ impl Sqs {
 
     fn close_directory(&self) -> Result<()> {
         let closed = |dir: &Path| fs::set_permissions(dir, fs::Permissions::from_mode(0o700));
-        closed(&self.dir).map_err(|error| ServiceError::while_doing("can't close the emulator's directory", error))
+        closed(&self.dir).map_err(|error| ServiceError::with_context("can't close the emulator's directory", error))
     }
 
     fn end(&mut self, signal: &str) -> Result<()> {
         let Some(mut child) = self.server.take() else { return Ok(()) };
         if let Some(process) = Identity::of(child.id()) {
             process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
+            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
                 self.server = Some(child);
                 return Err(error);
             }
         }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for the emulator", error))
+        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for the emulator", error))
     }
 }
 
@@ -189,15 +189,15 @@ impl Drop for Sqs {
 }
 
 /// Whether a `GET` request for `path` returns status 200.
-fn answers(port: u16, path: &str) -> bool {
-    let limit = Duration::from_secs(5);
-    let asked = || -> std::io::Result<bool> {
+fn is_healthy(port: u16, path: &str) -> bool {
+    let timeout = Duration::from_secs(5);
+    let request = || -> std::io::Result<bool> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-        socket.set_read_timeout(Some(limit))?;
+        socket.set_read_timeout(Some(timeout))?;
         write!(socket, "GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\r\n")?;
         let mut status = [0; 12];
         socket.read_exact(&mut status)?;
         Ok(status == *b"HTTP/1.1 200")
     };
-    asked().unwrap_or(false)
+    request().unwrap_or(false)
 }

@@ -15,7 +15,7 @@ pub const URL_VARIABLE: &str = "OUTBOX_TEST_SQS_URL";
 /// # Errors
 /// Fails if the variable is not set and an emulator cannot be started.
 pub fn shared() -> Result<String> {
-    std::env::var(URL_VARIABLE).or_else(|_| own().as_ref().map(Sqs::url).map_err(Clone::clone))
+    std::env::var(URL_VARIABLE).or_else(|_| local().as_ref().map(Sqs::url).map_err(Clone::clone))
 }
 
 /// Like [`shared`], but skips the test if SQS is unavailable. See [`require_or_skip`].
@@ -24,7 +24,7 @@ pub fn shared_or_skip() -> Option<String> {
 }
 
 /// Starts the emulator on first use. Statics are never dropped, so the watchdog kills it when this process exits.
-fn own() -> &'static Result<Sqs> {
-    static OWN: OnceLock<Result<Sqs>> = OnceLock::new();
-    OWN.get_or_init(|| Sqs::start(Emulator::Fauxqs))
+fn local() -> &'static Result<Sqs> {
+    static SERVER: OnceLock<Result<Sqs>> = OnceLock::new();
+    SERVER.get_or_init(|| Sqs::start(Emulator::Fauxqs))
 }
