@@ -1,21 +1,24 @@
 //! Launches a private Kafka broker that tests can stop, kill and pause.
 
 use std::fs;
-use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
-use std::process::Child;
 use std::time::Duration;
 
 use super::config::{Membership, Ports};
 use super::{Options, admin, download, find};
-use crate::process::{Guard, Identity, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
+use crate::process::{Detached, Identity, Server, Spec, is_listening, run};
 use crate::{Result, ServiceError, java};
 
-/// Start-up takes about 3 s on an idle machine.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// A graceful shutdown takes under 1 s, or about 5 s when the JVM writes a class archive.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const SPEC: Spec = Spec {
+    name: "Kafka",
+    dir_prefix: "outbox-kafka",
+    // Start-up takes about 3 s on an idle machine.
+    start_timeout: Duration::from_secs(120),
+    // A graceful shutdown takes under 1 s, or about 5 s when the JVM writes a class archive.
+    stop_timeout: Duration::from_secs(60),
+    rotate_log: false,
+    retry_on: None,
+};
 
 const CONFIG_FILE: &str = "server.properties";
 const CLUSTER_ID: &str = "b3V0Ym94LXRlc3RrYWZrYQ";
@@ -28,21 +31,8 @@ const RESTART_ARGUMENTS: [&str; 2] = ["--override", "broker.session.timeout.ms=1
 pub struct Kafka {
     home: PathBuf,
     options: Options,
-    dir: PathBuf,
     ports: Ports,
-    server: Option<Child>,
-    guard: Option<Guard>,
-}
-
-/// What is needed to find a broker again that outlives the process that started it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Detached {
-    /// The broker.
-    pub process: Identity,
-    /// Its directory, to be removed after the process.
-    pub dir: PathBuf,
-    /// Where it listens.
-    pub url: String,
+    server: Server,
 }
 
 impl Kafka {
@@ -74,9 +64,7 @@ impl Kafka {
 
     fn start_on(options: Options, ports: Ports) -> Result<Self> {
         let home = options.version.map_or_else(find, download::version)?;
-        let dir = private_dir("outbox-kafka")?;
-        let guard = Some(Guard::new(&dir)?);
-        let mut broker = Self { home, options, dir, ports, server: None, guard };
+        let mut broker = Self { home, options, ports, server: Server::new(&SPEC)? };
         broker.format_storage()?;
         broker.launch(&[])?;
         Ok(broker)
@@ -109,13 +97,13 @@ impl Kafka {
     /// The broker's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.server.log()
     }
 
     /// The broker's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
-        self.server.as_ref().and_then(|child| Identity::of(child.id()))
+        self.server.process()
     }
 
     /// Creates a topic and waits until its partitions accept writes.
@@ -131,7 +119,7 @@ impl Kafka {
     /// # Errors
     /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        self.end("KILL")
+        self.server.stop("KILL")
     }
 
     /// Shuts the broker down gracefully and waits for it to exit.
@@ -139,7 +127,7 @@ impl Kafka {
     /// # Errors
     /// Fails if the broker does not exit within 60 s.
     pub fn stop(&mut self) -> Result<()> {
-        self.end("TERM")
+        self.server.stop("TERM")
     }
 
     /// Starts a stopped or killed broker on its port and waits until it accepts connections.
@@ -147,9 +135,6 @@ impl Kafka {
     /// # Errors
     /// Fails if the broker is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
-        if self.server.is_some() {
-            return Err(ServiceError::new("Kafka runs already"));
-        }
         if self.options.membership.is_some() { self.launch(&[]) } else { self.launch(&RESTART_ARGUMENTS) }
     }
 
@@ -158,7 +143,7 @@ impl Kafka {
     /// # Errors
     /// Fails if the broker is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
-        self.running()?.pause()
+        self.server.pause()
     }
 
     /// Resumes a paused broker.
@@ -166,31 +151,27 @@ impl Kafka {
     /// # Errors
     /// Fails if the broker is not running.
     pub fn resume(&self) -> Result<()> {
-        self.running()?.signal("CONT")
+        self.server.resume()
     }
 
     /// Leaves the broker running after this process exits.
     ///
     /// # Errors
     /// Fails if the broker is not running.
-    pub fn detach(mut self) -> Result<Detached> {
-        let process = self.running()?;
-        if let Some(guard) = self.guard.take() {
-            guard.release()?;
-        }
-        self.server = None;
-        Ok(Detached { process, dir: self.dir.clone(), url: self.url() })
+    pub fn detach(self) -> Result<Detached> {
+        let url = self.url();
+        self.server.detach(url)
     }
 
     fn format_storage(&self) -> Result<()> {
-        fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o700))
-            .and_then(|()| fs::write(self.dir.join(CONFIG_FILE), self.options.properties(self.ports)))
+        let dir = self.server.dir();
+        fs::write(dir.join(CONFIG_FILE), self.options.properties(self.ports))
             .map_err(|error| ServiceError::with_context("can't write the broker's configuration", error))?;
-        let mut command = java::command(&self.home, &self.dir, &java::Profile::FastStart, "kafka.tools.StorageTool");
+        let mut command = java::command(&self.home, dir, &java::Profile::FastStart, "kafka.tools.StorageTool");
         command.args(["format", "--cluster-id", CLUSTER_ID, "--config", CONFIG_FILE]);
         if let Some(security) = &self.options.security {
             security
-                .write_certificates(&self.dir)
+                .write_certificates(dir)
                 .map_err(|error| ServiceError::with_context("can't write the broker's certificates", error))?;
             for credential in security.scram_credentials() {
                 command.arg("--add-scram").arg(credential);
@@ -202,54 +183,11 @@ impl Kafka {
     }
 
     fn launch(&mut self, arguments: &[&str]) -> Result<()> {
-        let (log, address) = (self.log(), self.address());
-        let mut command = java::command(&self.home, &self.dir, &self.options.profile, "kafka.Kafka");
-        let mut child = spawn_server(command.arg(CONFIG_FILE).args(arguments), &log)?;
-        if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(child.id())) {
-            guard.watch(&process)?;
-        }
+        let address = self.address();
         let secured_ports = self.options.security.is_some().then_some([self.ports.tls, self.ports.sasl]);
-        let mut exited = None;
-        let ready = wait_until(START_TIMEOUT, || {
-            exited = child.try_wait().ok().flatten();
-            exited.is_some() || (secured_ports.into_iter().flatten().all(is_listening) && admin::responds(&address))
-        });
-        if let Some(status) = exited {
-            return Err(ServiceError::new(format!("Kafka exited during start-up ({status}): {}", log_tail(&log))));
-        }
-        // Stored even after a timeout, so that `Drop` reaps the process.
-        self.server = Some(child);
-        if ready {
-            return Ok(());
-        }
-        Err(ServiceError::new(format!("Kafka was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
-    }
-
-    fn running(&self) -> Result<Identity> {
-        self.process().ok_or_else(|| ServiceError::new("Kafka is not running"))
-    }
-
-    fn end(&mut self, signal: &str) -> Result<()> {
-        let Some(mut child) = self.server.take() else { return Ok(()) };
-        if let Some(process) = Identity::of(child.id()) {
-            process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
-                self.server = Some(child);
-                return Err(error);
-            }
-        }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for Kafka", error))
-    }
-}
-
-impl Drop for Kafka {
-    fn drop(&mut self) {
-        // The guard kills the broker and removes the directory.
-        drop(self.guard.take());
-        if let Some(mut child) = self.server.take()
-            && let Err(error) = child.wait()
-        {
-            eprintln!("the Kafka broker could not be waited for: {error}");
-        }
+        let mut command = java::command(&self.home, self.server.dir(), &self.options.profile, "kafka.Kafka");
+        command.arg(CONFIG_FILE).args(arguments);
+        self.server
+            .start(&mut command, |_| secured_ports.into_iter().flatten().all(is_listening) && admin::responds(&address))
     }
 }

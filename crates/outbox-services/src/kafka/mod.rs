@@ -12,12 +12,14 @@ mod security;
 mod shared;
 
 pub use admin::{Partition, create_topic, describe_topic, record_count};
-pub use broker::{Detached, Kafka};
+pub use broker::Kafka;
 pub use config::Options;
 pub use console::console_consumer;
 pub use download::{HOME_VARIABLE, OLDEST_VERSION, VERSION, find};
 pub use security::Security;
 pub use shared::{URL_VARIABLE, shared, shared_or_skip};
+
+pub use crate::process::Detached;
 
 /// Has no effect: Apache Kafka is a directory of JAR files, not a single executable.
 #[deprecated(note = "use `HOME_VARIABLE`")]

@@ -8,5 +8,7 @@ mod server;
 mod shared;
 
 pub use binaries::{Binary, Version, download};
-pub use server::{Detached, Nats, Options, Tls};
+pub use server::{Nats, Options, Tls};
 pub use shared::{URL_VARIABLE, shared, shared_or_skip};
+
+pub use crate::process::Detached;

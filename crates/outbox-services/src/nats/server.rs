@@ -4,20 +4,24 @@ use std::fmt::Write as _;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use super::{Binary, Version};
-use crate::process::{Guard, Identity, free_port, log_tail, private_dir, spawn_server, tail, wait_until};
+use crate::process::{Detached, Identity, Server, Spec, free_port, tail, wait_until};
 use crate::{Result, ServiceError};
 
-/// Start-up takes 0.1 s, or longer when JetStream recovers its store on a loaded machine.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// A graceful shutdown takes milliseconds.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const SPEC: Spec = Spec {
+    name: "NATS",
+    dir_prefix: "outbox-nats",
+    // Start-up takes 0.1 s, or longer when JetStream recovers its store on a loaded machine.
+    start_timeout: Duration::from_secs(30),
+    // A graceful shutdown takes milliseconds.
+    stop_timeout: Duration::from_secs(30),
+    rotate_log: true,
+    retry_on: None,
+};
 
 /// The server logs the result of a reload within milliseconds.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -47,21 +51,8 @@ pub struct Options {
 pub struct Nats {
     binary: Binary,
     options: Options,
-    dir: PathBuf,
     port: u16,
-    server: Option<Child>,
-    guard: Option<Guard>,
-}
-
-/// What is needed to find a server again that outlives the process that started it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Detached {
-    /// The server.
-    pub process: Identity,
-    /// Its directory, to be removed after the process.
-    pub dir: PathBuf,
-    /// Where it listens.
-    pub url: String,
+    server: Server,
 }
 
 impl Nats {
@@ -96,14 +87,10 @@ impl Nats {
     }
 
     fn launch(binary: Binary, options: Options) -> Result<Self> {
-        let dir = private_dir("outbox-nats")?;
-        let guard = Some(Guard::new(&dir)?);
-        let mut server = Self { binary, options, dir, port: free_port()?, server: None, guard };
-        fs::set_permissions(&server.dir, fs::Permissions::from_mode(0o700))
-            .map_err(|error| ServiceError::with_context("can't close the server's directory", error))?;
-        server.write_config()?;
-        server.start_again()?;
-        Ok(server)
+        let mut nats = Self { binary, options, server: Server::new(&SPEC)?, port: free_port()? };
+        nats.write_config()?;
+        nats.start_again()?;
+        Ok(nats)
     }
 
     /// The server's URL, without credentials. With TLS, the host is `localhost`.
@@ -130,19 +117,19 @@ impl Nats {
     /// The server's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.server.log()
     }
 
     /// The server's directory, which tests may also use for their files. It is removed when the server is dropped.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.server.dir()
     }
 
     /// The server's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
-        self.server.as_ref().and_then(|child| Identity::of(child.id()))
+        self.server.process()
     }
 
     /// Kills the server with `SIGKILL`. The JetStream store survives.
@@ -150,7 +137,7 @@ impl Nats {
     /// # Errors
     /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        self.end("KILL")
+        self.server.stop("KILL")
     }
 
     /// Shuts the server down gracefully and waits for it to exit.
@@ -158,7 +145,7 @@ impl Nats {
     /// # Errors
     /// Fails if the server does not exit within 30 s.
     pub fn stop(&mut self) -> Result<()> {
-        self.end("TERM")
+        self.server.stop("TERM")
     }
 
     /// Starts a stopped or killed server with the same port and store, and waits until it accepts connections.
@@ -166,34 +153,11 @@ impl Nats {
     /// # Errors
     /// Fails if the server is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
-        if self.server.is_some() {
-            return Err(ServiceError::new("NATS runs already"));
-        }
-        let log = self.log();
-        if log.exists() {
-            fs::rename(&log, self.dir.join("log.before"))
-                .map_err(|error| ServiceError::with_context("can't put the log aside", error))?;
-        }
+        let port = self.port;
         let mut command = Command::new(&self.binary.path);
-        let mut child = spawn_server(command.arg("-c").arg(self.config_file()).current_dir(&self.dir), &log)?;
-        if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(child.id())) {
-            guard.watch(&process)?;
-        }
-        let mut ended = None;
+        command.arg("-c").arg(self.config_file()).current_dir(self.dir());
         // The server listens only after JetStream has recovered its store, so `INFO` means that it is ready.
-        let up = wait_until(START_TIMEOUT, || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some() || sends_info(self.port)
-        });
-        if let Some(status) = ended {
-            return Err(ServiceError::new(format!("NATS ended at its start ({status}): {}", log_tail(&log))));
-        }
-        // Kept before the answer: `Drop` must see a server that hangs too.
-        self.server = Some(child);
-        if up {
-            return Ok(());
-        }
-        Err(ServiceError::new(format!("NATS was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
+        self.server.start(&mut command, |_| sends_info(port))
     }
 
     /// Suspends the server with `SIGSTOP`. Connections stay open but receive no responses.
@@ -201,7 +165,7 @@ impl Nats {
     /// # Errors
     /// Fails if the server is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
-        self.running()?.pause()
+        self.server.pause()
     }
 
     /// Resumes a paused server.
@@ -209,7 +173,7 @@ impl Nats {
     /// # Errors
     /// Fails if the server is not running.
     pub fn resume(&self) -> Result<()> {
-        self.running()?.signal("CONT")
+        self.server.resume()
     }
 
     /// Replaces [`Options::extra`] and reloads the configuration with `SIGHUP`.
@@ -220,7 +184,7 @@ impl Nats {
         extra.clone_into(&mut self.options.extra);
         self.write_config()?;
         let before = self.read_log()?.len();
-        self.running()?.signal("HUP")?;
+        self.server.signal("HUP")?;
         let since = |server: &Self| server.read_log().map(|text| text[before.min(text.len())..].to_owned());
         let done = wait_until(RELOAD_TIMEOUT, || {
             since(self).is_ok_and(|text| {
@@ -238,17 +202,9 @@ impl Nats {
     ///
     /// # Errors
     /// Fails if the server is not running.
-    pub fn detach(mut self) -> Result<Detached> {
-        let process = self.running()?;
-        if let Some(guard) = self.guard.take() {
-            guard.release()?;
-        }
-        self.server = None;
-        Ok(Detached { process, dir: self.dir.clone(), url: self.url() })
-    }
-
-    fn running(&self) -> Result<Identity> {
-        self.process().ok_or_else(|| ServiceError::new("NATS is not running"))
+    pub fn detach(self) -> Result<Detached> {
+        let url = self.url();
+        self.server.detach(url)
     }
 
     fn read_log(&self) -> Result<String> {
@@ -256,18 +212,18 @@ impl Nats {
     }
 
     fn config_file(&self) -> PathBuf {
-        self.dir.join("nats.conf")
+        self.dir().join("nats.conf")
     }
 
     fn write_config(&self) -> Result<()> {
-        let (port, dir) = (self.port, self.dir.display());
+        let (port, dir) = (self.port, self.dir().display());
         // Limit the store so that a test cannot exhaust the machine's memory or disk.
         let mut config = format!(
             "server_name: outbox-{port}\nlisten: 127.0.0.1:{port}\n\
              jetstream {{ store_dir: \"{dir}/store\", max_mem: 64MB, max_file: 1GB }}\n"
         );
         let write = |name: &str, text: &str| {
-            fs::write(self.dir.join(name), text)
+            fs::write(self.dir().join(name), text)
                 .map_err(|error| ServiceError::with_context("can't write the server's configuration", error))
         };
         if let Some(tls) = &self.options.tls {
@@ -283,30 +239,6 @@ impl Nats {
         }
         config.push_str(&self.options.extra);
         write("nats.conf", &config)
-    }
-
-    fn end(&mut self, signal: &str) -> Result<()> {
-        let Some(mut child) = self.server.take() else { return Ok(()) };
-        if let Some(process) = Identity::of(child.id()) {
-            process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
-                self.server = Some(child);
-                return Err(error);
-            }
-        }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for NATS", error))
-    }
-}
-
-impl Drop for Nats {
-    fn drop(&mut self) {
-        // The guard kills the server and removes the directory.
-        drop(self.guard.take());
-        if let Some(mut child) = self.server.take()
-            && let Err(error) = child.wait()
-        {
-            eprintln!("NATS could not be waited for: {error}");
-        }
     }
 }
 

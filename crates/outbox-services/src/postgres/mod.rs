@@ -12,4 +12,6 @@ mod standby;
 pub use binaries::{BIN_VARIABLE, Binaries};
 pub use database::{TestDb, URL_VARIABLE, shared, test_database, test_database_or_skip};
 pub use pooler::Pooler;
-pub use server::{Detached, Mode, Options, Postgres};
+pub use server::{Mode, Options, Postgres};
+
+pub use crate::process::Detached;

@@ -1,17 +1,21 @@
 //! Launches PgBouncer in transaction pooling mode.
 
 use std::fs;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
-use crate::process::{
-    Guard, Identity, chown_unprivileged, free_port, is_listening, log_tail, private_dir, spawn_server, unprivileged,
-    wait_until,
-};
+use crate::process::{Server, Spec, chown_unprivileged, free_port, is_listening, unprivileged};
 use crate::{Result, ServiceError, install};
 
-/// Start-up takes tens of milliseconds, or longer on a loaded machine.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const SPEC: Spec = Spec {
+    name: "PgBouncer",
+    dir_prefix: "outbox-pooler",
+    // Start-up takes tens of milliseconds, or longer on a loaded machine.
+    start_timeout: Duration::from_secs(30),
+    stop_timeout: Duration::from_secs(30),
+    rotate_log: false,
+    retry_on: None,
+};
 
 /// Server connections per database. The pool is small, so that clients have to share connections.
 const POOL_SIZE: u32 = 4;
@@ -23,8 +27,7 @@ const POOL_SIZE: u32 = 4;
 #[derive(Debug)]
 pub struct Pooler {
     port: u16,
-    child: Child,
-    guard: Option<Guard>,
+    _server: Server,
 }
 
 impl Pooler {
@@ -39,10 +42,9 @@ impl Pooler {
             .rsplit_once(':')
             .ok_or_else(|| ServiceError::new(format!("a pooler's upstream must be host:port, got `{upstream}`")))?;
         let (program, libraries) = install::pgbouncer(progress)?;
-        let dir = private_dir("outbox-pooler")?;
-        let mut guard = Guard::new(&dir)?;
+        let mut server = Server::new(&SPEC)?;
         let port = free_port()?;
-        let (config, log) = (dir.join("pgbouncer.ini"), dir.join("log"));
+        let config = server.dir().join("pgbouncer.ini");
         let text = format!(
             "[databases]\n* = host={host} port={server_port} user=postgres\n\
              [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\n\
@@ -50,39 +52,17 @@ impl Pooler {
              min_pool_size = {POOL_SIZE}\nserver_round_robin = 1\n"
         );
         fs::write(&config, text).map_err(|error| ServiceError::with_context("can't configure PgBouncer", error))?;
-        chown_unprivileged(&dir)?;
+        chown_unprivileged(server.dir())?;
         let mut command = Command::new(program);
-        command.arg(&config).env("LD_LIBRARY_PATH", libraries).current_dir(&dir);
+        command.arg(&config).env("LD_LIBRARY_PATH", libraries).current_dir(server.dir());
         // PgBouncer, like PostgreSQL, refuses to run as root.
-        let child = spawn_server(unprivileged(&mut command), &log)?;
-        if let Some(process) = Identity::of(child.id()) {
-            guard.watch(&process)?;
-        }
-        let mut pooler = Self { port, child, guard: Some(guard) };
-        let mut ended = false;
-        let up = wait_until(START_TIMEOUT, || {
-            ended = !matches!(pooler.child.try_wait(), Ok(None));
-            ended || is_listening(port)
-        });
-        if up && !ended {
-            return Ok(pooler);
-        }
-        Err(ServiceError::new(format!("PgBouncer did not come up: {}", log_tail(&log))))
+        server.start(unprivileged(&mut command), |_| is_listening(port))?;
+        Ok(Self { port, _server: server })
     }
 
     /// The URL that connects to a database through the pooler.
     #[must_use]
     pub fn url_of(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
-    }
-}
-
-impl Drop for Pooler {
-    fn drop(&mut self) {
-        // The guard kills the pooler and removes the directory.
-        drop(self.guard.take());
-        if let Err(error) = self.child.wait() {
-            eprintln!("PgBouncer could not be waited for: {error}");
-        }
     }
 }

@@ -3,21 +3,26 @@
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use super::binaries::Binaries;
 use crate::process::{
-    Guard, Identity, chown_unprivileged, free_port, is_listening, log_tail, private_dir, run, spawn_server,
-    unprivileged, wait_until,
+    Detached, Identity, Server, Spec, chown_unprivileged, free_port, is_listening, private_dir, run, unprivileged,
 };
 use crate::{Result, ServiceError, install};
 
-/// Start-up normally takes 0.2 s, but replaying a large WAL on a loaded machine takes much longer.
-const START_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// A fast shutdown terminates sessions and writes a checkpoint.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const SPEC: Spec = Spec {
+    name: "PostgreSQL",
+    dir_prefix: "outbox-pg",
+    // Start-up normally takes 0.2 s, but replaying a large WAL on a loaded machine takes much longer.
+    start_timeout: Duration::from_secs(60),
+    // A fast shutdown terminates sessions and writes a checkpoint.
+    stop_timeout: Duration::from_secs(60),
+    rotate_log: true,
+    // After a kill, the backends keep the shared memory segment attached until they exit.
+    retry_on: Some("still in use"),
+};
 
 /// Options for starting a server.
 #[derive(Debug, Clone, Default)]
@@ -73,21 +78,8 @@ pub enum Mode {
 pub struct Postgres {
     pub(super) binaries: Binaries,
     pub(super) options: Options,
-    pub(super) dir: PathBuf,
     port: u16,
-    child: Option<Child>,
-    guard: Option<Guard>,
-}
-
-/// What is needed to find a server again that outlives the process that started it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Detached {
-    /// The server process.
-    pub process: Identity,
-    /// Its directory, to be removed after the process.
-    pub dir: PathBuf,
-    /// Where it listens.
-    pub url: String,
+    server: Server,
 }
 
 impl Postgres {
@@ -104,11 +96,10 @@ impl Postgres {
 
     /// Allocates the directory and port of a server without initializing or starting it.
     pub(super) fn uninitialized(binaries: Binaries, options: Options) -> Result<Self> {
-        let dir = private_dir("outbox-pg")?;
-        let guard = Guard::new(&dir)?;
-        let server = Self { binaries, options, dir, port: free_port()?, child: None, guard: Some(guard) };
-        chown_unprivileged(&server.dir)?;
-        Ok(server)
+        let server = Server::new(&SPEC)?;
+        let port = free_port()?;
+        chown_unprivileged(server.dir())?;
+        Ok(Self { binaries, options, port, server })
     }
 
     /// The URL of the `postgres` database, for sqlx, psql and libpq.
@@ -138,13 +129,13 @@ impl Postgres {
     /// The server's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.server.log()
     }
 
     /// The postmaster process, or `None` if the server is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
-        self.child.as_ref().and_then(|child| Identity::of(child.id()))
+        self.server.process()
     }
 
     /// Runs SQL with `psql` in the `postgres` database and returns the unaligned rows.
@@ -173,7 +164,7 @@ impl Postgres {
             Mode::Fast => "INT",
             Mode::Immediate => "QUIT",
         };
-        self.end(signal)
+        self.server.stop(signal)
     }
 
     /// Kills the postmaster with `SIGKILL`. Its backends exit shortly afterwards, which [`Self::start_again`] waits
@@ -182,7 +173,7 @@ impl Postgres {
     /// # Errors
     /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        self.end("KILL")
+        self.server.stop("KILL")
     }
 
     /// Starts a stopped or killed server on its port and waits until it accepts connections.
@@ -190,36 +181,30 @@ impl Postgres {
     /// # Errors
     /// Fails if the server is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
-        if self.child.is_some() {
-            return Err(ServiceError::new("PostgreSQL runs already"));
+        let (data, port) = (self.data(), self.port);
+        let mut command = Command::new(self.binaries.path("postgres"));
+        command.arg("-D").arg(&data).arg("-p").arg(port.to_string()).current_dir(self.dir());
+        for (name, value) in self.settings() {
+            command.arg("-c").arg(format!("{name}={value}"));
         }
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            match self.start_once() {
-                Ok(()) => return Ok(()),
-                // After a kill the sessions hold the shared memory for a moment longer.
-                Err(error) if error.to_string().contains("still in use") && Instant::now() < deadline => {}
-                Err(error) => return Err(error),
-            }
-        }
+        self.server.start(unprivileged(&mut command), |pid| pid_file_shows_ready(&data, pid) && is_listening(port))
     }
 
     /// Leaves the server running after this process exits.
     ///
     /// # Errors
     /// Fails if the server is not running.
-    pub fn detach(mut self) -> Result<Detached> {
-        let stopped = || ServiceError::new("PostgreSQL is stopped: nothing to leave running");
-        let process = self.process().ok_or_else(stopped)?;
-        if let Some(guard) = self.guard.take() {
-            guard.release()?;
-        }
-        self.child = None;
-        Ok(Detached { process, dir: self.dir.clone(), url: self.url() })
+    pub fn detach(self) -> Result<Detached> {
+        let url = self.url();
+        self.server.detach(url)
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.server.dir()
     }
 
     pub(super) fn data(&self) -> PathBuf {
-        self.dir.join("data")
+        self.dir().join("data")
     }
 
     fn init_data_dir(&self) -> Result<()> {
@@ -232,45 +217,11 @@ impl Postgres {
         run(unprivileged(&mut copy)).map(|_| ())
     }
 
-    fn start_once(&mut self) -> Result<()> {
-        let log = self.log();
-        // The log tells why a start failed: only this start's lines may be read for that.
-        let old = self.dir.join("log.before");
-        if log.exists() {
-            fs::rename(&log, &old).map_err(|error| ServiceError::with_context("can't put the log aside", error))?;
-        }
-        let mut command = Command::new(self.binaries.path("postgres"));
-        command.arg("-D").arg(self.data()).arg("-p").arg(self.port.to_string()).current_dir(&self.dir);
-        for (name, value) in self.settings() {
-            command.arg("-c").arg(format!("{name}={value}"));
-        }
-        let mut child = spawn_server(unprivileged(&mut command), &log)?;
-        let pid = child.id();
-        if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(pid)) {
-            guard.watch(&process)?;
-        }
-        let data = self.data();
-        let mut ended = None;
-        let up = wait_until(START_TIMEOUT, || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some() || (pid_file_shows_ready(&data, pid) && is_listening(self.port))
-        });
-        if let Some(status) = ended {
-            return Err(ServiceError::new(format!("PostgreSQL ended at its start ({status}): {}", log_tail(&log))));
-        }
-        // Kept before the answer: `Drop` must see a server that hangs too.
-        self.child = Some(child);
-        if up {
-            return Ok(());
-        }
-        Err(ServiceError::new(format!("PostgreSQL was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
-    }
-
     fn settings(&self) -> Vec<(String, String)> {
         let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let mut all = vec![
             setting("listen_addresses", "127.0.0.1"),
-            setting("unix_socket_directories", &self.dir.to_string_lossy()),
+            setting("unix_socket_directories", &self.dir().to_string_lossy()),
             setting("shared_buffers", "64MB"),
             setting("max_connections", "200"),
             setting("max_prepared_transactions", "10"),
@@ -282,30 +233,6 @@ impl Postgres {
         }
         all.extend(self.options.settings.iter().cloned());
         all
-    }
-
-    fn end(&mut self, signal: &str) -> Result<()> {
-        let Some(mut child) = self.child.take() else { return Ok(()) };
-        if let Some(process) = Identity::of(child.id()) {
-            process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
-                self.child = Some(child);
-                return Err(error);
-            }
-        }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for PostgreSQL", error))
-    }
-}
-
-impl Drop for Postgres {
-    fn drop(&mut self) {
-        // The guard kills the server and removes the directory.
-        drop(self.guard.take());
-        if let Some(mut child) = self.child.take()
-            && let Err(error) = child.wait()
-        {
-            eprintln!("PostgreSQL could not be waited for: {error}");
-        }
     }
 }
 

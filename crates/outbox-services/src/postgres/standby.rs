@@ -29,7 +29,7 @@ impl Postgres {
         let mut standby = Self::uninitialized(self.binaries.clone(), options)?;
         let mut backup = Command::new(self.binaries.path("pg_basebackup"));
         backup.args(["-h", "127.0.0.1", "-p", &self.port().to_string(), "-U", "postgres"]);
-        backup.args(["-c", "fast", "-X", "stream", "--no-sync", "-D"]).arg(standby.data()).current_dir(&standby.dir);
+        backup.args(["-c", "fast", "-X", "stream", "--no-sync", "-D"]).arg(standby.data()).current_dir(standby.dir());
         run(unprivileged(&mut backup))?;
         fs::write(standby.data().join("standby.signal"), "")
             .map_err(|error| ServiceError::with_context("can't write standby.signal", error))?;

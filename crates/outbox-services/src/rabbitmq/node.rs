@@ -3,21 +3,27 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::PathBuf;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
 
 use super::Binaries;
 use super::tls::{self, Tls};
-use crate::process::{Guard, Identity, free_port, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
+use crate::process::{Identity, Server, Spec, free_port, is_listening, log_tail, run, wait_until};
 use crate::{Result, ServiceError};
 
-/// The first start takes 4 to 7 s on an idle machine and 17 s on a loaded one.
-const START_TIMEOUT: Duration = Duration::from_secs(120);
-
-/// A graceful shutdown takes up to 7 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(60);
+const SPEC: Spec = Spec {
+    name: "RabbitMQ",
+    dir_prefix: "outbox-amqp",
+    // The first start takes 4 to 7 s on an idle machine and 17 s on a loaded one.
+    start_timeout: Duration::from_secs(120),
+    // A graceful shutdown takes up to 7 s.
+    stop_timeout: Duration::from_secs(60),
+    rotate_log: true,
+    // The port mapper may still have the name of a node that has just been killed.
+    retry_on: Some("already running"),
+};
 
 /// The shared secret of a cluster, which Erlang generates when the first node starts.
 const COOKIE_FILE: &str = "home/.erlang.cookie";
@@ -53,11 +59,8 @@ impl Ports {
 #[derive(Debug)]
 pub struct RabbitMq {
     binaries: Binaries,
-    dir: PathBuf,
     ports: Ports,
-    server: Option<Child>,
-    mapper: Option<Child>,
-    guard: Option<Guard>,
+    server: Server,
 }
 
 /// A node that keeps running after the process that started it has exited.
@@ -106,13 +109,11 @@ impl RabbitMq {
 
     fn start_node(tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<Self> {
         let binaries = Binaries::find()?;
-        let dir = private_dir("outbox-amqp")?;
-        let guard = Some(Guard::new(&dir)?);
-        let mut broker = Self { binaries, dir, ports: Ports::pick()?, server: None, mapper: None, guard };
+        let mut broker = Self { binaries, server: Server::new(&SPEC)?, ports: Ports::pick()? };
         broker.write_config(tls, peers)?;
         if let Some(first) = peers.first() {
             broker.ports.mapper = first.ports.mapper;
-            fs::copy(first.dir.join(COOKIE_FILE), broker.dir.join(COOKIE_FILE))
+            fs::copy(first.dir().join(COOKIE_FILE), broker.dir().join(COOKIE_FILE))
                 .map_err(|error| ServiceError::with_context("can't copy the Erlang cookie", error))?;
         } else {
             broker.start_mapper()?;
@@ -156,7 +157,7 @@ impl RabbitMq {
     /// # Errors
     /// Fails if the files cannot be written or `rabbitmqctl` fails.
     pub fn renew_certificate(&self, cert_pem: &str, key_pem: &str) -> Result<()> {
-        tls::renew(&self.dir, cert_pem, key_pem)
+        tls::renew(self.dir(), cert_pem, key_pem)
             .map_err(|error| ServiceError::with_context("can't write the broker's certificate", error))?;
         self.ctl(&["eval", "ssl:clear_pem_cache()."]).map(|_| ())
     }
@@ -164,13 +165,13 @@ impl RabbitMq {
     /// The node's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.server.log()
     }
 
     /// The node's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
-        self.server.as_ref().and_then(|child| Identity::of(child.id()))
+        self.server.process()
     }
 
     /// Kills the node with `SIGKILL`. Persistent messages in durable queues survive.
@@ -178,7 +179,7 @@ impl RabbitMq {
     /// # Errors
     /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        self.end("KILL")
+        self.server.stop("KILL")
     }
 
     /// Shuts the node down gracefully and waits for it to exit, which takes up to 7 s.
@@ -186,7 +187,7 @@ impl RabbitMq {
     /// # Errors
     /// Fails if the node does not exit within 60 s.
     pub fn stop(&mut self) -> Result<()> {
-        self.end("TERM")
+        self.server.stop("TERM")
     }
 
     /// Starts a stopped or killed node on the same ports and waits until it accepts connections.
@@ -194,17 +195,11 @@ impl RabbitMq {
     /// # Errors
     /// Fails if the node is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
-        if self.server.is_some() {
-            return Err(ServiceError::new("RabbitMQ runs already"));
-        }
-        let deadline = Instant::now() + START_TIMEOUT;
-        loop {
-            match self.start_once() {
-                // The port mapper still holds the name of a node that has just been killed.
-                Err(error) if error.to_string().contains("already running") && Instant::now() < deadline => {}
-                other => return other,
-            }
-        }
+        let Ports { amqp, management, .. } = self.ports;
+        let (mut command, log) = (self.command("rabbitmq-server"), self.log());
+        // The plain listener opens before the TLS listener, so also wait for the end of the startup banner.
+        let booted = || fs::read_to_string(&log).is_ok_and(|text| text.contains("completed with"));
+        self.server.start(&mut command, |_| booted() && accepts_amqp(amqp) && is_listening(management))
     }
 
     /// Suspends the node with `SIGSTOP`. Connections stay open but receive no responses.
@@ -212,7 +207,7 @@ impl RabbitMq {
     /// # Errors
     /// Fails if the node is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
-        self.running()?.pause()
+        self.server.pause()
     }
 
     /// Resumes a paused node.
@@ -220,7 +215,7 @@ impl RabbitMq {
     /// # Errors
     /// Fails if the node is not running.
     pub fn resume(&self) -> Result<()> {
-        self.running()?.signal("CONT")
+        self.server.resume()
     }
 
     /// Raises the memory alarm, which blocks publishing connections without returning an error. Takes 1 to 3 s.
@@ -252,19 +247,15 @@ impl RabbitMq {
     ///
     /// # Errors
     /// Fails if the node is not running.
-    pub fn detach(mut self) -> Result<Detached> {
-        let mut processes = vec![self.running()?];
-        processes.extend(self.mapper.as_ref().and_then(|child| Identity::of(child.id())));
-        if let Some(guard) = self.guard.take() {
-            guard.release()?;
-        }
-        self.server = None;
-        self.mapper = None;
-        Ok(Detached { processes, dir: self.dir.clone(), url: self.url(), management_url: self.management_url() })
+    pub fn detach(self) -> Result<Detached> {
+        let (url, management_url, mapper) = (self.url(), self.management_url(), self.server.sidecar());
+        let node = self.server.detach(url)?;
+        let processes = std::iter::once(node.process).chain(mapper).collect();
+        Ok(Detached { processes, dir: node.dir, url: node.url, management_url })
     }
 
-    fn running(&self) -> Result<Identity> {
-        self.process().ok_or_else(|| ServiceError::new("RabbitMQ is not running"))
+    fn dir(&self) -> &Path {
+        self.server.dir()
     }
 
     fn write_config(&self, tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<()> {
@@ -278,7 +269,7 @@ impl RabbitMq {
              log.console = true\nlog.console.level = warning\nlog.file = false\n"
         );
         if let Some(tls) = tls {
-            config += &tls.config(&self.dir, self.ports.tls);
+            config += &tls.config(self.dir(), self.ports.tls);
         }
         if !peers.is_empty() {
             config += "cluster_formation.peer_discovery_backend = classic_config\n";
@@ -286,20 +277,19 @@ impl RabbitMq {
                 config += &format!("cluster_formation.classic_config.nodes.{} = {}\n", index + 1, node.name());
             }
         }
-        let write = |name: &str, text: &str| fs::write(self.dir.join(name), text);
-        fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o700))
-            .and_then(|()| write("rabbitmq.conf", &config))
-            .and_then(|()| tls.map_or(Ok(()), |tls| tls.write(&self.dir)))
+        let write = |name: &str, text: &str| fs::write(self.dir().join(name), text);
+        write("rabbitmq.conf", &config)
+            .and_then(|()| tls.map_or(Ok(()), |tls| tls.write(self.dir())))
             .and_then(|()| write("env.conf", ""))
             .and_then(|()| write("enabled_plugins", "[rabbitmq_management].\n"))
-            .and_then(|()| fs::create_dir(self.dir.join("home")))
+            .and_then(|()| fs::create_dir(self.dir().join("home")))
             .and_then(|()| self.link_plugins())
             .map_err(|error| ServiceError::with_context("can't write the broker's configuration", error))
     }
 
     /// Hides the unused plugins. RabbitMQ loads even disabled ones at startup, which doubles its CPU time.
     fn link_plugins(&self) -> std::io::Result<()> {
-        let links = self.dir.join("plugins");
+        let links = self.dir().join("plugins");
         fs::create_dir(&links)?;
         for entry in fs::read_dir(self.binaries.sbin.with_file_name("plugins"))? {
             let entry = entry?;
@@ -314,50 +304,15 @@ impl RabbitMq {
     /// Starts `epmd` explicitly so that it can be killed. An `epmd` that Erlang starts would outlive the node.
     fn start_mapper(&mut self) -> Result<()> {
         let port = self.ports.mapper;
-        let log = self.dir.join("mapper.log");
+        let log = self.dir().join("mapper.log");
         let mut command = Command::new(&self.binaries.epmd);
-        command.args(["-port", &port.to_string(), "-address", "127.0.0.1"]).env("HOME", self.dir.join("home"));
-        let child = spawn_server(command.current_dir(&self.dir), &log)?;
-        self.watch(child.id())?;
-        self.mapper = Some(child);
-        if wait_until(START_TIMEOUT, || is_listening(port)) {
+        command.args(["-port", &port.to_string(), "-address", "127.0.0.1"]).env("HOME", self.dir().join("home"));
+        command.current_dir(self.dir());
+        self.server.spawn_sidecar(&mut command, &log)?;
+        if wait_until(SPEC.start_timeout, || is_listening(port)) {
             return Ok(());
         }
         Err(ServiceError::new(format!("Erlang's port mapper did not start: {}", log_tail(&log))))
-    }
-
-    fn start_once(&mut self) -> Result<()> {
-        let log = self.log();
-        if log.exists() {
-            fs::rename(&log, self.dir.join("log.before"))
-                .map_err(|error| ServiceError::with_context("can't put the log aside", error))?;
-        }
-        let mut child = spawn_server(&mut self.command("rabbitmq-server"), &log)?;
-        self.watch(child.id())?;
-        let Ports { amqp, management, .. } = self.ports;
-        let mut ended = None;
-        // The plain listener opens before the TLS listener, so also wait for the end of the startup banner.
-        let booted = || fs::read_to_string(&log).is_ok_and(|text| text.contains("completed with"));
-        let up = wait_until(START_TIMEOUT, || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some() || (booted() && accepts_amqp(amqp) && is_listening(management))
-        });
-        if let Some(status) = ended {
-            return Err(ServiceError::new(format!("RabbitMQ ended at its start ({status}): {}", log_tail(&log))));
-        }
-        // Kept before the answer: `Drop` must see a node that hangs too.
-        self.server = Some(child);
-        if up {
-            return Ok(());
-        }
-        Err(ServiceError::new(format!("RabbitMQ was not ready within {START_TIMEOUT:?}: {}", log_tail(&log))))
-    }
-
-    fn watch(&mut self, pid: u32) -> Result<()> {
-        match (self.guard.as_mut(), Identity::of(pid)) {
-            (Some(guard), Some(process)) => guard.watch(&process),
-            _ => Ok(()),
-        }
     }
 
     /// Builds a command that runs a RabbitMQ script with this node's environment.
@@ -378,7 +333,7 @@ impl RabbitMq {
             ("RABBITMQ_PID_FILE", "pid"),
             ("RABBITMQ_GENERATED_CONFIG_DIR", "generated"),
         ] {
-            command.env(name, self.dir.join(file));
+            command.env(name, self.dir().join(file));
         }
         command
             // `join_paths` fails only if a path contains a colon, which no `PATH` entry can.
@@ -394,32 +349,8 @@ impl RabbitMq {
             // This makes the script `exec` the Erlang VM, so that the child process is the node itself.
             .env("RABBITMQ_ALLOW_INPUT", "true")
             .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", format!("-noinput -start_epmd false {ERLANG_FLAGS}"))
-            .current_dir(&self.dir);
+            .current_dir(self.dir());
         command
-    }
-
-    fn end(&mut self, signal: &str) -> Result<()> {
-        let Some(mut child) = self.server.take() else { return Ok(()) };
-        if let Some(process) = Identity::of(child.id()) {
-            process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_TIMEOUT) {
-                self.server = Some(child);
-                return Err(error);
-            }
-        }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::with_context("can't wait for RabbitMQ", error))
-    }
-}
-
-impl Drop for RabbitMq {
-    fn drop(&mut self) {
-        // The guard kills the node and its port mapper and removes the directory.
-        drop(self.guard.take());
-        for mut child in self.server.take().into_iter().chain(self.mapper.take()) {
-            if let Err(error) = child.wait() {
-                eprintln!("a process of RabbitMQ could not be waited for: {error}");
-            }
-        }
     }
 }
 

@@ -11,5 +11,7 @@ mod shared;
 
 pub use emulator::Emulator;
 pub use install::install;
-pub use server::{Detached, Sqs};
+pub use server::Sqs;
 pub use shared::{URL_VARIABLE, shared, shared_or_skip};
+
+pub use crate::process::Detached;

@@ -1,0 +1,109 @@
+//! Identifies a process and sends signals to it.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use super::command::run;
+use super::wait::wait_until;
+use crate::{Result, ServiceError};
+
+/// The timeout for `SIGSTOP` to take effect. Each thread stops only when it is next scheduled.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Identifies a process by PID and start time, so that a reused PID is not mistaken for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Identity {
+    /// The process ID.
+    pub pid: u32,
+    /// The kernel's start time of the process, in clock ticks since boot.
+    pub started: String,
+}
+
+impl Identity {
+    /// Returns the identity of a running process, or `None` if the PID is unused or belongs to a zombie.
+    #[must_use]
+    pub fn of(pid: u32) -> Option<Self> {
+        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+        // The command name is in parentheses and may contain spaces, so count fields from the last parenthesis.
+        let (_, rest) = stat.rsplit_once(')')?;
+        let mut fields = rest.split_whitespace();
+        if matches!(fields.next()?, "Z" | "X") {
+            return None;
+        }
+        Some(Self { pid, started: fields.nth(18)?.to_owned() })
+    }
+
+    /// Whether the process is still running.
+    #[must_use]
+    pub fn is_alive(&self) -> bool {
+        Self::of(self.pid).as_ref() == Some(self)
+    }
+
+    /// Sends a signal, such as `KILL`, `TERM` or `STOP`. Does nothing if the process has exited.
+    ///
+    /// # Errors
+    /// Fails if the process is running and cannot be signalled.
+    pub fn signal(&self, signal: &str) -> Result<()> {
+        if !self.is_alive() {
+            return Ok(());
+        }
+        // Use the shell builtin: `std` cannot send arbitrary signals, and a `kill` executable may not be installed.
+        let sent = run(Command::new("sh").arg("-c").arg(format!("kill -{signal} {}", self.pid)));
+        if sent.is_err() && !self.is_alive() {
+            return Ok(());
+        }
+        sent.map(|_| ())
+    }
+
+    /// Suspends the process with `SIGSTOP` and waits for all its threads to stop. Its connections stay open.
+    ///
+    /// # Errors
+    /// Fails if the process cannot be signalled or has not stopped after 10 s.
+    pub fn pause(&self) -> Result<()> {
+        self.signal("STOP")?;
+        if wait_until(PAUSE_TIMEOUT, || self.is_suspended()) {
+            return Ok(());
+        }
+        Err(ServiceError::new(format!("process {} has not stopped after {PAUSE_TIMEOUT:?}", self.pid)))
+    }
+
+    /// Whether every thread is in the stopped state. `SIGSTOP` does not stop them all at once.
+    fn is_suspended(&self) -> bool {
+        let Ok(threads) = fs::read_dir(format!("/proc/{}/task", self.pid)) else { return false };
+        threads.flatten().all(|thread| {
+            let stat = fs::read_to_string(thread.path().join("stat")).unwrap_or_default();
+            stat.rsplit_once(')').is_some_and(|(_, rest)| rest.trim_start().starts_with(['T', 't']))
+        })
+    }
+
+    /// Waits for the process to exit.
+    ///
+    /// # Errors
+    /// Fails if the process is still running after `limit`.
+    pub fn wait_gone(&self, limit: Duration) -> Result<()> {
+        if wait_until(limit, || !self.is_alive()) {
+            return Ok(());
+        }
+        Err(ServiceError::new(format!("process {} is still running after {limit:?}", self.pid)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Stdio;
+
+    use super::*;
+
+    #[test]
+    fn identity_matches_only_the_original_running_process() {
+        let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
+        let identity = Identity::of(child.id()).unwrap();
+        assert!(identity.is_alive());
+        assert!(!Identity { pid: identity.pid, started: "1".to_owned() }.is_alive());
+        identity.signal("KILL").unwrap();
+        child.wait().unwrap();
+        assert!(!identity.is_alive());
+        identity.signal("KILL").unwrap();
+    }
+}

@@ -1,0 +1,20 @@
+//! Child process management: process identity, signals, ports, temporary directories and cleanup.
+
+mod command;
+mod guard;
+mod identity;
+mod port;
+mod server;
+mod user;
+mod wait;
+
+pub use command::run;
+pub(crate) use command::{log_tail, spawn_server, tail};
+pub use guard::{Guard, private_dir};
+pub use identity::Identity;
+pub use port::{free_port, is_listening};
+pub use server::Detached;
+pub(crate) use server::{Server, Spec};
+pub(crate) use user::chown_unprivileged;
+pub use user::{is_root, unprivileged};
+pub use wait::wait_until;
