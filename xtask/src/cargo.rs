@@ -7,21 +7,6 @@ use std::sync::OnceLock;
 
 use crate::Outcome;
 
-/// The packages that users depend on.
-pub(crate) const LIBRARIES: [&str; 11] = [
-    "--package=outbox-core",
-    "--package=outbox-derive",
-    "--package=outbox-kafka",
-    "--package=outbox-nats",
-    "--package=outbox-pg",
-    "--package=outbox-producer",
-    "--package=outbox-rabbitmq",
-    "--package=outbox-relay",
-    "--package=outbox-sqs",
-    "--package=outbox-tls",
-    "--package=outbox-webhook",
-];
-
 /// The root of the workspace.
 pub(crate) fn root() -> &'static Path {
     static ROOT: OnceLock<PathBuf> = OnceLock::new();

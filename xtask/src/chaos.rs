@@ -2,14 +2,13 @@
 
 use outbox_services::REQUIRE_VARIABLE;
 
-use crate::Outcome;
+use crate::brokers::{self, BROKERS, Broker, Chaos};
 use crate::cargo::{execute, nextest};
-use crate::servers::{Broker, Purpose, Servers};
+use crate::servers::{Purpose, Servers};
 use crate::test::{build, set_binary_paths};
+use crate::{Outcome, database};
 
-const HELP: &str = "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats|kafka]
-
-  --minutes N  duration of fault injection per seed (default 1)
+const OPTIONS: &str = "  --minutes N  duration of fault injection per seed (default 1)
   --seed S     first seed (default 1); the seed determines the fault schedule
   --seeds N    number of consecutive seeds to run (default 1)
   --broker B   destination broker (default rabbitmq)
@@ -19,28 +18,33 @@ Prints the fault schedule, a timeline and the result of the history check.";
 const TEST: &str = "package(outbox-tests) and test(=chaos::the_promises_hold)";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
+    let names = broker_names();
+    let help = format!(
+        "usage: cargo xtask chaos [--minutes N] [--seed S] [--seeds N] [--broker {}]\n\n{OPTIONS}",
+        names.join("|")
+    );
     let (mut minutes, mut seed, mut seeds, mut broker) = (1, 1, 1, "rabbitmq".to_owned());
     let mut rest = arguments.iter();
     while let Some(argument) = rest.next() {
-        let value = rest.next().ok_or_else(|| format!("{argument} needs a value\n\n{HELP}"))?;
+        let value = rest.next().ok_or_else(|| format!("{argument} needs a value\n\n{help}"))?;
         let number = || value.parse::<u64>().map_err(|_| format!("{argument} must be a whole number, got `{value}`"));
         match argument.as_str() {
             "--minutes" => minutes = number()?,
             "--seed" => seed = number()?,
             "--seeds" => seeds = number()?,
             "--broker" => broker.clone_from(value),
-            unknown => return Err(format!("unknown argument `{unknown}`\n\n{HELP}")),
+            unknown => return Err(format!("unknown argument `{unknown}`\n\n{help}")),
         }
     }
     if minutes == 0 || seeds == 0 {
         return Err("--minutes and --seeds must be at least 1".to_owned());
     }
-    if !["rabbitmq", "nats", "kafka"].contains(&broker.as_str()) {
-        return Err(format!("--broker must be rabbitmq, nats or kafka, got `{broker}`"));
+    if !names.contains(&broker.as_str()) {
+        return Err(format!("--broker must be one of {}, got `{broker}`", names.join(", ")));
     }
 
     println!("== services");
-    let servers = Servers::acquire(Purpose::Tests, None, &Broker::ALL)?;
+    let servers = Servers::acquire(Purpose::Tests, None, &brokers::servers())?;
     println!("== build");
     build()?;
     for seed in seed..seed + seeds {
@@ -49,9 +53,25 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         command.args(["--no-capture", "-E", TEST]);
         servers.set_environment(&mut command);
         set_binary_paths(&mut command);
-        command.env(REQUIRE_VARIABLE, "pg,amqp,nats,kafka");
+        command.env(REQUIRE_VARIABLE, required_services());
         command.env("OUTBOX_CHAOS_SEED", seed.to_string()).env("OUTBOX_CHAOS_BROKER", &broker);
         execute(command.env("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()))?;
     }
     Ok(())
+}
+
+/// The names of the brokers that the chaos test supports.
+pub(crate) fn broker_names() -> Vec<&'static str> {
+    supported_brokers().map(|broker| broker.name).collect()
+}
+
+fn supported_brokers() -> impl Iterator<Item = &'static Broker> {
+    BROKERS.iter().filter(|broker| broker.chaos != Chaos::Unsupported)
+}
+
+/// The value of [`REQUIRE_VARIABLE`], so that the test fails instead of being skipped if its server is unavailable.
+fn required_services() -> String {
+    let mut keys = vec![database::SERVICE.test_key];
+    keys.extend(supported_brokers().filter_map(|broker| broker.server.as_ref()).map(|server| server.service.test_key));
+    keys.join(",")
 }

@@ -1,23 +1,19 @@
 //! `cargo xtask ci`: runs the checks that every change must pass, cheapest first. It stops at the first failure, and
 //! `--from` resumes at a given step.
 
+use std::ffi::OsStr;
 use std::process::Command;
 use std::time::Instant;
 
 use outbox_services::install::POSTGRES_MAJORS;
 
-use crate::cargo::{LIBRARIES, bin_dir, cargo, execute, has_subcommand, share_lock};
+use crate::brokers::{self, BROKERS, Chaos};
+use crate::cargo::{bin_dir, cargo, execute, has_subcommand, share_lock};
 use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, scripts, test, tidy};
 
 /// Feature sets of `outbox-relay` that `--full` lints separately, in addition to each crate's default features. Each
 /// set needs a rebuild, so the short run relies on the dependency rules of `tidy` instead.
 const RELAY_FEATURES: [&str; 5] = ["", "postgres", "cli", "traces", "cli,traces"];
-
-/// The relay's brokers, each of them a feature: `--full` checks the library and the binary with each of them alone.
-pub(crate) const RELAY_BROKERS: [&str; 5] = ["rabbitmq", "nats", "sqs", "kafka", "webhook"];
-
-/// Every broker of the demo.
-const DEMOS: [&str; 6] = ["stdout", "rabbitmq", "nats", "sqs", "kafka", "webhook"];
 
 /// Arguments for the end-to-end tests that must also pass with three relays.
 const THREE_RELAY_TESTS: &str = "--relays 3 --run-ignored=all -E \
@@ -79,7 +75,7 @@ impl Steps {
         let (oldest, newest) = (*POSTGRES_MAJORS.start(), *POSTGRES_MAJORS.end());
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });
         self.step(&format!("tests on PostgreSQL {newest}"), || test::run(&words(&tests)))?;
-        for broker in DEMOS.into_iter().filter(|broker| full || ["stdout", "rabbitmq"].contains(broker)) {
+        for broker in demos(full) {
             self.step(&format!("demo on {broker}"), || {
                 demo::run_built(&words(&format!("--broker {broker} --events 2000")))
             })?;
@@ -90,7 +86,7 @@ impl Steps {
             })?;
             self.step("demo with capture", || demo::run_built(&words("--capture --kill 2 --events 2000")))?;
             self.step("tests with three relays", || test::run(&words(THREE_RELAY_TESTS)))?;
-            for broker in ["rabbitmq", "nats"] {
+            for broker in BROKERS.iter().filter(|broker| broker.chaos == Chaos::InFullCi).map(|broker| broker.name) {
                 let seeds = format!("--minutes 1 --seeds 10 --broker {broker}");
                 self.step(&format!("chaos on {broker}, ten seeds"), || chaos::run(&words(&seeds)))?;
             }
@@ -118,17 +114,19 @@ impl Steps {
     }
 
     fn run_full(&mut self) -> Outcome {
-        self.step("clippy, default features", || clippy(&LIBRARIES))?;
+        let packages = dist::package_arguments();
+        self.step("clippy, default features", || clippy(&packages))?;
         for features in RELAY_FEATURES {
             self.step_features(features)?;
         }
-        for broker in RELAY_BROKERS {
+        // The library and the binary must each compile with any single broker.
+        for broker in brokers::names() {
             for features in [broker.to_owned(), format!("cli,{broker}")] {
                 self.step_features(&features)?;
             }
         }
         self.step("clippy, outbox-rabbitmq with `tls`", || clippy(&["-p", "outbox-rabbitmq", "--features", "tls"]))?;
-        for broker in DEMOS {
+        for broker in demos(true) {
             self.step(&format!("demo on {broker}, with the relay made of the parts"), || {
                 demo::run_built(&words(&format!("--broker {broker} --custom-relay --events 2000")))
             })?;
@@ -138,7 +136,7 @@ impl Steps {
         self.step("benchmark, a smoke run", || execute(Command::new(bin_dir().join("bench")).arg("--quick")))?;
         self.step("release archives", || dist::run(&[]))?;
         // Building each crate from its package verifies that the package includes every file it needs.
-        self.step("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
+        self.step("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(&packages)))?;
         self.step("installation from packages and Git", || dist::install::run(&[]))?;
         self.step("diesel-async, SeaORM and sqlx 0.8", || drivers::run(&[]))?;
         self.step("compatibility with earlier releases", || compat::run(&[]))?;
@@ -190,6 +188,12 @@ impl Steps {
     }
 }
 
+/// The values of `--broker` to run the demo with.
+fn demos(full: bool) -> impl Iterator<Item = &'static str> {
+    let selected = BROKERS.iter().filter(move |broker| full || broker.demo_in_short_ci);
+    std::iter::once("stdout").chain(selected.map(|broker| broker.name))
+}
+
 /// Builds and runs `tests/two-providers`, which is outside the workspace, with the workspace's dependency versions.
 fn two_providers() -> Outcome {
     share_lock("tests/two-providers")?;
@@ -199,8 +203,8 @@ fn two_providers() -> Outcome {
     execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
 }
 
-fn clippy(what: &[&str]) -> Outcome {
-    execute(cargo(&["clippy", "--all-targets"]).args(what).args(["--", "-D", "warnings"]))
+fn clippy(arguments: &[impl AsRef<OsStr>]) -> Outcome {
+    execute(cargo(&["clippy", "--all-targets"]).args(arguments).args(["--", "-D", "warnings"]))
 }
 
 fn words(text: &str) -> Vec<String> {

@@ -4,12 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 
-use outbox_services::sqs::{self, Emulator};
-use outbox_services::{CHECK, kafka, nats, rabbitmq};
+use outbox_services::CHECK;
 
 use crate::Outcome;
+use crate::brokers::{self, BROKERS, Broker, ClusterRun, Server};
 use crate::cargo::root;
-use crate::servers::variable;
 
 /// The path of the page, relative to the workspace root.
 const PAGE: &str = "docs/brokers/conformance.md";
@@ -45,13 +44,6 @@ It fails if an event is lost, reordered within its aggregate or acknowledged wit
 used (`max_attempts = 1`). Duplicates are allowed. Network partitions and disk loss are not tested.
 
 ";
-
-/// The server, destination and test name of each cluster run.
-const CLUSTER_RUNS: [[&str; 3]; 3] = [
-    ["Apache Kafka", "3 partitions, 3 replicas, `min.insync.replicas=2`", "clusters::kafka_survives_node_failures"],
-    ["NATS", "JetStream stream, 3 replicas", "clusters::nats_survives_node_failures"],
-    ["RabbitMQ", "Quorum queue, 3 members", "clusters::rabbitmq_survives_node_failures"],
-];
 
 /// Introduces the last table of the page, which depends on the machine and is not compared.
 const SERVERS: &str = "
@@ -98,35 +90,40 @@ fn is_current(page: &str, results: &str) -> bool {
     page.split_once(SERVERS).is_some_and(|(written, _)| written == results)
 }
 
+/// The brokers' servers in the page's order, which is alphabetical.
+fn sorted_servers() -> Vec<&'static Server> {
+    let mut servers = brokers::servers();
+    servers.sort_by_key(|server| server.service.key);
+    servers
+}
+
+fn cluster_runs() -> impl Iterator<Item = &'static ClusterRun> {
+    sorted_servers().into_iter().filter_map(|server| server.cluster_run.as_ref())
+}
+
 fn missing_cluster_run(ledger: &str) -> Option<&'static str> {
-    CLUSTER_RUNS.into_iter().map(|[_, _, test]| test).find(|test| !ledger.contains(&format!("\tused\t{test}\n")))
+    cluster_runs().map(|run| run.test).find(|test| !ledger.contains(&format!("\tused\t{test}\n")))
 }
 
 fn cluster_table() -> String {
     let mut rows = vec![vec!["Server", "Destination", "Test"]];
-    rows.extend(CLUSTER_RUNS.map(Vec::from));
+    rows.extend(cluster_runs().map(|run| vec![run.product, run.destination, run.test]));
     aligned(&rows)
 }
 
 fn server_table() -> outbox_services::Result<String> {
-    let version = |installed: &str, overrides: &[&str]| {
-        let external = overrides.iter().any(|name| variable(name).is_some());
-        if external { "unknown (external server)" } else { installed }.to_owned()
-    };
-    let kafka = version(kafka::VERSION, &[kafka::URL_VARIABLE, kafka::HOME_VARIABLE]);
-    let new_nats = version(&nats::Binary::find(nats::Version::New)?.version, &[nats::URL_VARIABLE]);
-    let old_nats = nats::Binary::find(nats::Version::Old)?.version;
-    let rabbitmq = version(&rabbitmq::Binaries::find()?.version(), &[rabbitmq::URL_VARIABLE]);
-    let fauxqs = version(Emulator::Fauxqs.version(), &[sqs::URL_VARIABLE]);
-    Ok(aligned(&[
-        vec!["Server", "Version", "Used for"],
-        vec!["Apache Kafka", kafka.as_str(), "`kafka` columns, cluster run"],
-        vec!["NATS", new_nats.as_str(), "`nats new server` column, cluster run"],
-        vec!["NATS", old_nats.as_str(), "`nats old server` column"],
-        vec!["RabbitMQ", rabbitmq.as_str(), "`rabbitmq` columns, cluster run"],
-        vec!["fauxqs (SQS emulator)", fauxqs.as_str(), "`sqs` columns"],
-        vec!["MiniStack (SQS emulator)", Emulator::Ministack.version(), "Restart tests outside this suite"],
-    ]))
+    let mut versions = Vec::new();
+    for server in sorted_servers() {
+        versions.extend((server.versions)()?);
+    }
+    let mut rows = vec![vec!["Server", "Version", "Used for"]];
+    rows.extend(versions.iter().map(|row| vec![row.product, row.version.as_str(), row.used_for]));
+    Ok(aligned(&rows))
+}
+
+fn is_emulated(package: &str) -> bool {
+    let uses_emulator = |broker: &Broker| broker.server.as_ref().is_some_and(|server| server.is_emulator);
+    BROKERS.iter().any(|broker| broker.package == package && uses_emulator(broker))
 }
 
 fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
@@ -140,7 +137,7 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
                 let column = match broker {
                     // The relay's built-in publishers have no broker name to add.
                     "relay" => variant.to_owned(),
-                    "sqs" => format!("sqs {variant} (emulator)"),
+                    _ if is_emulated(package) => format!("{broker} {variant} (emulator)"),
                     _ => format!("{broker} {variant}"),
                 };
                 let column = column.replace('_', " ");
@@ -210,7 +207,7 @@ fn aligned(rows: &[Vec<&str>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{CLUSTER_RUNS, SERVERS, is_current, lines, missing_cluster_run, table};
+    use super::{SERVERS, cluster_runs, is_current, lines, missing_cluster_run, table};
 
     #[test]
     fn results_are_compared_but_server_versions_are_not() {
@@ -224,9 +221,10 @@ mod tests {
 
     #[test]
     fn missing_cluster_run_is_reported() {
-        let ledger = CLUSTER_RUNS.map(|[_, _, test]| format!("pg\tused\t{test}\n"));
+        let ledger: Vec<String> = cluster_runs().map(|run| format!("pg\tused\t{}\n", run.test)).collect();
         assert_eq!(missing_cluster_run(&ledger.concat()), None);
-        assert_eq!(missing_cluster_run(&ledger[1..].concat()), Some(CLUSTER_RUNS[0][2]));
+        let first = cluster_runs().next().unwrap();
+        assert_eq!(missing_cluster_run(&ledger[1..].concat()), Some(first.test));
     }
 
     #[test]

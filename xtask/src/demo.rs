@@ -1,18 +1,11 @@
 //! `cargo xtask demo`: starts the required services and runs the demo from the examples package.
 
 use crate::Outcome;
+use crate::brokers::{self, BROKERS, Server};
 use crate::cargo::{bin_dir, cargo, execute};
-use crate::servers::{Broker, Purpose, Servers, find_postgres};
+use crate::database::find_postgres;
+use crate::servers::{Purpose, Servers};
 use crate::test::set_binary_paths;
-
-/// Each broker of the demo but standard output, which needs none: its name, which is also its feature, and its server.
-const BROKERS: [(&str, Option<Broker>); 5] = [
-    ("rabbitmq", Some(Broker::RabbitMq)),
-    ("nats", Some(Broker::Nats)),
-    ("sqs", Some(Broker::Sqs)),
-    ("kafka", Some(Broker::Kafka)),
-    ("webhook", None),
-];
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== build (the first build takes several minutes)");
@@ -47,18 +40,19 @@ fn features(arguments: &[String]) -> String {
     let is_custom = arguments.iter().any(|argument| argument == "--custom-relay");
     let is_ui = arguments.iter().any(|argument| argument == "--ui");
     // The custom relay example is a single file that uses every broker.
-    let chosen =
-        BROKERS.iter().filter(|(name, _)| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");
+    let chosen = brokers::names()
+        .into_iter()
+        .filter(|name| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");
     let mut features = vec!["outbox-relay/cli".to_owned()];
-    features.extend(chosen.map(|(name, _)| format!("outbox-examples/{name}")));
+    features.extend(chosen.map(|name| format!("outbox-examples/{name}")));
     features.extend(is_custom.then(|| "outbox-examples/custom-relay".to_owned()));
     features.join(",")
 }
 
 /// Returns the servers of the brokers selected with `--broker`.
-fn servers(arguments: &[String]) -> Vec<Broker> {
-    let named = BROKERS.iter().filter(|(name, _)| is_named(arguments, name));
-    named.filter_map(|(_, server)| *server).collect()
+fn servers(arguments: &[String]) -> Vec<&'static Server> {
+    let named = BROKERS.iter().filter(|broker| is_named(arguments, broker.name));
+    named.filter_map(|broker| broker.server.as_ref()).collect()
 }
 
 fn is_named(arguments: &[String], broker: &str) -> bool {
@@ -68,7 +62,7 @@ fn is_named(arguments: &[String], broker: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Broker, features, servers};
+    use super::{features, servers};
 
     fn words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
@@ -76,13 +70,14 @@ mod tests {
 
     #[test]
     fn starts_only_the_server_of_the_selected_broker() {
-        assert_eq!(servers(&words("--broker rabbitmq --events 5")), [Broker::RabbitMq]);
-        assert_eq!(servers(&words("--broker=nats")), [Broker::Nats]);
-        assert_eq!(servers(&words("--broker=sqs")), [Broker::Sqs]);
-        assert_eq!(servers(&words("--broker kafka")), [Broker::Kafka]);
-        assert_eq!(servers(&words("--broker webhook")), []);
-        assert_eq!(servers(&words("--broker stdout")), []);
-        assert_eq!(servers(&[]), []);
+        let started = |text: &str| servers(&words(text)).iter().map(|server| server.service.key).collect::<Vec<_>>();
+        assert_eq!(started("--broker rabbitmq --events 5"), ["rabbitmq"]);
+        assert_eq!(started("--broker=nats"), ["nats"]);
+        assert_eq!(started("--broker=sqs"), ["sqs"]);
+        assert_eq!(started("--broker kafka"), ["kafka"]);
+        assert_eq!(started("--broker webhook"), [""; 0]);
+        assert_eq!(started("--broker stdout"), [""; 0]);
+        assert_eq!(started(""), [""; 0]);
     }
 
     #[test]

@@ -2,46 +2,28 @@
 //! compiles in seconds.
 
 mod bench;
+mod brokers;
 mod cargo;
 mod chaos;
 mod ci;
 mod compat;
 mod conformance;
+mod database;
 mod demo;
 mod dist;
 mod drivers;
+mod environment;
 mod fuzz;
+mod launch;
 mod prerequisites;
 mod scripts;
 mod servers;
 mod services;
+mod state;
 mod test;
 mod tidy;
 
 use std::process::ExitCode;
-
-const HELP: &str = "\
-cargo xtask <command>
-
-  demo [--broker stdout|rabbitmq|nats|sqs|kafka|webhook] [--capture] [--ui] [...]
-                                           start the required services and run the demo
-  test [--full] [--pg MAJOR] [--relays N] [nextest arguments]
-                                           run all tests against real services; --relays sets relays per test
-  test --unit                              run the tests that need no server
-  bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)
-  chaos [--minutes N] [--seed S] [--seeds N] [--broker rabbitmq|nats]
-                                           inject faults and verify the delivery history
-  dist [--broker NAME]                     build release archives in target/dist (docs/installing.md)
-  install-check                            install the relay from its packages and from Git, and run it
-  drivers                                  lint and test the diesel-async, SeaORM and sqlx 0.8 producers
-  fuzz [--minutes N] [TARGET]              fuzz the input parsers
-  compat                                   check compatibility with a build of the last release
-  tidy                                     check repository conventions and documentation links
-  ci [--full]                              run the CI checks; --full adds the release checks
-  services up [--pg MAJOR] | down | status keep services running between runs
-
-To use an existing service, set OUTBOX_TEST_<PG|AMQP|NATS|SQS|KAFKA>_URL. Otherwise the service is started from
-installed binaries or downloaded to target/services. Root access is not required.";
 
 /// The result of a command. An error is a complete message for the user.
 type Outcome<T = ()> = Result<T, String>;
@@ -66,10 +48,10 @@ fn main() -> ExitCode {
         "chaos" => chaos::run(rest),
         "fuzz" => fuzz::run(rest),
         "help" | "--help" | "-h" => {
-            println!("{HELP}");
+            println!("{}", help());
             Ok(())
         }
-        unknown => Err(format!("unknown command `{unknown}`\n\n{HELP}")),
+        unknown => Err(format!("unknown command `{unknown}`\n\n{}", help())),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
@@ -78,4 +60,46 @@ fn main() -> ExitCode {
             ExitCode::FAILURE
         }
     }
+}
+
+fn help() -> String {
+    let (all_brokers, chaos_brokers) = (brokers::names().join("|"), chaos::broker_names().join("|"));
+    let variables: Vec<&str> = brokers::services()
+        .map(|service| service.url_variable.trim_start_matches("OUTBOX_TEST_").trim_end_matches("_URL"))
+        .collect();
+    let variables = variables.join("|");
+    format!(
+        "\
+cargo xtask <command>
+
+  demo [--broker stdout|{all_brokers}] [--capture] [--ui] [...]
+                                           start the required services and run the demo
+  test [--full] [--pg MAJOR] [--relays N] [nextest arguments]
+                                           run all tests against real services; --relays sets relays per test
+  test --unit                              run the tests that need no server
+  bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)
+  chaos [--minutes N] [--seed S] [--seeds N] [--broker {chaos_brokers}]
+                                           inject faults and verify the delivery history
+  dist [--broker NAME]                     build release archives in target/dist (docs/installing.md)
+  install-check                            install the relay from its packages and from Git, and run it
+  drivers                                  lint and test the diesel-async, SeaORM and sqlx 0.8 producers
+  fuzz [--minutes N] [TARGET]              fuzz the input parsers
+  compat                                   check compatibility with a build of the last release
+  tidy                                     check repository conventions and documentation links
+  ci [--full]                              run the CI checks; --full adds the release checks
+  services up [--pg MAJOR] | down | status keep services running between runs
+
+To use an existing service, set OUTBOX_TEST_<{variables}>_URL. Otherwise the service is started from
+installed binaries or downloaded to target/services. Root access is not required."
+    )
+}
+
+/// Prints a download's progress message.
+fn progress(line: &str) {
+    println!("{line}");
+}
+
+/// Converts a launcher's error to the error type of [`Outcome`].
+fn error_text(error: outbox_services::ServiceError) -> String {
+    error.to_string()
 }

@@ -2,8 +2,8 @@
 
 use outbox_services::{Result, drivers, install};
 
-use crate::Outcome;
 use crate::cargo::has_program;
+use crate::{Outcome, progress};
 
 /// Programs that tests run and that cannot be installed into the cache, each with the package that provides it.
 const PROGRAMS: [(&str, &str); 7] = [
@@ -44,8 +44,4 @@ pub(crate) fn install<T>(servers: Outcome<T>) -> Outcome<T> {
         Err(problem) => problems.push(problem),
     }
     Err(format!("missing prerequisites (`cargo xtask test --unit` needs no server):\n{}", problems.join("\n")))
-}
-
-pub(crate) fn progress(line: &str) {
-    println!("{line}");
 }

@@ -2,9 +2,8 @@
 
 use std::process::Command;
 
-use crate::Outcome;
 use crate::cargo::{execute, root};
-use crate::prerequisites::progress;
+use crate::{Outcome, progress};
 
 const ASSETS: &str = "crates/outbox-relay/src/http/console/assets";
 

@@ -8,11 +8,8 @@ use std::process::Command;
 use outbox_services::{CHECK, LEDGER_VARIABLE, REQUIRE_VARIABLE, install};
 
 use crate::cargo::{bin_dir, cargo, execute, nextest};
-use crate::servers::{Broker, Purpose, Servers};
-use crate::{Outcome, conformance, prerequisites};
-
-/// The services that a complete run must use.
-const REQUIRED: [&str; 5] = ["pg", "amqp", "nats", "sqs", "kafka"];
+use crate::servers::{Purpose, Servers};
+use crate::{Outcome, brokers, conformance, prerequisites};
 
 /// Holds the path of the `outbox-relay` binary for tests.
 pub(crate) const RELAY_VARIABLE: &str = "OUTBOX_RELAY_BIN";
@@ -35,7 +32,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     let relays = take_relays(&mut filter)?;
     let full = filter.iter().position(|argument| argument == "--full").map(|at| filter.remove(at)).is_some();
     println!("== services");
-    let servers = prerequisites::install(Servers::acquire(Purpose::Tests, major, &Broker::ALL))?;
+    let servers = prerequisites::install(Servers::acquire(Purpose::Tests, major, &brokers::servers()))?;
     println!("== build");
     build()?;
     let ledger = Ledger::new()?;
@@ -43,7 +40,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     let run_tests = |command: &mut Command| {
         servers.set_environment(command);
         set_binary_paths(command);
-        command.env(REQUIRE_VARIABLE, REQUIRED.join(",")).env(LEDGER_VARIABLE, &ledger.path);
+        command.env(REQUIRE_VARIABLE, required_services().join(",")).env(LEDGER_VARIABLE, &ledger.path);
         if full {
             command.env(FULL_VARIABLE, "1").env("NEXTEST_PROFILE", "full");
         }
@@ -64,6 +61,11 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     println!("== services used");
     check_services(&recorded, selection.is_empty())?;
     conformed
+}
+
+/// The services that a complete run must use.
+fn required_services() -> Vec<&'static str> {
+    brokers::services().map(|service| service.test_key).collect()
 }
 
 /// Builds the binaries that tests run. Building them together with the tests unifies features once, so that no crate is
@@ -146,7 +148,7 @@ fn summarize_services(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
         .filter(|line| line.0 != CHECK)
         .collect();
     let mut services: BTreeSet<&str> = lines.iter().map(|line| line.0).collect();
-    services.extend(REQUIRED);
+    services.extend(required_services());
     let (mut report, mut problems) = (String::new(), Vec::new());
     for service in services {
         let count = |what: &str| lines.iter().filter(|line| line.0 == service && line.1 == what).count();
@@ -164,11 +166,12 @@ fn summarize_services(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use super::{summarize_services, take_major, take_relays};
+    use super::{required_services, summarize_services, take_major, take_relays};
 
     #[test]
     fn unused_or_skipped_service_fails_the_run() {
-        let others = "nats\tused\tc\nsqs\tused\td\nkafka\tused\te\n";
+        let others = required_services().into_iter().filter(|service| !["pg", "amqp"].contains(service));
+        let others = others.map(|service| format!("{service}\tused\tc\n")).collect::<Vec<_>>().concat();
         let all = format!("pg\tused\ta\npg\tused\ta\namqp\tused\tb\n{others}");
         assert_eq!(summarize_services(&all, true).1, Vec::<String>::new());
         assert_eq!(summarize_services(&format!("pg\tused\ta\n{others}"), true).1, ["no test used `amqp`"]);

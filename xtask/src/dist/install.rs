@@ -4,9 +4,9 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use super::{run_quietly, trial};
+use super::{package_arguments, packages, run_quietly, trial};
 use crate::Outcome;
-use crate::cargo::{LIBRARIES, bin_dir, cargo, execute, output, root};
+use crate::cargo::{bin_dir, cargo, execute, output, root};
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     if !arguments.is_empty() {
@@ -25,10 +25,12 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
 
 /// Builds the packages and unpacks them into a workspace where they replace the registry's crates of the same names.
 fn unpack(workspace: &Path) -> Outcome {
-    execute(cargo(&["package", "--allow-dirty", "--quiet", "--no-verify", "--exclude-lockfile"]).args(LIBRARIES))?;
+    execute(
+        cargo(&["package", "--allow-dirty", "--quiet", "--no-verify", "--exclude-lockfile"]).args(package_arguments()),
+    )?;
     let failed = |error| format!("cannot write to {}: {error}", workspace.display());
     let mut manifest = "[workspace]\nresolver = '3'\nmembers = ['outbox-relay']\n[patch.crates-io]\n".to_owned();
-    for name in LIBRARIES.map(|argument| argument.trim_start_matches("--package=")) {
+    for name in packages() {
         let archive = bin_dir().with_file_name(format!("package/{name}-{}.crate", env!("CARGO_PKG_VERSION")));
         fs::create_dir_all(workspace.join(name)).map_err(failed)?;
         // Packages have fixed timestamps. `-m` resets them, so that Cargo never reuses a stale build.

@@ -10,19 +10,22 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::Outcome;
+use crate::brokers::{self, BROKERS};
 use crate::cargo::{cargo, execute, output, root};
-use crate::ci::RELAY_BROKERS;
 
-const USAGE: &str = "usage: cargo xtask dist [--broker rabbitmq|nats|sqs|kafka|webhook]";
+/// The published crates other than the brokers' publishers.
+const BASE_PACKAGES: [&str; 6] =
+    ["outbox-core", "outbox-derive", "outbox-pg", "outbox-producer", "outbox-relay", "outbox-tls"];
 
 /// A separate target directory. Cargo would otherwise build the `dist` profile in `target/dist`, next to the archives.
 const BUILD_DIR: &str = "target/dist-build";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
+    let usage = || format!("usage: cargo xtask dist [--broker {}]", brokers::names().join("|"));
     let broker = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => None,
-        ["--broker", name] => Some(RELAY_BROKERS.into_iter().find(|broker| *broker == name).ok_or(USAGE)?),
-        _ => return Err(USAGE.to_owned()),
+        ["--broker", name] => Some(brokers::names().into_iter().find(|broker| *broker == name).ok_or_else(usage)?),
+        _ => return Err(usage()),
     };
     let features = features(broker);
     println!("== build (the first build takes about 15 minutes)");
@@ -43,9 +46,21 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     trial::run(&name, |dir| run_quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
 }
 
+/// The names of the published crates, sorted.
+fn packages() -> Vec<&'static str> {
+    let mut packages: Vec<_> = BASE_PACKAGES.into_iter().chain(BROKERS.iter().map(|broker| broker.package)).collect();
+    packages.sort_unstable();
+    packages
+}
+
+/// Cargo arguments that select the published crates.
+pub(crate) fn package_arguments() -> Vec<String> {
+    packages().into_iter().map(|name| format!("--package={name}")).collect()
+}
+
 fn features(broker: Option<&str>) -> String {
-    let brokers = broker.map_or_else(|| RELAY_BROKERS.join(","), str::to_owned);
-    format!("cli,traces,{brokers}")
+    let enabled = broker.map_or_else(|| brokers::names().join(","), str::to_owned);
+    format!("cli,traces,{enabled}")
 }
 
 /// Returns the workspace version followed by the host's target triple.

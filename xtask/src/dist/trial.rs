@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use outbox_services::process::{Guard, Identity, free_port, private_dir, wait_until};
 
 use super::run_quietly;
-use crate::Outcome;
 use crate::cargo::output;
-use crate::servers::start_postgres;
+use crate::database::start_postgres;
+use crate::{Outcome, error_text};
 
 const EVENTS: usize = 1000;
 
@@ -21,12 +21,11 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// `install` must put `outbox-relay` in the directory that it is given.
 pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome {
-    let text = |error: outbox_services::ServiceError| error.to_string();
     let postgres = start_postgres(None)?;
-    let dir = private_dir("outbox-dist").map_err(text)?;
-    let mut guard = Guard::new(&dir).map_err(text)?;
+    let dir = private_dir("outbox-dist").map_err(error_text)?;
+    let mut guard = Guard::new(&dir).map_err(error_text)?;
     install(&dir)?;
-    let port = free_port().map_err(text)?;
+    let port = free_port().map_err(error_text)?;
     let (url, listen) = (postgres.url(), format!("127.0.0.1:{port}"));
     let config = format!("[database]\nurl = \"{url}\"\n[admin]\nlisten = \"{listen}\"\n[[route]]\n[route.stdout]\n");
     let failed = |error: std::io::Error| format!("smoke test in {}: {error}", dir.display());
@@ -47,13 +46,13 @@ pub(super) fn run(name: &str, install: impl FnOnce(&Path) -> Outcome) -> Outcome
     let started = Instant::now();
     let mut running = relay().arg("run").stdin(Stdio::null()).stdout(out).stderr(err).spawn().map_err(failed)?;
     let process = Identity::of(running.id()).ok_or_else(|| format!("the relay from {name} exited immediately"))?;
-    guard.watch(&process).map_err(text)?;
+    guard.watch(&process).map_err(error_text)?;
     let ready = wait_until(TIMEOUT, || is_ready(&listen));
     let took = started.elapsed();
     let lines = || fs::read_to_string(&delivered).unwrap_or_default().lines().count();
     let all = wait_until(TIMEOUT, || lines() >= EVENTS);
-    process.signal("TERM").map_err(text)?;
-    process.wait_gone(TIMEOUT).map_err(text)?;
+    process.signal("TERM").map_err(error_text)?;
+    process.wait_gone(TIMEOUT).map_err(error_text)?;
     let status = running.wait().map_err(failed)?;
     if !ready || !all || lines() != EVENTS || !status.success() {
         let log = fs::read_to_string(&log).unwrap_or_default();

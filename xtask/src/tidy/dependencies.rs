@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use super::Finding;
 use crate::Outcome;
+use crate::brokers::BROKERS;
 use crate::cargo::{cargo, output};
 
 /// The crates that a package must not have as normal or build dependencies when built with the given features.
@@ -14,24 +15,19 @@ struct Rule {
     remedy: &'static str,
 }
 
-/// Each adapter with its feature of the relay and the client that it alone brings. Webhooks have no client of their own:
-/// the AWS SDK stands on the same HTTP library.
-const ADAPTERS: [(&str, &str, &str); 6] = [
-    ("outbox-pg", "postgres", "sqlx-core"),
-    ("outbox-rabbitmq", "rabbitmq", "lapin"),
-    ("outbox-nats", "nats", "async-nats"),
-    ("outbox-sqs", "sqs", "aws-sdk-sqs"),
-    ("outbox-kafka", "kafka", "krafka"),
-    ("outbox-webhook", "webhook", "outbox-webhook"),
-];
-
 /// Crates that no published crate may depend on: other crypto providers, system TLS libraries and test code.
 const ALWAYS_FORBIDDEN: [&str; 6] =
     ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls", "outbox-testkit", "outbox-services"];
 
+/// Returns the crate, relay feature and client library of the PostgreSQL adapter and of each broker.
+fn adapters() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    let brokers = BROKERS.iter().map(|broker| (broker.package, broker.name, broker.client));
+    std::iter::once(("outbox-pg", "postgres", "sqlx-core")).chain(brokers)
+}
+
 /// Returns the crate and client library of every adapter except `adapter`.
 fn others(adapter: &str) -> Vec<&'static str> {
-    let other = ADAPTERS.into_iter().filter(|(name, ..)| *name != adapter);
+    let other = adapters().filter(|(name, ..)| *name != adapter);
     other.flat_map(|(name, _, client)| [name, client]).collect()
 }
 
@@ -75,7 +71,7 @@ fn rules() -> Vec<Rule> {
             remedy: "the task runner must compile in seconds: keep drivers and runtimes out of it",
         },
     ];
-    for (adapter, feature, _) in ADAPTERS {
+    for (adapter, feature, _) in adapters() {
         rules.push(Rule {
             package: adapter,
             features: vec!["--all-features"],

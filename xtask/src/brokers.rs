@@ -1,0 +1,280 @@
+//! The table of brokers. Every command derives its broker list from [`BROKERS`], so a new broker needs one entry.
+
+use outbox_services::install;
+use outbox_services::kafka::{self, Kafka};
+use outbox_services::nats::{self, Nats};
+use outbox_services::rabbitmq::{self, RabbitMq};
+use outbox_services::sqs::{self, Emulator, Sqs};
+
+use crate::environment::variable;
+use crate::launch::{Service, Started};
+use crate::state::Entry;
+use crate::{Outcome, database, error_text, progress};
+
+/// A destination that has its own publisher crate.
+pub(crate) struct Broker {
+    /// The value of `--broker`, and the Cargo feature of the relay and the examples.
+    pub(crate) name: &'static str,
+    pub(crate) package: &'static str,
+    /// The client library, which `tidy` forbids wherever this broker is not enabled.
+    pub(crate) client: &'static str,
+    /// Whether `ci` runs the demo on this broker even without `--full`.
+    pub(crate) demo_in_short_ci: bool,
+    pub(crate) chaos: Chaos,
+    /// `None` if the tests and the demo run the destination in-process.
+    pub(crate) server: Option<Server>,
+}
+
+/// Whether the chaos test runs on a broker.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Chaos {
+    Unsupported,
+    /// Only `cargo xtask chaos` runs it.
+    Manual,
+    /// `ci --full` also runs it.
+    InFullCi,
+}
+
+/// How to run a broker's server, and how the conformance page describes it.
+pub(crate) struct Server {
+    pub(crate) service: Service,
+    /// Starts the shared server, downloading it if necessary.
+    pub(crate) start: fn() -> Outcome<Started>,
+    /// Downloads the binaries that tests need for private servers.
+    pub(crate) install_for_tests: fn() -> Outcome,
+    pub(crate) is_emulator: bool,
+    pub(crate) cluster_run: Option<ClusterRun>,
+    /// Returns the rows for the conformance page's table of servers.
+    pub(crate) versions: fn() -> outbox_services::Result<Vec<ServerVersion>>,
+}
+
+/// A test on a three-node cluster, which the conformance page lists.
+pub(crate) struct ClusterRun {
+    pub(crate) product: &'static str,
+    pub(crate) destination: &'static str,
+    pub(crate) test: &'static str,
+}
+
+/// A server version that the tests use.
+pub(crate) struct ServerVersion {
+    pub(crate) product: &'static str,
+    pub(crate) version: String,
+    pub(crate) used_for: &'static str,
+}
+
+/// All brokers, in the order in which commands list and run them.
+pub(crate) static BROKERS: &[Broker] = &[
+    Broker {
+        name: "rabbitmq",
+        package: "outbox-rabbitmq",
+        client: "lapin",
+        demo_in_short_ci: true,
+        chaos: Chaos::InFullCi,
+        server: Some(Server {
+            service: Service {
+                key: "rabbitmq",
+                display_name: "RabbitMQ",
+                test_key: "amqp",
+                url_variable: rabbitmq::URL_VARIABLE,
+                management_url_variable: Some(rabbitmq::MANAGEMENT_URL_VARIABLE),
+                stop_signal: "TERM",
+            },
+            start: start_rabbitmq,
+            install_for_tests: || Ok(()),
+            is_emulator: false,
+            cluster_run: Some(ClusterRun {
+                product: "RabbitMQ",
+                destination: "Quorum queue, 3 members",
+                test: "clusters::rabbitmq_survives_node_failures",
+            }),
+            versions: rabbitmq_versions,
+        }),
+    },
+    Broker {
+        name: "nats",
+        package: "outbox-nats",
+        client: "async-nats",
+        demo_in_short_ci: false,
+        chaos: Chaos::InFullCi,
+        server: Some(Server {
+            service: Service {
+                key: "nats",
+                display_name: "NATS",
+                test_key: "nats",
+                url_variable: nats::URL_VARIABLE,
+                management_url_variable: None,
+                stop_signal: "TERM",
+            },
+            start: start_nats,
+            install_for_tests: || install_nats(nats::Version::New).and_then(|()| install_nats(nats::Version::Old)),
+            is_emulator: false,
+            cluster_run: Some(ClusterRun {
+                product: "NATS",
+                destination: "JetStream stream, 3 replicas",
+                test: "clusters::nats_survives_node_failures",
+            }),
+            versions: nats_versions,
+        }),
+    },
+    Broker {
+        name: "sqs",
+        package: "outbox-sqs",
+        client: "aws-sdk-sqs",
+        demo_in_short_ci: false,
+        chaos: Chaos::Unsupported,
+        server: Some(Server {
+            service: Service {
+                key: "sqs",
+                display_name: "SQS",
+                test_key: "sqs",
+                url_variable: sqs::URL_VARIABLE,
+                management_url_variable: None,
+                stop_signal: "TERM",
+            },
+            start: start_sqs,
+            install_for_tests: || install_sqs(Emulator::Fauxqs).and_then(|()| install_sqs(Emulator::Ministack)),
+            is_emulator: true,
+            cluster_run: None,
+            versions: sqs_versions,
+        }),
+    },
+    Broker {
+        name: "kafka",
+        package: "outbox-kafka",
+        client: "krafka",
+        demo_in_short_ci: false,
+        chaos: Chaos::Manual,
+        server: Some(Server {
+            service: Service {
+                key: "kafka",
+                display_name: "Kafka",
+                test_key: "kafka",
+                url_variable: kafka::URL_VARIABLE,
+                management_url_variable: None,
+                stop_signal: "TERM",
+            },
+            start: start_kafka,
+            install_for_tests: install_kafka,
+            is_emulator: false,
+            cluster_run: Some(ClusterRun {
+                product: "Apache Kafka",
+                destination: "3 partitions, 3 replicas, `min.insync.replicas=2`",
+                test: "clusters::kafka_survives_node_failures",
+            }),
+            versions: kafka_versions,
+        }),
+    },
+    Broker {
+        name: "webhook",
+        package: "outbox-webhook",
+        // The AWS SDK uses the same HTTP library, so no client is specific to webhooks.
+        client: "outbox-webhook",
+        demo_in_short_ci: false,
+        chaos: Chaos::Unsupported,
+        server: None,
+    },
+];
+
+/// The names of all brokers.
+pub(crate) fn names() -> Vec<&'static str> {
+    BROKERS.iter().map(|broker| broker.name).collect()
+}
+
+/// The servers of the brokers that have one.
+pub(crate) fn servers() -> Vec<&'static Server> {
+    BROKERS.iter().filter_map(|broker| broker.server.as_ref()).collect()
+}
+
+/// PostgreSQL, followed by the brokers' servers.
+pub(crate) fn services() -> impl Iterator<Item = &'static Service> {
+    std::iter::once(&database::SERVICE).chain(servers().into_iter().map(|server| &server.service))
+}
+
+fn start_rabbitmq() -> Outcome<Started> {
+    let binaries = install::rabbitmq(&progress).and_then(|_| rabbitmq::Binaries::find()).map_err(error_text)?;
+    println!("RabbitMQ: starting version {} (4 to 20 s)", binaries.version());
+    let node = RabbitMq::start().map_err(error_text)?;
+    let environment =
+        vec![(rabbitmq::URL_VARIABLE, node.url()), (rabbitmq::MANAGEMENT_URL_VARIABLE, node.management_url())];
+    Ok(Started::new(environment, move || {
+        let rabbitmq::Detached { processes, dir, url, management_url } = node.detach()?;
+        Ok(Entry { processes, dir, url, management_url: Some(management_url), major: None })
+    }))
+}
+
+fn rabbitmq_versions() -> outbox_services::Result<Vec<ServerVersion>> {
+    let version = unless_external(&rabbitmq::Binaries::find()?.version(), &[rabbitmq::URL_VARIABLE]);
+    Ok(vec![ServerVersion { product: "RabbitMQ", version, used_for: "`rabbitmq` columns, cluster run" }])
+}
+
+fn start_nats() -> Outcome<Started> {
+    install_nats(nats::Version::New)?;
+    println!("NATS: starting");
+    let server = Nats::start(nats::Version::New).map_err(error_text)?;
+    let environment = vec![(nats::URL_VARIABLE, server.url())];
+    Ok(Started::new(environment, move || server.detach().map(Entry::from)))
+}
+
+fn install_nats(series: nats::Version) -> Outcome {
+    if nats::Binary::find(series).is_err() {
+        nats::download(series, &progress).map_err(error_text)?;
+    }
+    Ok(())
+}
+
+fn nats_versions() -> outbox_services::Result<Vec<ServerVersion>> {
+    let new = unless_external(&nats::Binary::find(nats::Version::New)?.version, &[nats::URL_VARIABLE]);
+    let old = nats::Binary::find(nats::Version::Old)?.version;
+    Ok(vec![
+        ServerVersion { product: "NATS", version: new, used_for: "`nats new server` column, cluster run" },
+        ServerVersion { product: "NATS", version: old, used_for: "`nats old server` column" },
+    ])
+}
+
+fn start_sqs() -> Outcome<Started> {
+    install_sqs(Emulator::Fauxqs)?;
+    println!("SQS: starting {}", Emulator::Fauxqs.name());
+    let server = Sqs::start(Emulator::Fauxqs).map_err(error_text)?;
+    let environment = vec![(sqs::URL_VARIABLE, server.url())];
+    Ok(Started::new(environment, move || server.detach().map(Entry::from)))
+}
+
+fn install_sqs(emulator: Emulator) -> Outcome {
+    sqs::install(emulator, &progress).map(drop).map_err(error_text)
+}
+
+fn sqs_versions() -> outbox_services::Result<Vec<ServerVersion>> {
+    let fauxqs = unless_external(Emulator::Fauxqs.version(), &[sqs::URL_VARIABLE]);
+    let ministack = Emulator::Ministack.version().to_owned();
+    Ok(vec![
+        ServerVersion { product: "fauxqs (SQS emulator)", version: fauxqs, used_for: "`sqs` columns" },
+        ServerVersion {
+            product: "MiniStack (SQS emulator)",
+            version: ministack,
+            used_for: "Restart tests outside this suite",
+        },
+    ])
+}
+
+fn start_kafka() -> Outcome<Started> {
+    install_kafka()?;
+    println!("Kafka: starting (3 to 10 s)");
+    let broker = Kafka::start(kafka::Options::default()).map_err(error_text)?;
+    let environment = vec![(kafka::URL_VARIABLE, broker.url())];
+    Ok(Started::new(environment, move || broker.detach().map(Entry::from)))
+}
+
+fn install_kafka() -> Outcome {
+    install::kafka(&progress).map(drop).map_err(error_text)
+}
+
+fn kafka_versions() -> outbox_services::Result<Vec<ServerVersion>> {
+    let version = unless_external(kafka::VERSION, &[kafka::URL_VARIABLE, kafka::HOME_VARIABLE]);
+    Ok(vec![ServerVersion { product: "Apache Kafka", version, used_for: "`kafka` columns, cluster run" }])
+}
+
+/// Returns the installed version, or a placeholder if one of the variables in `overrides` selects another server.
+fn unless_external(installed: &str, overrides: &[&str]) -> String {
+    let external = overrides.iter().any(|name| variable(name).is_some());
+    if external { "unknown (external server)" } else { installed }.to_owned()
+}

@@ -1,0 +1,47 @@
+//! Selects, downloads and starts PostgreSQL.
+
+use outbox_services::install;
+use outbox_services::postgres::{BIN_VARIABLE, Binaries, Options, Postgres, URL_VARIABLE};
+
+use crate::launch::{Service, Started};
+use crate::state::Entry;
+use crate::{Outcome, error_text, progress};
+
+pub(crate) static SERVICE: Service = Service {
+    key: "postgres",
+    display_name: "PostgreSQL",
+    test_key: "pg",
+    url_variable: URL_VARIABLE,
+    management_url_variable: None,
+    // `SIGTERM` would wait for all clients to disconnect.
+    stop_signal: "INT",
+};
+
+/// The version to download if PostgreSQL is not installed: the newest supported one.
+const DEFAULT_MAJOR: u32 = *install::POSTGRES_MAJORS.end();
+
+/// Locates PostgreSQL's binaries, downloading them if necessary.
+pub(crate) fn find_postgres(major: Option<u32>) -> Outcome<Binaries> {
+    Binaries::find(major)
+        .or_else(|_| Binaries::in_dir(&install::postgres(major.unwrap_or(DEFAULT_MAJOR), &progress)?))
+        .map_err(error_text)
+}
+
+/// Starts PostgreSQL, downloading it if necessary.
+pub(crate) fn start_postgres(major: Option<u32>) -> Outcome<Postgres> {
+    let binaries = find_postgres(major)?;
+    println!("PostgreSQL: starting version {} from {}", binaries.major, binaries.dir.display());
+    Postgres::start(Options::default().with_major(binaries.major)).map_err(error_text)
+}
+
+/// Like [`start_postgres`], and wraps the server so that it can be shared by a run or detached.
+pub(crate) fn start_service(major: Option<u32>) -> Outcome<Started> {
+    let server = start_postgres(major)?;
+    let environment = vec![
+        (URL_VARIABLE, server.url()),
+        // Tests that start a private server use the same version.
+        (BIN_VARIABLE, server.binaries().dir.to_string_lossy().into_owned()),
+    ];
+    let major = Some(server.binaries().major);
+    Ok(Started::new(environment, move || server.detach().map(|detached| Entry { major, ..Entry::from(detached) })))
+}
