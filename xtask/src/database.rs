@@ -20,6 +20,18 @@ pub(crate) static SERVICE: Service = Service {
 /// The version to download if PostgreSQL is not installed: the newest supported one.
 const DEFAULT_MAJOR: u32 = *install::POSTGRES_MAJORS.end();
 
+/// Parses `--pg MAJOR` and returns the version and the remaining arguments.
+pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<String>)> {
+    let mut rest = arguments.to_vec();
+    let Some(at) = rest.iter().position(|argument| argument == "--pg") else { return Ok((None, rest)) };
+    let major = rest.get(at + 1).and_then(|value| value.parse().ok());
+    let Some(major) = major.filter(|major| install::POSTGRES_MAJORS.contains(major)) else {
+        return Err("--pg needs a PostgreSQL major version from 14 to 18".to_owned());
+    };
+    rest.drain(at..at + 2);
+    Ok((Some(major), rest))
+}
+
 /// Locates PostgreSQL's binaries, downloading them if necessary.
 pub(crate) fn find_postgres(major: Option<u32>) -> Outcome<Binaries> {
     Binaries::find(major)

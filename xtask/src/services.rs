@@ -9,7 +9,7 @@ use outbox_services::process::Identity;
 use crate::environment::{variable, without_password};
 use crate::launch::Service;
 use crate::state::State;
-use crate::{Outcome, brokers, database, error_text, test};
+use crate::{Outcome, brokers, database, error_text};
 
 /// A killed server exits immediately unless the machine is overloaded.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -18,7 +18,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
-    let (major, rest) = test::take_major(arguments)?;
+    let (major, rest) = database::take_major(arguments)?;
     let keys: Vec<&str> = brokers::services().map(|service| service.key).collect();
     match rest.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["up", ref names @ ..] if names.iter().all(|name| keys.contains(name)) => up(major, names),

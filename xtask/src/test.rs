@@ -8,6 +8,7 @@ use std::process::Command;
 use outbox_services::{CHECK, LEDGER_VARIABLE, REQUIRE_VARIABLE, install};
 
 use crate::cargo::{bin_dir, cargo, execute, nextest};
+use crate::database::take_major;
 use crate::servers::{Purpose, Servers};
 use crate::{Outcome, brokers, conformance, prerequisites};
 
@@ -78,18 +79,6 @@ pub(crate) fn build() -> Outcome {
 pub(crate) fn set_binary_paths(command: &mut Command) {
     let dir = bin_dir();
     command.env(RELAY_VARIABLE, dir.join("outbox-relay")).env(BIN_DIR_VARIABLE, dir);
-}
-
-/// Parses `--pg MAJOR` and returns the version and the remaining arguments.
-pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<String>)> {
-    let mut rest = arguments.to_vec();
-    let Some(at) = rest.iter().position(|argument| argument == "--pg") else { return Ok((None, rest)) };
-    let major = rest.get(at + 1).and_then(|value| value.parse().ok());
-    let Some(major) = major.filter(|major| install::POSTGRES_MAJORS.contains(major)) else {
-        return Err("--pg needs a PostgreSQL major version from 14 to 18".to_owned());
-    };
-    rest.drain(at..at + 2);
-    Ok((Some(major), rest))
 }
 
 /// Removes `--relays N` from the arguments and returns `N`.

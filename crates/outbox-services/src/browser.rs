@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::install::{debian_with_dependencies, make_base_dir, npm, on_path};
+use crate::cache::make_base_dir;
+use crate::packages::{debian_with_dependencies, npm};
+use crate::process::on_path;
 use crate::{Result, ServiceError};
 
 /// Selects a Chromium or Chrome executable that is not on the `PATH`.

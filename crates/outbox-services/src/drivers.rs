@@ -6,7 +6,8 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::install::{debian, make_base_dir, move_into_place, npm, recreate_dir, remove, staging_path};
+use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
+use crate::packages::{debian, npm};
 use crate::process::run;
 use crate::{Result, ServiceError};
 

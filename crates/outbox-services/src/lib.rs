@@ -11,6 +11,7 @@
 //! Dropping a launcher kills its server. If the parent process is killed, a [`process::Guard`] kills the server.
 
 pub mod browser;
+mod cache;
 pub mod debezium;
 pub mod drivers;
 pub mod install;
@@ -18,6 +19,7 @@ mod java;
 pub mod kafka;
 mod ledger;
 pub mod nats;
+mod packages;
 pub mod postgres;
 pub mod process;
 pub mod rabbitmq;

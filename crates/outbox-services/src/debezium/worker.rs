@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
 use super::connector::Connector;
-use crate::install::{base_dir, remove};
+use crate::cache::{base_dir, remove};
 use crate::java::{self, Profile};
 use crate::process::{Guard, Identity, free_port, log_tail, private_dir, run, spawn_server};
 use crate::{Result, ServiceError};

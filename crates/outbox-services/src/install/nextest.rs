@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 use std::process::Command;
 
-use super::{conda, make_base_dir, on_path};
-use crate::process::run;
+use crate::cache::make_base_dir;
+use crate::packages::conda;
+use crate::process::{on_path, run};
 use crate::{Result, ServiceError};
 
 const VERSION: &str = "0.9.132";
@@ -23,7 +24,7 @@ pub fn nextest(progress: &dyn Fn(&str)) -> Result<PathBuf> {
         return Ok(program);
     }
     progress(&format!("cargo-nextest {VERSION}: downloading with micromamba"));
-    if let Err(error) = conda::install(&[&format!("cargo-nextest={VERSION}")], &target) {
+    if let Err(error) = conda(&[&format!("cargo-nextest={VERSION}")], &target) {
         progress(&format!("cargo-nextest: {error}; building it from source, which takes a few minutes"));
         let arguments = ["install", "cargo-nextest", "--locked", "--debug", "--version", VERSION, "--root"];
         run(Command::new("cargo").args(arguments).arg(&target)).map_err(|error| {

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::config::{Membership, Ports};
-use super::{Options, admin, download, find};
+use super::{Options, admin, binaries, find};
 use crate::process::{Detached, Identity, Server, Spec, is_listening, run};
 use crate::{Result, ServiceError, java};
 
@@ -63,7 +63,7 @@ impl Kafka {
     }
 
     fn start_on(options: Options, ports: Ports) -> Result<Self> {
-        let home = options.version.map_or_else(find, download::version)?;
+        let home = options.version.map_or_else(find, binaries::version)?;
         let mut broker = Self { home, options, ports, server: Server::new(&SPEC)? };
         broker.format_storage()?;
         broker.launch(&[])?;

@@ -1,34 +1,12 @@
-//! Locates Apache Kafka, or downloads it with Maven.
+//! Downloads the default version of Apache Kafka with Maven and records its class data sharing archive.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::{Kafka, Options, URL_VARIABLE};
-use crate::install::{base_dir, move_into_place, staging_path};
+use super::binaries::{VERSION, download_dir, find};
+use super::{Kafka, Options};
+use crate::cache::{move_into_place, staging_path};
 use crate::java::{self, Profile, class_archive};
 use crate::{Result, ServiceError};
-
-/// The version that is downloaded.
-pub const VERSION: &str = "4.4.0";
-
-/// The oldest version that the Kafka publisher is tested with.
-pub const OLDEST_VERSION: &str = "3.6.2";
-
-/// Selects another Kafka installation: a directory with the JAR files in `libs`.
-pub const HOME_VARIABLE: &str = "OUTBOX_TEST_KAFKA_HOME";
-
-/// Returns the installation named by [`HOME_VARIABLE`], or else the downloaded one.
-///
-/// # Errors
-/// Fails if neither installation exists.
-pub fn find() -> Result<PathBuf> {
-    let named = std::env::var_os(HOME_VARIABLE).and_then(|home| fs::canonicalize(home).ok());
-    named.into_iter().chain([download_dir()]).find(|home| home.join("libs").is_dir()).ok_or_else(|| {
-        ServiceError::new(format!(
-            "Kafka is not installed: set {URL_VARIABLE} to a running broker, or run `cargo xtask services up`"
-        ))
-    })
-}
 
 /// Downloads Apache Kafka with Maven unless it is already installed, and returns the installation directory.
 ///
@@ -47,19 +25,6 @@ pub fn download(progress: &dyn Fn(&str)) -> Result<PathBuf> {
         progress(&format!("Apache Kafka {VERSION}: continuing without class data sharing: {error}"));
     }
     Ok(home)
-}
-
-/// Returns the installation of a specific version, downloading it if necessary.
-pub(super) fn version(version: &str) -> Result<PathBuf> {
-    let home = base_dir().join(format!("kafka-{version}"));
-    if !home.join("libs").is_dir() {
-        java::download(&home, include_str!("pom.xml"), &format!("kafka.version={version}"))?;
-    }
-    Ok(home)
-}
-
-fn download_dir() -> PathBuf {
-    base_dir().join(format!("kafka-{VERSION}"))
 }
 
 /// Runs a broker once to record a class data sharing archive, which halves the CPU time of later starts.

@@ -2,12 +2,8 @@
 
 use std::sync::OnceLock;
 
-use super::{Kafka, Options};
+use super::{Kafka, Options, URL_VARIABLE};
 use crate::{Result, require_or_skip};
-
-/// Holds the URL of an existing broker, as `kafka://host:port`. It must be a single node that advertises exactly this
-/// host and port. Tests that stop or reconfigure a broker still start their own.
-pub const URL_VARIABLE: &str = "OUTBOX_TEST_KAFKA_URL";
 
 /// Returns the URL of the shared broker: [`URL_VARIABLE`] if it is set, or else a broker that the first call starts for
 /// this process. Tests must not stop or pause it.

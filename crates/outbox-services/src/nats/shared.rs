@@ -2,11 +2,8 @@
 
 use std::sync::OnceLock;
 
-use super::{Nats, Version};
+use super::{Nats, URL_VARIABLE, Version};
 use crate::{Result, require_or_skip};
-
-/// Holds the URL of an existing server, such as `nats://127.0.0.1:4222`. It must be 2.10 or newer, with JetStream.
-pub const URL_VARIABLE: &str = "OUTBOX_TEST_NATS_URL";
 
 /// Returns the URL of the shared server of a release series. [`Version::New`] uses [`URL_VARIABLE`] if it is set;
 /// otherwise the first call starts a server for this process. Tests must not stop, pause or reload it.

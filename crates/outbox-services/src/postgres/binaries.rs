@@ -4,9 +4,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::install;
+use super::download::{POSTGRES_MAJORS, downloaded_postgres};
 use crate::process::run;
-use crate::{Result, ServiceError};
+use crate::{Result, ServiceError, cache};
 
 /// Names a directory with `initdb`, `postgres` and `psql` that takes precedence over other installations.
 pub const BIN_VARIABLE: &str = "OUTBOX_TEST_PG_BIN";
@@ -81,9 +81,9 @@ fn candidates() -> Vec<PathBuf> {
     let mut packaged: Vec<PathBuf> = children("/usr/lib/postgresql".as_ref()).map(|dir| dir.join("bin")).collect();
     packaged.sort();
     dirs.extend(packaged.into_iter().rev());
-    let base = install::base_dir();
-    for major in install::POSTGRES_MAJORS.rev() {
-        dirs.extend(install::downloaded_postgres(&base.join(format!("postgresql-{major}"))));
+    let base = cache::base_dir();
+    for major in POSTGRES_MAJORS.rev() {
+        dirs.extend(downloaded_postgres(&base.join(format!("postgresql-{major}"))));
     }
     dirs.retain(|dir| dir.join("initdb").is_file());
     dirs

@@ -1,16 +1,11 @@
 //! The shared server of a test run and a fresh database per test.
 
-use std::path::Path;
-use std::process::Command;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use super::{Options, Postgres};
-use crate::process::run;
+use super::binaries::any_psql;
+use super::{Options, Postgres, URL_VARIABLE, psql};
 use crate::{Result, ServiceError, require_or_skip};
-
-/// Holds the URL of an existing server. Its user must be allowed to create databases.
-pub const URL_VARIABLE: &str = "OUTBOX_TEST_PG_URL";
 
 /// PostgreSQL truncates identifiers to 63 bytes, and the unique suffix needs up to 24 of them.
 const MAX_PREFIX_LEN: usize = 36;
@@ -55,7 +50,7 @@ pub fn test_database(name: &str) -> Result<TestDb> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let micros = now.map_or(0, |since| since.as_micros() % 1_000_000_000_000);
     let name = format!("{stem}_{micros:x}_{:x}_{number}", std::process::id());
-    psql(&super::binaries::any_psql(), &server_url, &format!("CREATE DATABASE \"{name}\""))?;
+    psql::execute(&any_psql(), &server_url, &format!("CREATE DATABASE \"{name}\""))?;
     Ok(TestDb { url: with_database(&server_url, &name)?, name, server_url })
 }
 
@@ -70,7 +65,7 @@ impl TestDb {
     /// # Errors
     /// Fails if the server is unreachable or a statement fails.
     pub fn psql(&self, sql: &str) -> Result<String> {
-        psql(&super::binaries::any_psql(), &self.url, sql)
+        psql::execute(&any_psql(), &self.url, sql)
     }
 }
 
@@ -81,18 +76,10 @@ impl Drop for TestDb {
             return;
         }
         let sql = format!("DROP DATABASE IF EXISTS \"{}\" WITH (FORCE)", self.name);
-        if let Err(error) = psql(&super::binaries::any_psql(), &self.server_url, &sql) {
+        if let Err(error) = psql::execute(&any_psql(), &self.server_url, &sql) {
             eprintln!("database {} could not be dropped: {error}", self.name);
         }
     }
-}
-
-/// Runs SQL with `psql`. This avoids a driver dependency and lets tests act as a producer that uses plain SQL.
-pub(super) fn psql(program: &Path, url: &str, sql: &str) -> Result<String> {
-    let mut command = Command::new(program);
-    command.args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-d", url, "-c", sql]);
-    let output = run(command.env("PGCONNECT_TIMEOUT", "10").current_dir("/"))?;
-    Ok(String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
 }
 
 /// Replaces the database name in a URL.

@@ -5,13 +5,18 @@
 
 mod binaries;
 mod database;
+pub(crate) mod download;
 mod pooler;
+mod psql;
 mod server;
 mod standby;
 
 pub use binaries::{BIN_VARIABLE, Binaries};
-pub use database::{TestDb, URL_VARIABLE, shared, test_database, test_database_or_skip};
+pub use database::{TestDb, shared, test_database, test_database_or_skip};
 pub use pooler::Pooler;
 pub use server::{Mode, Options, Postgres};
 
 pub use crate::process::Detached;
+
+/// Holds the URL of an existing server. Its user must be allowed to create databases.
+pub const URL_VARIABLE: &str = "OUTBOX_TEST_PG_URL";

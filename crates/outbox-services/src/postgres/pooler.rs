@@ -4,8 +4,9 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use super::download::pgbouncer;
 use crate::process::{Server, Spec, chown_unprivileged, free_port, is_listening, unprivileged};
-use crate::{Result, ServiceError, install};
+use crate::{Result, ServiceError};
 
 const SPEC: Spec = Spec {
     name: "PgBouncer",
@@ -41,7 +42,7 @@ impl Pooler {
         let (host, server_port) = upstream
             .rsplit_once(':')
             .ok_or_else(|| ServiceError::new(format!("a pooler's upstream must be host:port, got `{upstream}`")))?;
-        let (program, libraries) = install::pgbouncer(progress)?;
+        let (program, libraries) = pgbouncer(progress)?;
         let mut server = Server::new(&SPEC)?;
         let port = free_port()?;
         let config = server.dir().join("pgbouncer.ini");

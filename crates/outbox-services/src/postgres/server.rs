@@ -7,10 +7,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::binaries::Binaries;
+use super::psql;
 use crate::process::{
     Detached, Identity, Server, Spec, chown_unprivileged, free_port, is_listening, private_dir, run, unprivileged,
 };
-use crate::{Result, ServiceError, install};
+use crate::{Result, ServiceError, cache};
 
 const SPEC: Spec = Spec {
     name: "PostgreSQL",
@@ -143,7 +144,7 @@ impl Postgres {
     /// # Errors
     /// Fails if the server is unreachable or a statement fails.
     pub fn psql(&self, sql: &str) -> Result<String> {
-        super::database::psql(&self.binaries.path("psql"), &self.url(), sql)
+        psql::execute(&self.binaries.path("psql"), &self.url(), sql)
     }
 
     /// Restarts the server on the same port.
@@ -247,7 +248,7 @@ fn pid_file_shows_ready(data: &Path, pid: u32) -> bool {
 
 /// Returns a cached data directory to copy for each server. `initdb` takes 1 s, and a copy takes 0.1 s.
 fn template(binaries: &Binaries) -> Result<PathBuf> {
-    let templates = install::make_base_dir()?.join("templates");
+    let templates = cache::make_base_dir()?.join("templates");
     fs::create_dir_all(&templates)
         .map_err(|error| ServiceError::with_context("can't create the template directory", error))?;
     // The cache key includes the path, because two builds of one version may have incompatible data directories.

@@ -9,7 +9,7 @@ mod user;
 mod wait;
 
 pub use command::run;
-pub(crate) use command::{log_tail, spawn_server, tail};
+pub(crate) use command::{log_tail, on_path, spawn_server, tail};
 pub use guard::{Guard, private_dir};
 pub use identity::Identity;
 pub use port::{free_port, is_listening};

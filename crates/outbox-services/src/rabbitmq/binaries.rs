@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use super::URL_VARIABLE;
-use crate::{Result, ServiceError, install};
+use crate::{Result, ServiceError, cache};
 
 /// The version installed from conda-forge.
 pub const VERSION: &str = "4.2.5";
@@ -34,7 +34,7 @@ impl Binaries {
             std::env::var_os(ROOT_VARIABLE).map(PathBuf::from),
             Some(conda_prefix()),
             Some(PathBuf::from("/")),
-            Some(install::base_dir().join("rabbitmq")),
+            Some(cache::base_dir().join("rabbitmq")),
         ];
         roots.into_iter().flatten().find_map(|root| Self::in_root(&root)).ok_or_else(|| {
             ServiceError::new(format!(
@@ -67,8 +67,8 @@ impl Binaries {
 }
 
 /// The location of the conda-forge download.
-pub(crate) fn conda_prefix() -> PathBuf {
-    install::base_dir().join(format!("rabbitmq-{VERSION}"))
+pub(super) fn conda_prefix() -> PathBuf {
+    cache::base_dir().join(format!("rabbitmq-{VERSION}"))
 }
 
 fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {

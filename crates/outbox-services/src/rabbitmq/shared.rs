@@ -2,14 +2,8 @@
 
 use std::sync::OnceLock;
 
-use super::RabbitMq;
+use super::{MANAGEMENT_URL_VARIABLE, RabbitMq, URL_VARIABLE};
 use crate::{Result, ServiceError, require_or_skip};
-
-/// Holds the AMQP URL of an existing broker.
-pub const URL_VARIABLE: &str = "OUTBOX_TEST_AMQP_URL";
-
-/// Optionally holds the URL of that broker's management API, such as `http://guest:guest@127.0.0.1:15672`.
-pub const MANAGEMENT_URL_VARIABLE: &str = "OUTBOX_TEST_AMQP_MGMT_URL";
 
 /// Returns the URL of the shared broker: [`URL_VARIABLE`] if it is set, or else a node that the first call starts for
 /// this process. Tests must not stop, pause or block it.

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::URL_VARIABLE;
-use crate::{Result, ServiceError, install};
+use crate::{Result, ServiceError, cache};
 
 /// An SQS emulator.
 ///
@@ -45,7 +45,7 @@ impl Emulator {
     /// # Errors
     /// Fails if the emulator has not been downloaded.
     pub fn find(self) -> Result<PathBuf> {
-        let dir = install::base_dir().join(self.name());
+        let dir = cache::base_dir().join(self.name());
         if self.is_in(&dir) {
             return Ok(dir);
         }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use super::{Emulator, URL_VARIABLE};
-use crate::install::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
+use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
 use crate::process::run;
 use crate::{Result, ServiceError};
 

@@ -12,6 +12,10 @@ mod shared;
 pub use emulator::Emulator;
 pub use install::install;
 pub use server::Sqs;
-pub use shared::{URL_VARIABLE, shared, shared_or_skip};
+pub use shared::{shared, shared_or_skip};
 
 pub use crate::process::Detached;
+
+/// Holds the endpoint of an existing SQS-compatible server that accepts any credentials, such as
+/// `http://127.0.0.1:4566`.
+pub const URL_VARIABLE: &str = "OUTBOX_TEST_SQS_URL";

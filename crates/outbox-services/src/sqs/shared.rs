@@ -2,12 +2,8 @@
 
 use std::sync::OnceLock;
 
-use super::{Emulator, Sqs};
+use super::{Emulator, Sqs, URL_VARIABLE};
 use crate::{Result, require_or_skip};
-
-/// Holds the endpoint of an existing SQS-compatible server that accepts any credentials, such as
-/// `http://127.0.0.1:4566`.
-pub const URL_VARIABLE: &str = "OUTBOX_TEST_SQS_URL";
 
 /// Returns the endpoint of the shared emulator: [`URL_VARIABLE`] if it is set, or else an [`Emulator::Fauxqs`] that the
 /// first call starts for this process. Tests must not stop or pause it.
