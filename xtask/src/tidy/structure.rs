@@ -1,11 +1,13 @@
-//! Structure of the published crates: no import cycles between sibling modules, and one file per type's inherent methods.
+//! Checks module structure: sibling modules have no import cycles, and in the published crates a type's inherent
+//! methods are in one file.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::Finding;
 use super::outline::{Outline, Path};
 
-const UNPUBLISHED: [&str; 2] = ["outbox-services", "outbox-testkit"];
+/// The crates that are checked only for import cycles.
+const UNPUBLISHED: [&str; 3] = ["crates/outbox-services", "crates/outbox-testkit", "xtask"];
 
 /// For each module, the siblings that it or its descendants import, each with a file that does so.
 type Graph<'a> = BTreeMap<Path<'a>, BTreeMap<Path<'a>, &'a str>>;
@@ -20,18 +22,27 @@ struct File<'a> {
 pub(super) fn check<'a>(files: impl Iterator<Item = (&'a str, &'a str)>, findings: &mut Vec<Finding>) {
     let mut crates: BTreeMap<&str, Vec<File<'_>>> = BTreeMap::new();
     for (path, text) in files {
-        let parts = path.strip_prefix("crates/").and_then(|path| path.strip_suffix(".rs")?.split_once("/src/"));
-        if let Some((name, file)) = parts.filter(|(name, _)| !UNPUBLISHED.contains(name)) {
-            let module: Path<'_> = file.split('/').filter(|part| !["lib", "mod"].contains(part)).collect();
-            crates.entry(name).or_default().push(File { path, outline: Outline::new(&module, text), module });
+        if let Some((package, module)) = locate(path) {
+            crates.entry(package).or_default().push(File { path, outline: Outline::new(&module, text), module });
         }
     }
-    for files in crates.values() {
-        check_crate(files, findings);
+    for (package, files) in &crates {
+        check_crate(files, !UNPUBLISHED.contains(package), findings);
     }
 }
 
-fn check_crate(files: &[File<'_>], findings: &mut Vec<Finding>) {
+/// Returns the crate directory and module path of a source file in `crates` or `xtask`.
+fn locate(path: &str) -> Option<(&str, Path<'_>)> {
+    let (package, file) = path.strip_suffix(".rs")?.split_once("/src/")?;
+    let root = match package {
+        "xtask" => "main",
+        _ if package.starts_with("crates/") => "lib",
+        _ => return None,
+    };
+    Some((package, file.split('/').filter(|part| *part != root && *part != "mod").collect()))
+}
+
+fn check_crate(files: &[File<'_>], is_published: bool, findings: &mut Vec<Finding>) {
     let is_module = |path: &Path<'_>| files.iter().any(|file| file.module == *path);
     // A re-exported function may share the name of its module.
     let imports = files.iter().flat_map(|file| file.outline.imports.clone()).filter(|(name, _)| !is_module(name));
@@ -45,7 +56,7 @@ fn check_crate(files: &[File<'_>], findings: &mut Vec<Finding>) {
         }
         for name in outline.impls.iter().filter_map(|name| aliases(&imports, name).pop()) {
             let first = *impls.entry(name.clone()).or_insert(*path);
-            if first != *path {
+            if is_published && first != *path {
                 let problem = format!("`{}` also has inherent methods in {first}", name.join("::"));
                 findings.push(Finding::new(*path, problem, "merge the blocks, or extract a type that owns its state"));
             }
@@ -91,11 +102,15 @@ fn shortest_cycle<'a>(graph: &Graph<'a>, start: &[&'a str]) -> Option<Vec<Path<'
 
 #[cfg(test)]
 mod tests {
-    fn problems(files: &[(&str, &str)]) -> Vec<String> {
-        let files: Vec<_> = files.iter().map(|(name, text)| (format!("crates/x/src/{name}.rs"), *text)).collect();
+    fn problems_in(package: &str, files: &[(&str, &str)]) -> Vec<String> {
+        let files: Vec<_> = files.iter().map(|(name, text)| (format!("{package}/src/{name}.rs"), *text)).collect();
         let mut findings = Vec::new();
         super::check(files.iter().map(|(path, text)| (path.as_str(), *text)), &mut findings);
         findings.into_iter().map(|finding| finding.problem).collect()
+    }
+
+    fn problems(files: &[(&str, &str)]) -> Vec<String> {
+        problems_in("crates/x", files)
     }
 
     fn with_b(text: &str) -> Vec<String> {
@@ -140,5 +155,14 @@ mod tests {
             assert_eq!(with_child(text), ["`a::A` also has inherent methods in crates/x/src/a.rs"]);
         }
         assert_eq!(with_child("use super::A; impl Drop for A {}"), [""; 0]);
+    }
+
+    #[test]
+    fn unpublished_crates_are_checked_only_for_cycles() {
+        for (package, root) in [("crates/outbox-services", "lib"), ("crates/outbox-testkit", "lib"), ("xtask", "main")]
+        {
+            let files = [(root, "use a::A;"), ("a", "use crate::b; struct A; impl A {}"), ("b", "impl crate::A {}")];
+            assert_eq!(problems_in(package, &files), ["import cycle: a > b > a"], "{package}");
+        }
     }
 }
