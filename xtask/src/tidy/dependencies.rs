@@ -37,7 +37,7 @@ fn rules() -> Vec<Rule> {
             package: "outbox-core",
             features: vec!["--all-features"],
             forbidden: [others(""), vec!["tokio", "outbox-relay"]].concat(),
-            remedy: "the core holds only types and traits: move code that needs a runtime or driver into an adapter or the relay",
+            remedy: "the core holds only types and traits: move runtime and driver code to an adapter or the relay",
         },
         Rule {
             package: "outbox-relay",

@@ -73,8 +73,7 @@ fn check_any(path: &str, text: &str, findings: &mut Vec<Finding>) {
         for (one, two) in FORBIDDEN_STRINGS {
             let word = format!("{one}{two}");
             if line.contains(&word) {
-                let remedy =
-                    "remove machine-specific paths and registry hosts; package managers have their own configuration";
+                let remedy = "keep machine-specific paths and registry hosts out of the repository";
                 findings.push(Finding::new(format!("{path}:{}", at + 1), format!("contains `{word}`"), remedy));
             }
         }

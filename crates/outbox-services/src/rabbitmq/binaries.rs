@@ -38,8 +38,8 @@ impl Binaries {
         ];
         roots.into_iter().flatten().find_map(|root| Self::in_root(&root)).ok_or_else(|| {
             ServiceError::new(format!(
-                "RabbitMQ is not installed: set {URL_VARIABLE} to a running broker, or install `rabbitmq-server`, or run \
-                 `cargo xtask services up`"
+                "RabbitMQ is not installed: set {URL_VARIABLE} to a running broker, or install `rabbitmq-server`, \
+                 or run `cargo xtask services up`"
             ))
         })
     }
