@@ -1,43 +1,39 @@
-//! `cargo xtask ci`: everything a change must pass, the cheapest first; it stops at the first failure, and goes on from
-//! there with `--from`.
+//! `cargo xtask ci`: runs the checks that every change must pass, cheapest first. It stops at the first failure, and
+//! `--from` resumes at a given step.
 
+use std::ffi::OsStr;
 use std::process::Command;
 use std::time::Instant;
 
 use outbox_services::install::POSTGRES_MAJORS;
 
-use crate::cargo::{LIBRARIES, bin_dir, cargo, has_subcommand, must, share_lock};
+use crate::brokers::{self, BROKERS, Chaos};
+use crate::cargo::{bin_dir, cargo, execute, has_subcommand, share_lock};
 use crate::{Outcome, chaos, compat, demo, dist, drivers, fuzz, scripts, test, tidy};
 
-/// Features of `outbox-relay` that `--full` checks one by one, as it does what each crate offers by default. The short run
-/// leaves them to the look that `tidy` takes at each one's dependencies: every set builds them anew.
+/// Feature sets of `outbox-relay` that `--full` lints separately, in addition to each crate's default features. Each
+/// set needs a rebuild, so the short run relies on the dependency rules of `tidy` instead.
 const RELAY_FEATURES: [&str; 5] = ["", "postgres", "cli", "traces", "cli,traces"];
 
-/// The relay's brokers, each of them a feature: `--full` checks the library and the binary with each of them alone.
-pub(crate) const RELAY_BROKERS: [&str; 5] = ["rabbitmq", "nats", "sqs", "kafka", "webhook"];
-
-/// Every broker of the demo.
-const DEMOS: [&str; 6] = ["stdout", "rabbitmq", "nats", "sqs", "kafka", "webhook"];
-
-/// What must hold as well when three relays share the work.
-const SHARED_BY_THREE: &str = "--relays 3 --run-ignored=all -E \
+/// Arguments for the end-to-end tests that must also pass with three relays.
+const THREE_RELAY_TESTS: &str = "--relays 3 --run-ignored=all -E \
     package(outbox-tests)&test(/^(delivery::(order|atomicity|retries|names_and_ids)\
     |failures::(relay_kills|outages)|brokers::(rabbitmq|bad_events))::/)";
 
 /// The store's tests, without the model checks that use no server.
 const STORE_TESTS: &str = "-E package(outbox-pg)&!test(/^(doorbell::state|reader::cursor|reader::watermark)::/)";
 
-/// Tools that deepen `--full` where they are installed, and what each adds.
+/// Optional Cargo subcommands for `--full`, and what each one checks.
 const OPTIONAL_TOOLS: [(&str, &str); 4] = [
-    ("deny", "licences, bans and sources of dependencies"),
-    ("fuzz", "fuzz the input parsers"),
+    ("deny", "dependency licences, bans and sources"),
+    ("fuzz", "fuzzing of the input parsers"),
     ("hack", "every subset of features"),
-    ("semver-checks", "accidental breaks of the public interface"),
+    ("semver-checks", "breaking changes to the public API"),
 ];
 
-/// What no step looks at, said at the end of `--full`.
+/// Checks that no step performs. `--full` lists them at the end.
 const NEVER_CHECKED: [&str; 2] = [
-    "that the oldest compiler named by `rust-version` builds it: the one that is installed is used",
+    "the minimum Rust version in `rust-version`: only the installed compiler is used",
     "security advisories: their database would have to be downloaded",
 ];
 
@@ -50,29 +46,29 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         _ => return Err("usage: cargo xtask ci [--full] [--from STEP]".to_owned()),
     };
     if from.is_some() {
-        // The steps that are passed over would have.
+        // Later steps need the binaries that the skipped steps would have built.
         test::build()?;
     }
     let mut steps = Steps { from: from.map(str::to_owned), done: Vec::new() };
     let checked = steps.run_all(full);
     steps.report();
     match steps.from {
-        Some(step) => Err(format!("no step is called `{step}`; all names are above")),
+        Some(step) => Err(format!("unknown step `{step}`; the steps are listed above")),
         None => checked,
     }
 }
 
-/// The steps of a run.
+/// Runs the CI steps and records their durations.
 struct Steps {
-    /// The first one to be done: those before it have passed earlier.
+    /// The step to resume at. Earlier steps are skipped.
     from: Option<String>,
-    /// What was done so far, with durations.
+    /// The name and duration in seconds of each step that has run.
     done: Vec<(String, u64)>,
 }
 
 impl Steps {
     fn run_all(&mut self, full: bool) -> Outcome {
-        self.step("format", || must(&mut cargo(&["fmt", "--all", "--check"])))?;
+        self.step("format", || execute(&mut cargo(&["fmt", "--all", "--check"])))?;
         self.step("tidy", || tidy::run(&[]))?;
         self.step("console scripts", scripts::lint)?;
         self.step("Java source", || outbox_services::debezium::lint().map_err(|error| error.to_string()))?;
@@ -80,7 +76,7 @@ impl Steps {
         let (oldest, newest) = (*POSTGRES_MAJORS.start(), *POSTGRES_MAJORS.end());
         let tests = format!("--pg {newest} {}", if full { "--full" } else { "" });
         self.step(&format!("tests on PostgreSQL {newest}"), || test::run(&words(&tests)))?;
-        for broker in DEMOS.into_iter().filter(|broker| full || ["stdout", "rabbitmq"].contains(broker)) {
+        for broker in demos(full) {
             self.step(&format!("demo on {broker}"), || {
                 demo::run_built(&words(&format!("--broker {broker} --events 2000")))
             })?;
@@ -90,13 +86,14 @@ impl Steps {
                 demo::run_built(&words("--broker rabbitmq --kill 4 --events 8000"))
             })?;
             self.step("demo with capture", || demo::run_built(&words("--capture --kill 2 --events 2000")))?;
-            self.step("tests with three relays", || test::run(&words(SHARED_BY_THREE)))?;
-            for broker in ["rabbitmq", "nats"] {
+            self.step("tests with three relays", || test::run(&words(THREE_RELAY_TESTS)))?;
+            for broker in BROKERS.iter().filter(|broker| broker.chaos == Chaos::InFullCi).map(|broker| broker.name) {
                 let seeds = format!("--minutes 1 --seeds 10 --broker {broker}");
                 self.step(&format!("chaos on {broker}, ten seeds"), || chaos::run(&words(&seeds)))?;
             }
         }
-        // What differs between servers is seen by the store's tests. Before a release the oldest one gets all of them.
+        // The store tests cover the differences between PostgreSQL versions. `--full` also runs the whole suite on the
+        // oldest version.
         let majors = if full { oldest..=newest - 1 } else { oldest..=oldest };
         for major in majors {
             let is_short = !(full && major == oldest);
@@ -112,50 +109,52 @@ impl Steps {
         }
         self.step("documentation", || {
             let mut doc = cargo(&["doc", "--workspace", "--all-features", "--no-deps"]);
-            must(doc.args((!full).then_some("--lib")).env("RUSTDOCFLAGS", "-D warnings"))
+            execute(doc.args((!full).then_some("--lib")).env("RUSTDOCFLAGS", "-D warnings"))
         })?;
         if full { self.run_full() } else { Ok(()) }
     }
 
     fn run_full(&mut self) -> Outcome {
-        self.step("clippy, default features", || clippy(&LIBRARIES))?;
+        let packages = dist::package_arguments();
+        self.step("clippy, default features", || clippy(&packages))?;
         for features in RELAY_FEATURES {
             self.step_features(features)?;
         }
-        for broker in RELAY_BROKERS {
+        // The library and the binary must each compile with any single broker.
+        for broker in brokers::names() {
             for features in [broker.to_owned(), format!("cli,{broker}")] {
                 self.step_features(&features)?;
             }
         }
         self.step("clippy, outbox-rabbitmq with `tls`", || clippy(&["-p", "outbox-rabbitmq", "--features", "tls"]))?;
-        for broker in DEMOS {
+        for broker in demos(true) {
             self.step(&format!("demo on {broker}, with the relay made of the parts"), || {
                 demo::run_built(&words(&format!("--broker {broker} --custom-relay --events 2000")))
             })?;
         }
         self.step("clippy, the examples for no broker", || clippy(&["-p", "outbox-examples"]))?;
-        // Not for its figures: that it runs, as the tests have built it.
-        self.step("benchmark, a smoke run", || must(Command::new(bin_dir().join("bench")).arg("--quick")))?;
+        // Checks only that the benchmark runs, using the debug build from the test step.
+        self.step("benchmark, a smoke run", || execute(Command::new(bin_dir().join("bench")).arg("--quick")))?;
         self.step("release archives", || dist::run(&[]))?;
-        // Each is built from its package: it has all that it needs.
-        self.step("packages", || must(cargo(&["package", "--allow-dirty", "--quiet"]).args(LIBRARIES)))?;
+        // Building each crate from its package verifies that the package includes every file it needs.
+        self.step("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(&packages)))?;
         self.step("installation from packages and Git", || dist::install::run(&[]))?;
         self.step("diesel-async, SeaORM and sqlx 0.8", || drivers::run(&[]))?;
         self.step("compatibility with earlier releases", || compat::run(&[]))?;
         self.step("TLS with two crypto providers in one application", two_providers)?;
         if has_subcommand("deny") {
-            self.step("dependencies", || must(&mut cargo(&["deny", "check", "licenses", "bans", "sources"])))?;
+            self.step("dependencies", || execute(&mut cargo(&["deny", "check", "licenses", "bans", "sources"])))?;
         }
         if has_subcommand("fuzz") {
             self.step("fuzzing, a minute each", || fuzz::run(&words("--minutes 1")))?;
         }
         if has_subcommand("hack") {
             let powerset = ["hack", "check", "--feature-powerset", "-p", "outbox-relay"];
-            self.step("every subset of features", || must(&mut cargo(&powerset)))?;
+            self.step("every subset of features", || execute(&mut cargo(&powerset)))?;
         }
         for (tool, adds) in OPTIONAL_TOOLS {
             if !has_subcommand(tool) {
-                println!("not checked, for `cargo-{tool}` is not installed: {adds}");
+                println!("not checked: {adds} (`cargo-{tool}` is not installed)");
             }
         }
         for what in NEVER_CHECKED {
@@ -172,7 +171,7 @@ impl Steps {
     fn step(&mut self, name: &str, work: impl FnOnce() -> Outcome) -> Outcome {
         println!("\n==== {name}");
         if self.from.as_ref().is_some_and(|from| from != name) {
-            println!("passed over");
+            println!("skipped");
             return Ok(());
         }
         self.from = None;
@@ -190,17 +189,23 @@ impl Steps {
     }
 }
 
-/// Builds and runs a package that is no member of the workspace, with the workspace's versions of all dependencies.
-fn two_providers() -> Outcome {
-    share_lock("tests/two-providers")?;
-    must(&mut cargo(&["fmt", "--check", "--manifest-path", "tests/two-providers/Cargo.toml"]))?;
-    let mut run = cargo(&["run", "--manifest-path", "tests/two-providers/Cargo.toml"]);
-    // Beside the workspace's own, so that what they share is compiled once.
-    must(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
+/// The values of `--broker` to run the demo with.
+fn demos(full: bool) -> impl Iterator<Item = &'static str> {
+    let selected = BROKERS.iter().filter(move |broker| full || broker.demo_in_short_ci);
+    std::iter::once("stdout").chain(selected.map(|broker| broker.name))
 }
 
-fn clippy(what: &[&str]) -> Outcome {
-    must(cargo(&["clippy", "--all-targets"]).args(what).args(["--", "-D", "warnings"]))
+/// Builds and runs `tests/two-providers`, which is outside the workspace, with the workspace's dependency versions.
+fn two_providers() -> Outcome {
+    share_lock("tests/two-providers")?;
+    execute(&mut cargo(&["fmt", "--check", "--manifest-path", "tests/two-providers/Cargo.toml"]))?;
+    let mut run = cargo(&["run", "--manifest-path", "tests/two-providers/Cargo.toml"]);
+    // Share the workspace's target directory, so that common dependencies are compiled once.
+    execute(run.env("CARGO_TARGET_DIR", bin_dir().with_file_name("")))
+}
+
+fn clippy(arguments: &[impl AsRef<OsStr>]) -> Outcome {
+    execute(cargo(&["clippy", "--all-targets"]).args(arguments).args(["--", "-D", "warnings"]))
 }
 
 fn words(text: &str) -> Vec<String> {

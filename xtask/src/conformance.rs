@@ -4,21 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::fs;
 
-use outbox_services::sqs::{self, Emulator};
-use outbox_services::{CHECK, kafka, nats, rabbitmq};
+use outbox_services::CHECK;
 
 use crate::Outcome;
+use crate::brokers::{self, BROKERS, Broker, ClusterRun, Server};
 use crate::cargo::root;
-use crate::servers::variable;
 
-/// The page, below the workspace's root.
+/// The path of the page, relative to the workspace root.
 const PAGE: &str = "docs/brokers/conformance.md";
 
-/// Set to write the page instead of comparing with it.
+/// If this variable is set, the page is regenerated instead of checked.
 const UPDATE_VARIABLE: &str = "UPDATE_DOCS";
 
-/// Its harnesses judge the suite itself, with publishers in memory: no broker.
-const SUITES_OWN: &str = "outbox-testkit";
+/// This package tests the suite itself with in-memory publishers, so its results are left out.
+const SUITE_PACKAGE: &str = "outbox-testkit";
 
 const TITLE: &str = "# Conformance
 
@@ -46,13 +45,6 @@ used (`max_attempts = 1`). Duplicates are allowed. Network partitions and disk l
 
 ";
 
-/// The server, destination and test name of each cluster run.
-const CLUSTER_RUNS: [[&str; 3]; 3] = [
-    ["Apache Kafka", "3 partitions, 3 replicas, `min.insync.replicas=2`", "clusters::kafka_survives_node_failures"],
-    ["NATS", "JetStream stream, 3 replicas", "clusters::nats_survives_node_failures"],
-    ["RabbitMQ", "Quorum queue, 3 members", "clusters::rabbitmq_survives_node_failures"],
-];
-
 /// Introduces the last table of the page, which depends on the machine and is not compared.
 const SERVERS: &str = "
 ## Servers
@@ -62,7 +54,7 @@ when the page was generated. Other machines may test other versions.
 
 ";
 
-/// One check of one variant.
+/// The result of one check for one publisher variant.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Line<'a> {
     check: &'a str,
@@ -72,7 +64,7 @@ struct Line<'a> {
 }
 
 /// Prints the results. After an unfiltered run, compares them with the page or regenerates it.
-pub(crate) fn judge(ledger: &str, all_ran: bool, full: bool) -> Outcome {
+pub(crate) fn verify(ledger: &str, all_ran: bool, full: bool) -> Outcome {
     let table = table(&lines(ledger)?);
     print!("{table}");
     if !all_ran {
@@ -98,35 +90,40 @@ fn is_current(page: &str, results: &str) -> bool {
     page.split_once(SERVERS).is_some_and(|(written, _)| written == results)
 }
 
+/// The brokers' servers in the page's order, which is alphabetical.
+fn sorted_servers() -> Vec<&'static Server> {
+    let mut servers = brokers::servers();
+    servers.sort_by_key(|server| server.service.key);
+    servers
+}
+
+fn cluster_runs() -> impl Iterator<Item = &'static ClusterRun> {
+    sorted_servers().into_iter().filter_map(|server| server.cluster_run.as_ref())
+}
+
 fn missing_cluster_run(ledger: &str) -> Option<&'static str> {
-    CLUSTER_RUNS.into_iter().map(|[_, _, test]| test).find(|test| !ledger.contains(&format!("\tused\t{test}\n")))
+    cluster_runs().map(|run| run.test).find(|test| !ledger.contains(&format!("\tused\t{test}\n")))
 }
 
 fn cluster_table() -> String {
     let mut rows = vec![vec!["Server", "Destination", "Test"]];
-    rows.extend(CLUSTER_RUNS.map(Vec::from));
+    rows.extend(cluster_runs().map(|run| vec![run.product, run.destination, run.test]));
     aligned(&rows)
 }
 
 fn server_table() -> outbox_services::Result<String> {
-    let version = |installed: &str, overrides: &[&str]| {
-        let external = overrides.iter().any(|name| variable(name).is_some());
-        if external { "unknown (external server)" } else { installed }.to_owned()
-    };
-    let kafka = version(kafka::VERSION, &[kafka::URL_VARIABLE, kafka::HOME_VARIABLE]);
-    let new_nats = version(&nats::Binary::find(nats::Version::New)?.version, &[nats::URL_VARIABLE]);
-    let old_nats = nats::Binary::find(nats::Version::Old)?.version;
-    let rabbitmq = version(&rabbitmq::Binaries::find()?.version(), &[rabbitmq::URL_VARIABLE]);
-    let fauxqs = version(Emulator::Fauxqs.version(), &[sqs::URL_VARIABLE]);
-    Ok(aligned(&[
-        vec!["Server", "Version", "Used for"],
-        vec!["Apache Kafka", kafka.as_str(), "`kafka` columns, cluster run"],
-        vec!["NATS", new_nats.as_str(), "`nats new server` column, cluster run"],
-        vec!["NATS", old_nats.as_str(), "`nats old server` column"],
-        vec!["RabbitMQ", rabbitmq.as_str(), "`rabbitmq` columns, cluster run"],
-        vec!["fauxqs (SQS emulator)", fauxqs.as_str(), "`sqs` columns"],
-        vec!["MiniStack (SQS emulator)", Emulator::Ministack.version(), "Restart tests outside this suite"],
-    ]))
+    let mut versions = Vec::new();
+    for server in sorted_servers() {
+        versions.extend((server.versions)()?);
+    }
+    let mut rows = vec![vec!["Server", "Version", "Used for"]];
+    rows.extend(versions.iter().map(|row| vec![row.product, row.version.as_str(), row.used_for]));
+    Ok(aligned(&rows))
+}
+
+fn is_emulated(package: &str) -> bool {
+    let uses_emulator = |broker: &Broker| broker.server.as_ref().is_some_and(|server| server.is_emulator);
+    BROKERS.iter().any(|broker| broker.package == package && uses_emulator(broker))
 }
 
 fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
@@ -134,26 +131,26 @@ fn lines(ledger: &str) -> Outcome<BTreeSet<Line<'_>>> {
     for text in ledger.lines() {
         let fields: Vec<&str> = text.split('\t').collect();
         match fields[..] {
-            [CHECK, SUITES_OWN, ..] => {}
+            [CHECK, SUITE_PACKAGE, ..] => {}
             [CHECK, package, variant, check, result, remarks] => {
                 let broker = package.strip_prefix("outbox-").unwrap_or(package);
                 let column = match broker {
-                    // The relay's own publishers have no broker.
+                    // The relay's built-in publishers have no broker name to add.
                     "relay" => variant.to_owned(),
-                    "sqs" => format!("sqs {variant} (emulator)"),
+                    _ if is_emulated(package) => format!("{broker} {variant} (emulator)"),
                     _ => format!("{broker} {variant}"),
                 };
                 let column = column.replace('_', " ");
                 lines.insert(Line { check, column, passed: result == "passed", remarks });
             }
-            [CHECK, ..] => return Err(format!("the ledger has a line that can't be read: {text}")),
+            [CHECK, ..] => return Err(format!("malformed ledger line: {text}")),
             _ => {}
         }
     }
     Ok(lines)
 }
 
-/// A table in Markdown, with its notes.
+/// Renders the results as a Markdown table with footnotes.
 fn table(lines: &BTreeSet<Line<'_>>) -> String {
     if lines.is_empty() {
         return String::new();
@@ -173,7 +170,7 @@ fn table(lines: &BTreeSet<Line<'_>>) -> String {
         rows.entry(line.check).or_default().insert(&line.column, cell);
     }
     let cells = rows.iter().map(|(check, row)| {
-        // An empty cell: that check did not run there.
+        // The cell is empty if the check did not run for that variant.
         let cells = columns.iter().map(|column| row.get(column).map_or("", String::as_str));
         std::iter::once(*check).chain(cells).collect::<Vec<_>>()
     });
@@ -210,7 +207,7 @@ fn aligned(rows: &[Vec<&str>]) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{CLUSTER_RUNS, SERVERS, is_current, lines, missing_cluster_run, table};
+    use super::{SERVERS, cluster_runs, is_current, lines, missing_cluster_run, table};
 
     #[test]
     fn results_are_compared_but_server_versions_are_not() {
@@ -224,13 +221,14 @@ mod tests {
 
     #[test]
     fn missing_cluster_run_is_reported() {
-        let ledger = CLUSTER_RUNS.map(|[_, _, test]| format!("pg\tused\t{test}\n"));
+        let ledger: Vec<String> = cluster_runs().map(|run| format!("pg\tused\t{}\n", run.test)).collect();
         assert_eq!(missing_cluster_run(&ledger.concat()), None);
-        assert_eq!(missing_cluster_run(&ledger[1..].concat()), Some(CLUSTER_RUNS[0][2]));
+        let first = cluster_runs().next().unwrap();
+        assert_eq!(missing_cluster_run(&ledger[1..].concat()), Some(first.test));
     }
 
     #[test]
-    fn each_result_has_its_place_and_each_reason_its_note() {
+    fn renders_results_as_table_with_footnotes() {
         let ledger = "pg\tused\tsome::test\n\
             check\toutbox-sqs\tfifo\tb\tpassed\t\n\
             check\toutbox-sqs\tstandard\tb\tpassed\tfaults; a part\n\
@@ -253,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_cut_short_is_told() {
+    fn truncated_ledger_line_is_rejected() {
         assert!(lines("check\toutbox-sqs\tfifo\tb\n").is_err());
         assert_eq!(table(&lines("pg\tused\ta\n").unwrap()), "");
     }

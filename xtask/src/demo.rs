@@ -1,28 +1,21 @@
-//! `cargo xtask demo`: the demo of the examples package, with the services that it needs.
+//! `cargo xtask demo`: starts the required services and runs the demo from the examples package.
 
 use crate::Outcome;
-use crate::cargo::{bin_dir, cargo, must};
-use crate::servers::{Broker, Purpose, Servers, find_postgres};
-use crate::test::lead_to_binaries;
-
-/// Each broker of the demo but standard output, which needs none: its name, which is also its feature, and its server.
-const BROKERS: [(&str, Option<Broker>); 5] = [
-    ("rabbitmq", Some(Broker::RabbitMq)),
-    ("nats", Some(Broker::Nats)),
-    ("sqs", Some(Broker::Sqs)),
-    ("kafka", Some(Broker::Kafka)),
-    ("webhook", None),
-];
+use crate::brokers::{self, BROKERS, Server};
+use crate::cargo::{bin_dir, cargo, execute};
+use crate::database::find_postgres;
+use crate::servers::{Purpose, Servers};
+use crate::test::set_binary_paths;
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
-    println!("== build (minutes the first time)");
-    // For the broker that was asked for only: the clients of all of them take longer to compile than all the rest.
+    println!("== build (the first build takes several minutes)");
+    // Build only the requested broker: all the clients together take longer to compile than everything else.
     let packages = ["build", "-p", "outbox-relay", "-p", "outbox-examples", "--bins", "--features"];
-    must(cargo(&packages).arg(features(arguments)))?;
+    execute(cargo(&packages).arg(features(arguments)))?;
     run_built(arguments)
 }
 
-/// Runs binaries that stand built: `ci` has them from the tests.
+/// Runs the demo without building it. `ci` calls this after the test step has built the binaries.
 pub(crate) fn run_built(arguments: &[String]) -> Outcome {
     let servers = if arguments.iter().any(|argument| argument == "--help" || argument == "-h") {
         Servers::default()
@@ -37,28 +30,29 @@ pub(crate) fn run_built(arguments: &[String]) -> Outcome {
     println!("== demo");
     let mut command = std::process::Command::new(bin_dir().join("demo"));
     command.args(arguments);
-    servers.lead(&mut command);
-    lead_to_binaries(&mut command);
-    must(&mut command)
+    servers.set_environment(&mut command);
+    set_binary_paths(&mut command);
+    execute(&mut command)
 }
 
-/// What is built into relay and demo.
+/// Returns the Cargo features that the relay and the demo need for these arguments.
 fn features(arguments: &[String]) -> String {
     let is_custom = arguments.iter().any(|argument| argument == "--custom-relay");
     let is_ui = arguments.iter().any(|argument| argument == "--ui");
-    // That relay is one file with all brokers in it.
-    let chosen =
-        BROKERS.iter().filter(|(name, _)| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");
+    // The custom relay example is a single file that uses every broker.
+    let chosen = brokers::names()
+        .into_iter()
+        .filter(|name| is_custom || is_named(arguments, name) || is_ui && *name == "webhook");
     let mut features = vec!["outbox-relay/cli".to_owned()];
-    features.extend(chosen.map(|(name, _)| format!("outbox-examples/{name}")));
+    features.extend(chosen.map(|name| format!("outbox-examples/{name}")));
     features.extend(is_custom.then(|| "outbox-examples/custom-relay".to_owned()));
     features.join(",")
 }
 
-/// The servers that the arguments ask for.
-fn servers(arguments: &[String]) -> Vec<Broker> {
-    let named = BROKERS.iter().filter(|(name, _)| is_named(arguments, name));
-    named.filter_map(|(_, server)| *server).collect()
+/// Returns the servers of the brokers selected with `--broker`.
+fn servers(arguments: &[String]) -> Vec<&'static Server> {
+    let named = BROKERS.iter().filter(|broker| is_named(arguments, broker.name));
+    named.filter_map(|broker| broker.server.as_ref()).collect()
 }
 
 fn is_named(arguments: &[String], broker: &str) -> bool {
@@ -68,25 +62,26 @@ fn is_named(arguments: &[String], broker: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::{Broker, features, servers};
+    use super::{features, servers};
 
     fn words(text: &str) -> Vec<String> {
         text.split_whitespace().map(str::to_owned).collect()
     }
 
     #[test]
-    fn a_demo_needs_the_server_of_the_broker_that_it_names() {
-        assert_eq!(servers(&words("--broker rabbitmq --events 5")), [Broker::RabbitMq]);
-        assert_eq!(servers(&words("--broker=nats")), [Broker::Nats]);
-        assert_eq!(servers(&words("--broker=sqs")), [Broker::Sqs]);
-        assert_eq!(servers(&words("--broker kafka")), [Broker::Kafka]);
-        assert_eq!(servers(&words("--broker webhook")), []);
-        assert_eq!(servers(&words("--broker stdout")), []);
-        assert_eq!(servers(&[]), []);
+    fn starts_only_the_server_of_the_selected_broker() {
+        let started = |text: &str| servers(&words(text)).iter().map(|server| server.service.key).collect::<Vec<_>>();
+        assert_eq!(started("--broker rabbitmq --events 5"), ["rabbitmq"]);
+        assert_eq!(started("--broker=nats"), ["nats"]);
+        assert_eq!(started("--broker=sqs"), ["sqs"]);
+        assert_eq!(started("--broker kafka"), ["kafka"]);
+        assert_eq!(started("--broker webhook"), [""; 0]);
+        assert_eq!(started("--broker stdout"), [""; 0]);
+        assert_eq!(started(""), [""; 0]);
     }
 
     #[test]
-    fn a_demo_is_built_for_its_broker_only() {
+    fn enables_only_the_features_of_the_selected_broker() {
         assert_eq!(features(&words("--events 5")), "outbox-relay/cli");
         assert_eq!(features(&words("--broker=webhook")), "outbox-relay/cli,outbox-examples/webhook");
         assert_eq!(features(&words("--ui")), "outbox-relay/cli,outbox-examples/webhook");

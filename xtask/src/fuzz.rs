@@ -1,9 +1,9 @@
-//! `cargo xtask fuzz`: fuzz the input parsers, led by what they reach.
+//! `cargo xtask fuzz`: runs coverage-guided fuzzing on the input parsers.
 
 use std::fs;
 
 use crate::Outcome;
-use crate::cargo::{cargo, has_subcommand, must, root, share_lock};
+use crate::cargo::{cargo, execute, has_subcommand, root, share_lock};
 
 const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 
@@ -12,8 +12,8 @@ const HELP: &str = "usage: cargo xtask fuzz [--minutes N] [TARGET]
 
 Failing inputs are saved in fuzz/artifacts. Reproduce each in a unit test before fixing it.";
 
-/// An input that takes longer is a finding too, in seconds; a busy machine may stand still for some.
-const TOO_LONG: &str = "-timeout=60";
+/// An input that runs for longer than 60 s counts as a failure. The timeout allows for stalls on a loaded machine.
+const INPUT_TIMEOUT: &str = "-timeout=60";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     let (mut minutes, mut named) = (3, None);
@@ -22,7 +22,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         match argument.as_str() {
             "--minutes" => {
                 let value = rest.next().and_then(|value| value.parse::<u32>().ok()).filter(|minutes| *minutes > 0);
-                minutes = value.ok_or_else(|| format!("--minutes needs a whole number from 1 on\n\n{HELP}"))?;
+                minutes = value.ok_or_else(|| format!("--minutes needs a positive integer\n\n{HELP}"))?;
             }
             target if !target.starts_with('-') && named.is_none() => named = Some(target),
             unknown => return Err(format!("unknown argument `{unknown}`\n\n{HELP}")),
@@ -31,7 +31,7 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     let known = targets()?;
     let chosen = match named {
         Some(target) if !known.iter().any(|known| known == target) => {
-            return Err(format!("no target `{target}`; there are {}", known.join(", ")));
+            return Err(format!("unknown target `{target}`; choose one of {}", known.join(", ")));
         }
         Some(target) => vec![target.to_owned()],
         None => known,
@@ -43,15 +43,16 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
     for target in chosen {
         println!("== {target}: {minutes} min");
         let (found, seeds) = (format!("fuzz/corpus/{target}"), format!("fuzz/seeds/{target}"));
-        fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't make {found}: {error}"))?;
-        // Without a sanitizer, which only a nightly compiler has: they look for what unsafe code does, and ours has none.
-        let mut fuzz = cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", TOO_LONG]);
-        must(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;
+        fs::create_dir_all(root().join(&found)).map_err(|error| format!("can't create {found}: {error}"))?;
+        // Sanitizers need a nightly compiler and detect bugs in unsafe code, which this project forbids.
+        let mut fuzz =
+            cargo(&["fuzz", "run", "--dev", "--sanitizer", "none", &target, &found, &seeds, "--", INPUT_TIMEOUT]);
+        execute(fuzz.arg(format!("-max_total_time={}", minutes * 60)))?;
     }
     Ok(())
 }
 
-/// The names of all targets, in their order.
+/// Returns the sorted names of the fuzz targets.
 fn targets() -> Outcome<Vec<String>> {
     let unreadable = |error| format!("can't read fuzz/targets: {error}");
     let mut names = Vec::new();

@@ -1,4 +1,4 @@
-//! `cargo xtask test`: all tests against real services, with proof that they were used.
+//! `cargo xtask test`: runs the tests against real services and verifies that every service was used.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,90 +7,81 @@ use std::process::Command;
 
 use outbox_services::{CHECK, LEDGER_VARIABLE, REQUIRE_VARIABLE, install};
 
-use crate::cargo::{bin_dir, cargo, must, nextest};
-use crate::servers::{Broker, Purpose, Servers};
-use crate::{Outcome, conformance, prerequisites};
+use crate::cargo::{bin_dir, cargo, execute, nextest};
+use crate::database::take_major;
+use crate::servers::{Purpose, Servers};
+use crate::{Outcome, brokers, conformance, prerequisites};
 
-/// The services without which a run has not tested the project.
-const REQUIRED: [&str; 5] = ["pg", "amqp", "nats", "sqs", "kafka"];
-
-/// Where tests find the `outbox-relay` binary.
+/// Holds the path of the `outbox-relay` binary for tests.
 pub(crate) const RELAY_VARIABLE: &str = "OUTBOX_RELAY_BIN";
 
-/// Where tests find all binaries of the workspace.
+/// Holds the directory of the workspace's binaries for tests.
 pub(crate) const BIN_DIR_VARIABLE: &str = "OUTBOX_BIN_DIR";
 
-/// Makes the end-to-end tests use their long forms.
+/// Selects the long variants of the end-to-end tests.
 const FULL_VARIABLE: &str = "OUTBOX_TEST_FULL";
 
-/// So many relays stand wherever an end-to-end test starts one.
+/// Holds the number of relays to run wherever an end-to-end test would start one.
 const RELAYS_VARIABLE: &str = "OUTBOX_TEST_RELAYS";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     if arguments.iter().any(|argument| argument == "--unit") {
         let rest = arguments.iter().filter(|argument| *argument != "--unit");
-        return must(nextest()?.args(["--profile", "unit"]).args(rest));
+        return execute(nextest()?.args(["--profile", "unit"]).args(rest));
     }
     let (major, mut filter) = take_major(arguments)?;
     let relays = take_relays(&mut filter)?;
     let full = filter.iter().position(|argument| argument == "--full").map(|at| filter.remove(at)).is_some();
     println!("== services");
-    let servers = prerequisites::install(Servers::acquire(Purpose::Tests, major, &Broker::ALL))?;
+    let servers = prerequisites::install(Servers::acquire(Purpose::Tests, major, &brokers::servers()))?;
     println!("== build");
     build()?;
     let ledger = Ledger::new()?;
     println!("== tests");
-    let prepared = |command: &mut Command| {
-        servers.lead(command);
-        lead_to_binaries(command);
-        command.env(REQUIRE_VARIABLE, REQUIRED.join(",")).env(LEDGER_VARIABLE, &ledger.path);
+    let run_tests = |command: &mut Command| {
+        servers.set_environment(command);
+        set_binary_paths(command);
+        command.env(REQUIRE_VARIABLE, required_services().join(",")).env(LEDGER_VARIABLE, &ledger.path);
         if full {
             command.env(FULL_VARIABLE, "1").env("NEXTEST_PROFILE", "full");
         }
         if let Some(relays) = relays {
             command.env(RELAYS_VARIABLE, relays.to_string());
         }
-        must(command)
+        execute(command)
     };
-    let chosen: Vec<&str> = filter.iter().map(String::as_str).collect();
-    prepared(nextest()?.args(full.then_some("--run-ignored=all")).args(&chosen))?;
-    if chosen.is_empty() {
+    let selection: Vec<&str> = filter.iter().map(String::as_str).collect();
+    run_tests(nextest()?.args(full.then_some("--run-ignored=all")).args(&selection))?;
+    if selection.is_empty() {
         println!("== documentation tests");
-        prepared(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;
+        run_tests(&mut cargo(&["test", "--doc", "--workspace", "--all-features"]))?;
     }
-    println!("== conformance of publishers");
-    let noted = ledger.text()?;
-    let conformed = conformance::judge(&noted, chosen.is_empty(), full);
+    println!("== publisher conformance");
+    let recorded = ledger.text()?;
+    let conformed = conformance::verify(&recorded, selection.is_empty(), full);
     println!("== services used");
-    judge_services(&noted, chosen.is_empty())?;
+    check_services(&recorded, selection.is_empty())?;
     conformed
 }
 
-/// Builds the binaries that tests run. With the tests in one go: their features are then unified once, and nothing is
-/// compiled twice.
-pub(crate) fn build() -> Outcome {
-    must(&mut cargo(&["build", "--workspace", "--all-features", "--bins", "--tests"]))
+/// The services that a complete run must use.
+fn required_services() -> Vec<&'static str> {
+    brokers::services().map(|service| service.test_key).collect()
 }
 
-/// Tells a command where the workspace's binaries are.
-pub(crate) fn lead_to_binaries(command: &mut Command) {
+/// Builds the binaries that tests run. Building them together with the tests unifies features once, so that no crate is
+/// compiled twice.
+pub(crate) fn build() -> Outcome {
+    execute(&mut cargo(&["build", "--workspace", "--all-features", "--bins", "--tests"]))
+}
+
+/// Sets the environment variables that point a command to the workspace's binaries.
+pub(crate) fn set_binary_paths(command: &mut Command) {
     let dir = bin_dir();
     command.env(RELAY_VARIABLE, dir.join("outbox-relay")).env(BIN_DIR_VARIABLE, dir);
 }
 
-/// Takes `--pg MAJOR` out of the arguments.
-pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<String>)> {
-    let mut rest = arguments.to_vec();
-    let Some(at) = rest.iter().position(|argument| argument == "--pg") else { return Ok((None, rest)) };
-    let major = rest.get(at + 1).and_then(|value| value.parse().ok());
-    let Some(major) = major.filter(|major| install::POSTGRES_MAJORS.contains(major)) else {
-        return Err("--pg needs a major version of PostgreSQL from 14 to 18".to_owned());
-    };
-    rest.drain(at..at + 2);
-    Ok((Some(major), rest))
-}
-
-/// Takes `--relays N` out of the arguments.
+/// Removes `--relays N` from the arguments and returns `N`.
 fn take_relays(arguments: &mut Vec<String>) -> Outcome<Option<u32>> {
     let Some(at) = arguments.iter().position(|argument| argument == "--relays") else { return Ok(None) };
     let relays = arguments.get(at + 1).and_then(|value| value.parse().ok()).filter(|relays| (1..=9).contains(relays));
@@ -99,7 +90,7 @@ fn take_relays(arguments: &mut Vec<String>) -> Outcome<Option<u32>> {
     Ok(Some(relays))
 }
 
-/// The file in which each test notes the service that it used, and each conformance check its result.
+/// A temporary file in which tests record the services that they used and conformance checks record their results.
 struct Ledger {
     path: PathBuf,
 }
@@ -129,14 +120,14 @@ fn remove(path: &Path) {
     }
 }
 
-/// Prints how many tests used each service; fails on any that was skipped, and on a service that nobody used.
-fn judge_services(ledger: &str, all_ran: bool) -> Outcome {
-    let (report, problems) = judge(ledger, all_ran);
+/// Prints how many tests used each service. Fails if a test skipped a service, or if an unfiltered run left one unused.
+fn check_services(ledger: &str, all_ran: bool) -> Outcome {
+    let (report, problems) = summarize_services(ledger, all_ran);
     print!("{report}");
     if problems.is_empty() { Ok(()) } else { Err(problems.join("; ")) }
 }
 
-fn judge(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
+fn summarize_services(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
     let lines: BTreeSet<(&str, &str, &str)> = ledger
         .lines()
         .filter_map(|line| {
@@ -146,7 +137,7 @@ fn judge(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
         .filter(|line| line.0 != CHECK)
         .collect();
     let mut services: BTreeSet<&str> = lines.iter().map(|line| line.0).collect();
-    services.extend(REQUIRED);
+    services.extend(required_services());
     let (mut report, mut problems) = (String::new(), Vec::new());
     for service in services {
         let count = |what: &str| lines.iter().filter(|line| line.0 == service && line.1 == what).count();
@@ -164,21 +155,25 @@ fn judge(ledger: &str, all_ran: bool) -> (String, Vec<String>) {
 
 #[cfg(test)]
 mod tests {
-    use super::{judge, take_major, take_relays};
+    use super::{required_services, summarize_services, take_major, take_relays};
 
     #[test]
-    fn a_service_that_nobody_used_or_somebody_skipped_fails() {
-        let others = "nats\tused\tc\nsqs\tused\td\nkafka\tused\te\n";
+    fn unused_or_skipped_service_fails_the_run() {
+        let others = required_services().into_iter().filter(|service| !["pg", "amqp"].contains(service));
+        let others = others.map(|service| format!("{service}\tused\tc\n")).collect::<Vec<_>>().concat();
         let all = format!("pg\tused\ta\npg\tused\ta\namqp\tused\tb\n{others}");
-        assert_eq!(judge(&all, true).1, Vec::<String>::new());
-        assert_eq!(judge(&format!("pg\tused\ta\n{others}"), true).1, ["no test used `amqp`"]);
-        assert_eq!(judge("pg\tused\ta\n", false).1, Vec::<String>::new());
-        assert_eq!(judge("pg\tused\ta\namqp\tused\tb\nnats\tskipped\tc\n", false).1, ["1 tests skipped `nats`"]);
-        assert!(judge("pg\tused\ta\npg\tused\tb\n", true).0.contains("pg: used by 2 tests"));
+        assert_eq!(summarize_services(&all, true).1, Vec::<String>::new());
+        assert_eq!(summarize_services(&format!("pg\tused\ta\n{others}"), true).1, ["no test used `amqp`"]);
+        assert_eq!(summarize_services("pg\tused\ta\n", false).1, Vec::<String>::new());
+        assert_eq!(
+            summarize_services("pg\tused\ta\namqp\tused\tb\nnats\tskipped\tc\n", false).1,
+            ["1 tests skipped `nats`"]
+        );
+        assert!(summarize_services("pg\tused\ta\npg\tused\tb\n", true).0.contains("pg: used by 2 tests"));
     }
 
     #[test]
-    fn the_version_is_taken_out() {
+    fn parses_and_removes_pg_and_relays_options() {
         let words = |text: &str| text.split_whitespace().map(str::to_owned).collect::<Vec<_>>();
         assert_eq!(take_major(&words("a --pg 14 b")), Ok((Some(14), words("a b"))));
         assert_eq!(take_major(&words("a b")), Ok((None, words("a b"))));

@@ -1,4 +1,4 @@
-//! `cargo xtask dist`: the relay as people install it, in `target/dist`, tried out before it is called done.
+//! `cargo xtask dist`: builds a release archive in `target/dist` and smoke-tests it.
 
 mod archive;
 mod components;
@@ -10,71 +10,87 @@ use std::path::Path;
 use std::process::Command;
 
 use crate::Outcome;
-use crate::cargo::{cargo, must, output, root};
-use crate::ci::RELAY_BROKERS;
+use crate::brokers::{self, BROKERS};
+use crate::cargo::{cargo, execute, output, root};
 
-const USAGE: &str = "usage: cargo xtask dist [--broker rabbitmq|nats|sqs|kafka|webhook]";
+/// The published crates other than the brokers' publishers.
+const BASE_PACKAGES: [&str; 6] =
+    ["outbox-core", "outbox-derive", "outbox-pg", "outbox-producer", "outbox-relay", "outbox-tls"];
 
-/// Beside `target/dist`, where the archives go: cargo would name its own directory after the profile.
+/// A separate target directory. Cargo would otherwise build the `dist` profile in `target/dist`, next to the archives.
 const BUILD_DIR: &str = "target/dist-build";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
+    let usage = || format!("usage: cargo xtask dist [--broker {}]", brokers::names().join("|"));
     let broker = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         [] => None,
-        ["--broker", name] => Some(RELAY_BROKERS.into_iter().find(|broker| *broker == name).ok_or(USAGE)?),
-        _ => return Err(USAGE.to_owned()),
+        ["--broker", name] => Some(brokers::names().into_iter().find(|broker| *broker == name).ok_or_else(usage)?),
+        _ => return Err(usage()),
     };
     let features = features(broker);
-    println!("== build (a quarter of an hour the first time)");
+    println!("== build (the first build takes about 15 minutes)");
     let mut build = cargo(&["build", "--locked", "--profile", "dist", "--target-dir", BUILD_DIR, "-p", "outbox-relay"]);
     build.args(["--bin", "outbox-relay", "--no-default-features", "--features", &features]);
     build.env("CARGO_ENCODED_RUSTFLAGS", flags());
     if let Some(commit) = commit() {
         build.env("OUTBOX_COMMIT", commit);
     }
-    must(&mut build)?;
+    execute(&mut build)?;
     let binary = root().join(BUILD_DIR).join("dist/outbox-relay");
     println!("== archive");
     let name = format!("outbox-relay-{}{}", broker.map(|name| format!("{name}-")).unwrap_or_default(), version()?);
     let archive = archive::pack(&binary, &name, &components::of_relay(&features)?)?;
-    println!("== trial");
-    let needs = linked::needs(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
-    println!("it needs {needs}");
-    trial::run(&name, |dir| quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
+    println!("== smoke test");
+    let required_glibc = linked::required_glibc(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
+    println!("the binary requires {required_glibc}");
+    trial::run(&name, |dir| run_quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
+}
+
+/// The names of the published crates, sorted.
+fn packages() -> Vec<&'static str> {
+    let mut packages: Vec<_> = BASE_PACKAGES.into_iter().chain(BROKERS.iter().map(|broker| broker.package)).collect();
+    packages.sort_unstable();
+    packages
+}
+
+/// Cargo arguments that select the published crates.
+pub(crate) fn package_arguments() -> Vec<String> {
+    packages().into_iter().map(|name| format!("--package={name}")).collect()
 }
 
 fn features(broker: Option<&str>) -> String {
-    let brokers = broker.map_or_else(|| RELAY_BROKERS.join(","), str::to_owned);
-    format!("cli,traces,{brokers}")
+    let enabled = broker.map_or_else(|| brokers::names().join(","), str::to_owned);
+    format!("cli,traces,{enabled}")
 }
 
-/// The workspace's version, which is ours too, and for which machines it is.
+/// Returns the workspace version followed by the host's target triple.
 fn version() -> Outcome<String> {
-    let said = output(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("-vV"))?;
-    let target = said.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("rustc does not tell its host")?;
+    let printed = output(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("-vV"))?;
+    let target = printed.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`rustc -vV` printed no host")?;
     Ok(format!("{}-{target}", env!("CARGO_PKG_VERSION")))
 }
 
-/// The commit, and whether more than that is built; `None` in a source tree without git.
+/// Returns the commit hash, with `-dirty` if there are uncommitted changes, or `None` outside a Git checkout.
 fn commit() -> Option<String> {
     let mut git = Command::new("git");
-    let said = output(git.args(["describe", "--always", "--abbrev=12", "--dirty", "--exclude=*"]).current_dir(root()));
-    said.ok().map(|text| text.trim().to_owned())
+    let printed =
+        output(git.args(["describe", "--always", "--abbrev=12", "--dirty", "--exclude=*"]).current_dir(root()));
+    printed.ok().map(|text| text.trim().to_owned())
 }
 
-/// The flags of the environment, and that no text of a panic holds a path of this machine.
+/// Returns `RUSTFLAGS` in Cargo's encoded form, with path remapping that keeps local paths out of panic messages.
 fn flags() -> String {
     let given = std::env::var("RUSTFLAGS").unwrap_or_default();
     let mut flags: Vec<String> = given.split_whitespace().map(str::to_owned).collect();
     let cargo_home =
         std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
-    let places = [(cargo_home.ok(), "/cargo"), (Some(root().display().to_string()), "/outbox")];
-    flags.extend(places.into_iter().filter_map(|(from, to)| Some(format!("--remap-path-prefix={}={to}", from?))));
+    let prefixes = [(cargo_home.ok(), "/cargo"), (Some(root().display().to_string()), "/outbox")];
+    flags.extend(prefixes.into_iter().filter_map(|(from, to)| Some(format!("--remap-path-prefix={}={to}", from?))));
     flags.join("\u{1f}")
 }
 
-/// Runs a command in a directory to its end, and tells of it only when it fails.
-fn quietly(directory: &Path, command: &mut Command) -> Outcome {
+/// Runs a command in `directory` and captures its output, which is reported only on failure.
+fn run_quietly(directory: &Path, command: &mut Command) -> Outcome {
     output(command.current_dir(directory)).map(drop)
 }
 
@@ -83,7 +99,7 @@ mod tests {
     use super::features;
 
     #[test]
-    fn a_relay_for_one_broker_has_only_that() {
+    fn single_broker_build_enables_only_that_broker() {
         assert_eq!(features(Some("nats")), "cli,traces,nats");
         assert!(features(None).contains(",rabbitmq,") && features(None).contains(",sqs,"));
     }

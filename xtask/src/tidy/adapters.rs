@@ -1,15 +1,15 @@
-//! Publishers are built alike: who knows one finds the way in the next.
+//! Checks that every publisher crate has the standard file layout.
 
 use std::collections::BTreeSet;
 
 use super::Finding;
 
-/// Each with one purpose: what is public, what can be set, the trait, an event on the wire, what an answer is called, and
-/// what users read.
+/// The required files: public API, configuration, `Publisher` implementation, message encoding, error classification
+/// and user documentation.
 const FILES: [&str; 6] = ["lib.rs", "config.rs", "publisher.rs", "encode.rs", "error.rs", "docs.md"];
 
-/// The crates that publish to no broker. A new one publishes unless it is named here.
-const OTHERS: [&str; 8] = [
+/// The crates that are not publishers. Every other crate is checked.
+const NON_PUBLISHERS: [&str; 8] = [
     "outbox-core",
     "outbox-derive",
     "outbox-pg",
@@ -23,11 +23,10 @@ const OTHERS: [&str; 8] = [
 pub(super) fn check<'a>(paths: impl Iterator<Item = &'a str>, findings: &mut Vec<Finding>) {
     let paths: BTreeSet<&str> = paths.collect();
     let named = |path: &&'a str| path.strip_prefix("crates/")?.split_once('/').map(|(name, _)| name);
-    let crates: BTreeSet<&str> = paths.iter().filter_map(named).filter(|name| !OTHERS.contains(name)).collect();
+    let crates: BTreeSet<&str> = paths.iter().filter_map(named).filter(|name| !NON_PUBLISHERS.contains(name)).collect();
     for path in crates.iter().flat_map(|name| FILES.map(|file| format!("crates/{name}/src/{file}"))) {
         if !paths.contains(path.as_str()) {
-            let remedy =
-                "every publisher has the files lib, config, publisher, encode, error and docs.md: put it there";
+            let remedy = "add it: every publisher has lib.rs, config.rs, publisher.rs, encode.rs, error.rs and docs.md";
             findings.push(Finding::new(path, "no such file", remedy));
         }
     }
@@ -38,7 +37,7 @@ mod tests {
     use super::{FILES, check};
 
     #[test]
-    fn a_missing_file_of_a_publisher_is_found_and_other_crates_are_free() {
+    fn reports_missing_files_only_in_publisher_crates() {
         let mut paths: Vec<String> = FILES.iter().map(|file| format!("crates/outbox-new/src/{file}")).collect();
         paths.extend(["crates/outbox-core/src/lib.rs".to_owned(), "docs/encode.rs".to_owned()]);
         let missing = |paths: &[String]| {

@@ -1,10 +1,10 @@
-//! The table of contents has each page of the documentation, and nothing else.
+//! Checks that the manual's table of contents lists exactly the pages that exist.
 
 use std::collections::BTreeSet;
 
 use super::Finding;
 
-/// The pages, and the table of contents among them as mdBook wants it.
+/// The manual's source directory, which also contains mdBook's `SUMMARY.md`.
 const PAGES: &str = "docs/";
 const CONTENTS: &str = "docs/SUMMARY.md";
 
@@ -15,14 +15,14 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     let is_page = |path: &&str| path.starts_with(PAGES) && path.ends_with(".md") && *path != CONTENTS;
     let pages: BTreeSet<&str> = files.iter().map(|(path, _)| *path).filter(is_page).collect();
     for page in pages.iter().filter(|page| !listed.contains(**page)) {
-        findings.push(Finding::new(
-            *page,
-            format!("{CONTENTS} does not list it"),
-            "add it to the part where it is looked for",
-        ));
+        findings.push(Finding::new(*page, format!("{CONTENTS} does not list it"), "add it to the relevant section"));
     }
     for link in listed.iter().filter(|link| !pages.contains(link.as_str())) {
-        findings.push(Finding::new(CONTENTS, format!("there is no {link}"), "remove the entry, or correct its path"));
+        findings.push(Finding::new(
+            CONTENTS,
+            format!("{link} does not exist"),
+            "remove the entry, or correct its path",
+        ));
     }
 }
 
@@ -31,7 +31,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_page_that_is_not_listed_and_an_entry_without_a_page_are_found() {
+    fn reports_unlisted_pages_and_dangling_entries() {
         let found = |contents: &str| {
             let files = [CONTENTS, "docs/a.md", "docs/b/c.md", "docs/b/d.json", "README.md"];
             let files = files.map(|path| (path, if path == CONTENTS { contents.to_owned() } else { String::new() }));

@@ -1,12 +1,13 @@
-//! Who may depend on whom, read from `cargo tree`.
+//! Checks the dependency rules against the output of `cargo tree`.
 
 use std::collections::BTreeSet;
 
 use super::Finding;
 use crate::Outcome;
+use crate::brokers::BROKERS;
 use crate::cargo::{cargo, output};
 
-/// A package with features, and what its normal and build dependencies must not hold.
+/// The crates that a package must not have as normal or build dependencies when built with the given features.
 struct Rule {
     package: &'static str,
     features: Vec<&'static str>,
@@ -14,24 +15,19 @@ struct Rule {
     remedy: &'static str,
 }
 
-/// Each adapter with its feature of the relay and the client that it alone brings. Webhooks have no client of their own:
-/// the AWS SDK stands on the same HTTP library.
-const ADAPTERS: [(&str, &str, &str); 6] = [
-    ("outbox-pg", "postgres", "sqlx-core"),
-    ("outbox-rabbitmq", "rabbitmq", "lapin"),
-    ("outbox-nats", "nats", "async-nats"),
-    ("outbox-sqs", "sqs", "aws-sdk-sqs"),
-    ("outbox-kafka", "kafka", "krafka"),
-    ("outbox-webhook", "webhook", "outbox-webhook"),
-];
-
-/// Second crypto providers, system libraries, and test code.
-const NOWHERE: [&str; 6] =
+/// Crates that no published crate may depend on: other crypto providers, system TLS libraries and test code.
+const ALWAYS_FORBIDDEN: [&str; 6] =
     ["aws-lc-rs", "aws-lc-sys", "openssl-sys", "native-tls", "outbox-testkit", "outbox-services"];
 
-/// All adapters and clients but those of one adapter.
+/// Returns the crate, relay feature and client library of the PostgreSQL adapter and of each broker.
+fn adapters() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
+    let brokers = BROKERS.iter().map(|broker| (broker.package, broker.name, broker.client));
+    std::iter::once(("outbox-pg", "postgres", "sqlx-core")).chain(brokers)
+}
+
+/// Returns the crate and client library of every adapter except `adapter`.
 fn others(adapter: &str) -> Vec<&'static str> {
-    let other = ADAPTERS.into_iter().filter(|(name, ..)| *name != adapter);
+    let other = adapters().filter(|(name, ..)| *name != adapter);
     other.flat_map(|(name, _, client)| [name, client]).collect()
 }
 
@@ -41,52 +37,52 @@ fn rules() -> Vec<Rule> {
             package: "outbox-core",
             features: vec!["--all-features"],
             forbidden: [others(""), vec!["tokio", "outbox-relay"]].concat(),
-            remedy: "the core is vocabulary: move what needs a runtime or a driver into an adapter or the relay",
+            remedy: "the core holds only types and traits: move runtime and driver code to an adapter or the relay",
         },
         Rule {
             package: "outbox-relay",
             features: vec!["--no-default-features"],
             forbidden: [others(""), vec!["axum", "clap"]].concat(),
-            remedy: "the engine knows `dyn Store` and `dyn Publisher`: put the dependency behind a feature",
+            remedy: "the engine uses only `dyn Store` and `dyn Publisher`: put the dependency behind a feature",
         },
         Rule {
             package: "outbox-relay",
             features: vec!["--all-features"],
-            forbidden: NOWHERE.to_vec(),
-            remedy: "one crypto provider (`ring`), no system library, and no test code in the relay: see who pulls it \
-                     with `cargo tree -i`",
+            forbidden: ALWAYS_FORBIDDEN.to_vec(),
+            remedy: "the relay must have no crypto provider but `ring`, no system library and no test code: find the \
+                     dependent crate with `cargo tree -i`",
         },
         Rule {
             package: "outbox-examples",
             features: vec!["--no-default-features"],
             forbidden: others("outbox-pg"),
-            remedy: "business code compiles without any broker: put what needs a client behind the feature of its broker",
+            remedy: "the examples must compile without a broker: put client code behind that broker's feature",
         },
         Rule {
             package: "outbox-producer",
             features: vec!["--all-features"],
-            forbidden: [others(""), NOWHERE.to_vec()].concat(),
+            forbidden: [others(""), ALWAYS_FORBIDDEN.to_vec()].concat(),
             remedy: "users of other drivers must not compile sqlx or a broker client: move the code to outbox-pg",
         },
         Rule {
             package: "xtask",
             features: vec!["--all-features"],
             forbidden: [others(""), vec!["tokio", "outbox-core"]].concat(),
-            remedy: "the task runner compiles in seconds: keep drivers and runtimes out of it",
+            remedy: "the task runner must compile in seconds: keep drivers and runtimes out of it",
         },
     ];
-    for (adapter, feature, _) in ADAPTERS {
+    for (adapter, feature, _) in adapters() {
         rules.push(Rule {
             package: adapter,
             features: vec!["--all-features"],
-            forbidden: [others(adapter), NOWHERE.to_vec(), vec!["outbox-relay", "aws-config"]].concat(),
-            remedy: "adapters know the core only: let the relay or the application bring them together",
+            forbidden: [others(adapter), ALWAYS_FORBIDDEN.to_vec(), vec!["outbox-relay", "aws-config"]].concat(),
+            remedy: "adapters must not depend on each other or on the relay: combine them in the relay or application",
         });
         rules.push(Rule {
             package: "outbox-relay",
             features: vec!["--no-default-features", "--features", feature],
-            forbidden: [others(adapter), NOWHERE.to_vec()].concat(),
-            remedy: "a relay for one broker holds no other broker's client: put it behind that broker's feature",
+            forbidden: [others(adapter), ALWAYS_FORBIDDEN.to_vec()].concat(),
+            remedy: "a single-broker relay must not include other clients: put each behind its broker's feature",
         });
     }
     rules
@@ -96,12 +92,12 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
     for rule in rules() {
         let arguments = ["tree", "--locked", "-e", "normal,build", "--prefix", "none", "--format", "{p}", "-p"];
         let tree = output(cargo(&arguments).arg(rule.package).args(&rule.features))?;
-        findings.extend(broken(&rule, &tree));
+        findings.extend(violations(&rule, &tree));
     }
     Ok(())
 }
 
-fn broken(rule: &Rule, tree: &str) -> Vec<Finding> {
+fn violations(rule: &Rule, tree: &str) -> Vec<Finding> {
     let names: BTreeSet<&str> = tree.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
     let found = rule.forbidden.iter().filter(|name| names.contains(**name));
     found
@@ -114,12 +110,12 @@ fn broken(rule: &Rule, tree: &str) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::{Rule, broken};
+    use super::{Rule, violations};
 
     #[test]
-    fn a_forbidden_name_is_found_whole_and_the_package_itself_is_not() {
+    fn matches_exact_dependency_names_and_ignores_the_root_package() {
         let rule = Rule { package: "a", features: vec![], forbidden: vec!["a", "tokio"], remedy: "" };
-        assert_eq!(broken(&rule, "a v0.1.0 (/a)\ntokio-util v1.0.0\nserde v1.0.0\n"), []);
-        assert_eq!(broken(&rule, "a v0.1.0 (/a)\ntokio v1.0.0 (*)\n").len(), 1);
+        assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio-util v1.0.0\nserde v1.0.0\n"), []);
+        assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio v1.0.0 (*)\n").len(), 1);
     }
 }

@@ -1,5 +1,5 @@
-//! What systemd says to the unit, where it is installed. The rest of `deploy` has tests beside the relay's:
-//! `tests/cli/deploy.rs` and `kubernetes.rs`.
+//! Checks the systemd unit with `systemd-analyze`, if that is installed. The other files in `deploy` are covered by the
+//! relay's `tests/cli/deploy.rs` and `kubernetes.rs`.
 
 use std::fs;
 use std::process::Command;
@@ -12,35 +12,33 @@ use crate::cargo::{has_program, output, root};
 
 const UNIT: &str = "outbox-relay.service";
 
-/// The exposure that systemd finds in the unit, times ten; it was 12 of 100.
-const MOST_EXPOSURE: &str = "--threshold=15";
+/// The maximum security exposure score, on a scale of 0 to 100. The unit scores 12.
+const MAX_EXPOSURE: &str = "--threshold=15";
 
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
     if has_program("systemd-analyze") {
         let place = format!("deploy/systemd/{UNIT}");
         let unit = fs::read_to_string(root().join(&place)).map_err(|error| format!("can't read {place}: {error}"))?;
-        let remedy = "mend the unit: systemd.exec(5) has each setting";
-        findings.extend(refusals(&unit)?.into_iter().map(|refusal| Finding::new(&place, refusal, remedy)));
+        let remedy = "fix the unit; systemd.exec(5) documents the settings";
+        findings.extend(analyze(&unit)?.into_iter().map(|problem| Finding::new(&place, problem, remedy)));
     } else {
-        println!("not checked, for `systemd-analyze` is not installed: deploy/systemd");
+        println!("not checked: deploy/systemd (`systemd-analyze` is not installed)");
     }
     Ok(())
 }
 
-/// What systemd refuses in a unit.
-fn refusals(unit: &str) -> Outcome<Vec<String>> {
+/// Returns the problems that `systemd-analyze` reports for a unit file.
+fn analyze(unit: &str) -> Outcome<Vec<String>> {
     let dir = private_dir("outbox-tidy").map_err(|error| error.to_string())?;
     let copy = dir.join(UNIT);
-    // A program that is there: the relay need not be installed.
+    // Substitute an executable that exists, so that the relay does not have to be installed.
     let written = fs::write(&copy, unit.replace("=/usr/local/bin/outbox-relay ", "=/bin/true "));
     written.map_err(|error| format!("can't write {}: {error}", copy.display()))?;
-    let questions: [&[&str]; 2] = [
-        &["verify", "--man=no", "--recursive-errors=no"],
-        &["security", "--offline=true", "--no-pager", MOST_EXPOSURE],
-    ];
-    let asked = questions.map(|question| output(Command::new("systemd-analyze").args(question).arg(&copy)));
+    let checks: [&[&str]; 2] =
+        [&["verify", "--man=no", "--recursive-errors=no"], &["security", "--offline=true", "--no-pager", MAX_EXPOSURE]];
+    let results = checks.map(|arguments| output(Command::new("systemd-analyze").args(arguments).arg(&copy)));
     fs::remove_dir_all(&dir).map_err(|error| format!("can't remove {}: {error}", dir.display()))?;
-    Ok(asked.into_iter().filter_map(Result::err).collect())
+    Ok(results.into_iter().filter_map(Result::err).collect())
 }
 
 #[cfg(test)]
@@ -48,15 +46,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_misspelled_and_a_missing_protection_are_found() {
+    fn reports_misspelled_and_missing_hardening_options() {
         if !has_program("systemd-analyze") {
             println!("SKIPPED: `systemd-analyze` is not installed");
             return;
         }
         let unit = fs::read_to_string(root().join("deploy/systemd").join(UNIT)).unwrap();
-        let refused = |from: &str, to: &str| refusals(&unit.replace(from, to)).unwrap();
-        assert_eq!(refused("", ""), Vec::<String>::new());
-        assert!(refused("LockPersonality", "LockPersonalty")[0].contains("LockPersonalty"));
-        assert_eq!(refused("DynamicUser=yes", "").len(), 1);
+        let problems = |from: &str, to: &str| analyze(&unit.replace(from, to)).unwrap();
+        assert_eq!(problems("", ""), Vec::<String>::new());
+        assert!(problems("LockPersonality", "LockPersonalty")[0].contains("LockPersonalty"));
+        assert_eq!(problems("DynamicUser=yes", "").len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Migrations: the link, the pairs, and released files that never change.
+//! Checks the migrations symlink, that each migration has a down script, and that released migrations are unchanged.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -24,7 +24,7 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
         if let Some(stem) = name.strip_suffix(".up.sql")
             && !root().join(format!("migrations/{stem}.down.sql")).is_file()
         {
-            findings.push(Finding::new(&path, "can't be undone", "write the .down.sql beside it"));
+            findings.push(Finding::new(&path, "has no down migration", "add the matching .down.sql file"));
         }
         if name.ends_with(".sql") {
             let sum = output(Command::new("sha256sum").arg(root().join(&path)))?;
@@ -50,9 +50,10 @@ fn names() -> Outcome<Vec<String>> {
     Ok(names)
 }
 
-/// The released files that are not what was released. Lines are `<sha256>  <name>`; `#` starts a comment.
+/// Reports released migrations that are missing or changed. Lines of `frozen` are `<sha256> <name>`; `#` starts a
+/// comment.
 fn changed(frozen: &str, sums: &BTreeMap<String, String>) -> Vec<Finding> {
-    const REMEDY: &str = "databases have run it as it was: restore the file and write a new migration";
+    const REMEDY: &str = "databases have already applied it: restore the file and write a new migration";
     let mut findings = Vec::new();
     for (number, line) in frozen.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default().trim();
@@ -76,7 +77,7 @@ mod tests {
     use super::changed;
 
     #[test]
-    fn a_changed_or_missing_released_file_is_found() {
+    fn reports_changed_or_missing_released_migrations() {
         let sums = [("a.sql".to_owned(), "11".to_owned())].into();
         assert_eq!(changed("# none yet\n\n11  a.sql\n", &sums), []);
         assert_eq!(changed("12  a.sql\n", &sums).len(), 1);

@@ -1,4 +1,4 @@
-//! Documents that name the test for a promise name one that is there.
+//! Checks that the tests cited in the documentation exist.
 
 use super::Finding;
 
@@ -10,16 +10,16 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
         for (line, named) in
             text.lines().enumerate().flat_map(|(number, line)| names(line).map(move |name| (number, name)))
         {
-            if !files.iter().any(|(path, text)| holds(path, text, named)) {
-                let problem = format!("there is no test `{}::{}`", named.0, named.1);
-                let remedy = "name the test that shows the row, by its module and name";
+            if !files.iter().any(|(path, text)| defines_test(path, text, named)) {
+                let problem = format!("test `{}::{}` does not exist", named.0, named.1);
+                let remedy = "cite an existing test as `module::name`";
                 findings.push(Finding::new(format!("{path}:{}", line + 1), problem, remedy));
             }
         }
     }
 }
 
-/// `module::name` in backticks, all in lower case: a type's name is no test.
+/// Extracts each `module::name` in backticks. Names with upper-case letters refer to types and are ignored.
 fn names(line: &str) -> impl Iterator<Item = (&str, &str)> {
     let plain = |part: &str| {
         !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_')
@@ -28,7 +28,7 @@ fn names(line: &str) -> impl Iterator<Item = (&str, &str)> {
     quoted.filter_map(|text| text.split_once("::")).filter(move |(module, name)| plain(module) && plain(name))
 }
 
-fn holds(path: &str, text: &str, (module, name): (&str, &str)) -> bool {
+fn defines_test(path: &str, text: &str, (module, name): (&str, &str)) -> bool {
     let in_module = path.ends_with(&format!("/{module}.rs")) || path.contains(&format!("/{module}/"));
     in_module && path.ends_with(".rs") && text.contains(&format!("fn {name}("))
 }
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_test_that_is_not_there_is_found() {
+    fn reports_references_to_missing_tests() {
         let document = "| a | `kills::there`, `kills::gone` | `Order::take` and `outbox-relay` |";
         let files = [
             ("docs/guarantees.md", document.to_owned()),

@@ -1,4 +1,4 @@
-//! Each alert has a page that tells what to do at night, and each such page an alert.
+//! Checks that every alert has a runbook and every runbook has an alert.
 
 use std::collections::BTreeSet;
 
@@ -6,10 +6,10 @@ use super::Finding;
 
 const ALERTS: &str = "deploy/prometheus/alerts.yml";
 
-/// Where the pages are. One that is named in lower case, or `README`, is about something else.
+/// The directory of the runbooks. Only pages whose names start with `Outbox` are runbooks.
 const PAGES: &str = "docs/operations/";
 
-/// Has a link to each.
+/// The index page, which must link to every runbook.
 const INDEX: &str = "docs/operations/README.md";
 
 pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
@@ -21,12 +21,12 @@ pub(super) fn check(files: &[(&str, String)], findings: &mut Vec<Finding>) {
     for (alert, rule) in &rules {
         let page = format!("{PAGES}{alert}.md");
         if !pages.contains(alert) {
-            let remedy = "write down what it means, how to see the cause, what to do, and when it is over";
-            findings.push(Finding::new(&page, "an alert without its page", remedy));
+            let remedy = "describe the alert's meaning, diagnosis and fix, and how to confirm recovery";
+            findings.push(Finding::new(&page, "alert has no runbook", remedy));
         }
         if !rule.lines().any(|line| line.trim() == format!("runbook: {page}")) {
-            let problem = format!("{alert} does not lead to {page}");
-            findings.push(Finding::new(ALERTS, problem, "name the page in the annotation `runbook`"));
+            let problem = format!("{alert} does not link to {page}");
+            findings.push(Finding::new(ALERTS, problem, "set the `runbook` annotation to that page"));
         }
         if !text(INDEX).contains(&format!("({alert}.md)")) {
             findings.push(Finding::new(INDEX, format!("no link to {alert}.md"), "add a line to the table"));
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_alert_without_a_page_and_a_page_without_an_alert_are_found() {
+    fn reports_alerts_without_runbooks_and_runbooks_without_alerts() {
         let found = |alerts: &str, pages: &[&str]| {
             let mut files = vec![(ALERTS, alerts.to_owned()), (INDEX, "[A](OutboxA.md)".to_owned())];
             files.extend(pages.iter().map(|page| (*page, String::new())));

@@ -1,4 +1,4 @@
-//! Rules for single source files.
+//! Reads the repository's files, applies the per-file rules and runs the cross-file checks.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,8 +8,8 @@ use super::{Finding, adapters, book, links, named_tests, runbooks, structure};
 use crate::Outcome;
 use crate::cargo::{output, root};
 
-/// Where the environment and files may be touched: the command line, and what never ships.
-const MAY_TOUCH_SYSTEM: [&str; 10] = [
+/// Paths that may access environment variables and files: the relay binary and the development tools.
+const MAY_ACCESS_SYSTEM: [&str; 10] = [
     "crates/outbox-relay/src/brokers/",
     "crates/outbox-relay/src/cli/",
     "crates/outbox-relay/src/daemon/",
@@ -22,8 +22,8 @@ const MAY_TOUCH_SYSTEM: [&str; 10] = [
     "tests/",
 ];
 
-/// Written in two halves, so that this list does not find itself.
-const NOT_FOR_THE_REPOSITORY: [(&str, &str); 7] = [
+/// Machine-specific paths and registry hosts. Each is split in two so that the rule does not match this list.
+const FORBIDDEN_STRINGS: [(&str, &str); 7] = [
     ("/wo", "rk/"),
     ("/ho", "me/"),
     ("py", "pi.org"),
@@ -33,14 +33,14 @@ const NOT_FOR_THE_REPOSITORY: [(&str, &str); 7] = [
     ("index.crates", ".io"),
 ];
 
-/// Module names that say nothing.
-const EMPTY_NAMES: [&str; 4] = ["utils", "common", "helpers", "types"];
+/// Module names that do not describe a purpose.
+const GENERIC_NAMES: [&str; 4] = ["utils", "common", "helpers", "types"];
 
-/// Checks every file that git knows or would add, and returns how many it saw.
+/// Checks every tracked or untracked file that Git does not ignore, and returns the number of files.
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome<usize> {
     let mut git = std::process::Command::new("git");
     let listed = output(git.args(["ls-files", "--cached", "--others", "--exclude-standard"]).current_dir(root()))?;
-    // Pictures and the like hold no rules to break; a deleted file is still listed until that is committed.
+    // Skip binary files, and deleted files that are still in the Git index.
     let read = |path: &str| String::from_utf8(fs::read(root().join(path)).ok()?).ok();
     let files: Vec<(&str, String)> = listed.lines().filter_map(|path| Some((path, read(path)?))).collect();
     let is_rust = |path: &str| path.ends_with(".rs");
@@ -70,17 +70,17 @@ fn check_any(path: &str, text: &str, findings: &mut Vec<Finding>) {
         return;
     }
     for (at, line) in text.lines().enumerate() {
-        for (one, two) in NOT_FOR_THE_REPOSITORY {
+        for (one, two) in FORBIDDEN_STRINGS {
             let word = format!("{one}{two}");
             if line.contains(&word) {
-                let remedy = "leave paths of one machine and hosts of registries out: the clients know theirs";
-                findings.push(Finding::new(format!("{path}:{}", at + 1), format!("names `{word}`"), remedy));
+                let remedy = "keep machine-specific paths and registry hosts out of the repository";
+                findings.push(Finding::new(format!("{path}:{}", at + 1), format!("contains `{word}`"), remedy));
             }
         }
     }
 }
 
-/// Whether a function of exactly this name is called.
+/// Whether `text` calls a function with exactly this name.
 fn calls(text: &str, name: &str) -> bool {
     let continues = |c: char| c.is_alphanumeric() || c == '_';
     text.match_indices(&format!("{name}(")).any(|(at, _)| !text[..at].ends_with(continues))
@@ -102,57 +102,56 @@ fn check_rust(source: &Source<'_>, is_test: bool, findings: &mut Vec<Finding>) {
     }
     let name = path.rsplit('/').next().unwrap_or(path).trim_end_matches(".rs");
     let folder = path.rsplit('/').nth(1).unwrap_or_default();
-    if EMPTY_NAMES.iter().any(|empty| *empty == name || *empty == folder) {
-        findings.push(Finding::new(path, "a module name that says nothing", "name it after its purpose"));
+    if GENERIC_NAMES.iter().any(|empty| *empty == name || *empty == folder) {
+        findings.push(Finding::new(path, "generic module name", "name it after its purpose"));
     }
     let is_product = path.starts_with("crates/") && path.contains("/src/");
-    let touches_system = MAY_TOUCH_SYSTEM.iter().any(|place| path.starts_with(place));
+    let touches_system = MAY_ACCESS_SYSTEM.iter().any(|place| path.starts_with(place));
     for line in source.code() {
         let text = line.text;
-        if line.lifted {
+        if line.exempt {
             continue;
         }
         if line.in_tests {
             if calls(text, concat!("sle", "ep")) {
-                let remedy =
-                    "wait for the condition itself, with a deadline; pause the clock where time is the subject";
-                findings.push(Finding::new(at(line.number), "a test that sleeps", remedy));
+                let remedy = "wait for the condition with a deadline, or pause the clock to test timing";
+                findings.push(Finding::new(at(line.number), "sleep in a test", remedy));
             }
             continue;
         }
-        if is_product && holds_sql(text) {
+        if is_product && contains_sql(text) {
             let remedy = "put the statement into its own file in an sql/ folder of outbox-pg";
             findings.push(Finding::new(at(line.number), "SQL in Rust", remedy));
         }
         let touched = ["std::env::", "std::fs::", "tokio::fs::", "use std::env;", "use std::fs;", "env::var("];
-        // Taking over a handle opens nothing.
+        // `File::from` wraps an existing descriptor and does not open a file.
         let code = text.replace("std::fs::File::from(", "");
         if !touches_system && path != "build.rs" && touched.iter().any(|what| code.contains(what)) {
             let remedy = "only the relay's `cli` reads the environment and files: pass the value in";
-            findings.push(Finding::new(at(line.number), "touches the environment or files", remedy));
+            findings.push(Finding::new(at(line.number), "accesses the environment or files", remedy));
         }
-        // The testkit is test code as a whole: a panic is how it reports.
+        // The whole testkit is test code, and it reports failures by panicking.
         let panics = [".unwrap()", ".expect("].iter().any(|call| text.contains(call));
         if panics
             && !line.explained
             && !path.starts_with("crates/outbox-testkit/")
             && path != "xtask/src/tidy/sources.rs"
         {
-            let remedy = "handle it, or say in a comment on the line before why it can't fail";
-            findings.push(Finding::new(at(line.number), "may panic, unexplained", remedy));
+            let remedy = "handle the error, or explain in a comment on the previous line why it can't occur";
+            findings.push(Finding::new(at(line.number), "unexplained unwrap or expect", remedy));
         }
     }
     for (number, line) in source.all() {
         if line.contains(concat!("unsafe", " {")) || line.contains(concat!("#[allow(unsafe", "_code")) {
-            findings.push(Finding::new(at(number), "unsafe code", "find a safe way"));
+            findings.push(Finding::new(at(number), "unsafe code", "use a safe alternative"));
         }
     }
 }
 
-/// Whether a line of code holds a statement; upper-case words as all SQL here has them.
-fn holds_sql(text: &str) -> bool {
+/// Whether a line contains an SQL statement. Matches only upper-case keywords, which is the project's SQL style.
+fn contains_sql(text: &str) -> bool {
     let update = text.find("UPDATE ").is_some_and(|from| text[from..].contains(" SET "));
-    // Split, so that the rule does not find itself.
+    // The keywords are split so that the rule does not match this line.
     update
         || [["SEL", "ECT "], ["INS", "ERT INTO"], ["DEL", "ETE FROM"]].iter().any(|word| text.contains(&word.concat()))
 }
@@ -168,29 +167,29 @@ mod tests {
     }
 
     #[test]
-    fn each_rule_finds_its_breach_and_its_place() {
+    fn each_rule_reports_its_violation_and_line() {
         let lib = "crates/outbox-core/src/lib.rs";
         let cases = [
             ("fn a() {}", vec!["1 no module documentation"]),
             ("//! D.\nlet s = \"SELECT 1\";", vec!["2 SQL in Rust"]),
             ("//! D.\nlet s = \"UPDATE t SET a = 1\";", vec!["2 SQL in Rust"]),
             ("//! D.\n// SELECT 1\nlet update = 1;", vec![]),
-            ("//! D.\nlet a = std::env::var(\"A\");", vec!["2 touches the environment or files"]),
-            ("//! D.\na.unwrap();", vec!["2 may panic, unexplained"]),
+            ("//! D.\nlet a = std::env::var(\"A\");", vec!["2 accesses the environment or files"]),
+            ("//! D.\na.unwrap();", vec!["2 unexplained unwrap or expect"]),
             ("//! D.\n// tidy: a message\nlet s = \"SELECT 1\";", vec![]),
             ("//! D.\n// Checked above.\na.unwrap();", vec![]),
-            (concat!("//! D.\n#[cfg(test)]\nmod tests {\na.unwrap();\nsle", "ep(b);\n}"), vec!["5 a test that sleeps"]),
+            (concat!("//! D.\n#[cfg(test)]\nmod tests {\na.unwrap();\nsle", "ep(b);\n}"), vec!["5 sleep in a test"]),
         ];
         for (text, expected) in cases {
             let expected: Vec<String> = expected.iter().map(|end| format!("{lib}:{end}")).collect();
             assert_eq!(rust(lib, text), expected, "{text}");
         }
         assert_eq!(rust("crates/outbox-relay/src/cli/mod.rs", "//! D.\nstd::fs::read(p)?;"), Vec::<String>::new());
-        assert_eq!(rust("xtask/src/utils.rs", "//! D.\n"), ["xtask/src/utils.rs a module name that says nothing"]);
+        assert_eq!(rust("xtask/src/utils.rs", "//! D.\n"), ["xtask/src/utils.rs generic module name"]);
     }
 
     #[test]
-    fn a_statement_needs_its_header() {
+    fn sql_file_requires_a_header() {
         let mut findings = Vec::new();
         check_sql("a.sql", "-- Called by: x. Index: none. Locks: none.\nSELECT 1", &mut findings);
         assert_eq!(findings, []);
@@ -199,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_of_one_machine_is_found() {
+    fn reports_machine_specific_paths() {
         let mut findings = Vec::new();
         check_any("a.md", &format!("see\n{}{}x", "/wo", "rk/"), &mut findings);
         assert_eq!(findings[0].place, "a.md:2");

@@ -6,7 +6,7 @@ use std::process::{Child, ChildStdout, Stdio};
 use std::time::Duration;
 
 use super::connector::Connector;
-use crate::install::{base_dir, remove};
+use crate::cache::{base_dir, remove};
 use crate::java::{self, Profile};
 use crate::process::{Guard, Identity, free_port, log_tail, private_dir, run, spawn_server};
 use crate::{Result, ServiceError};
@@ -34,7 +34,7 @@ impl Debezium {
     /// Starts a standalone Kafka Connect worker that publishes to `brokers`, without waiting for it to connect.
     ///
     /// # Errors
-    /// When Debezium cannot be downloaded or Java cannot be started.
+    /// Fails if Debezium cannot be downloaded or Java cannot be started.
     pub fn start_connect(brokers: &str, connectors: &[Connector]) -> Result<Self> {
         Self::start(|home, dir| {
             let (defaults, port) = (include_str!("worker.properties"), free_port()?);
@@ -52,7 +52,7 @@ impl Debezium {
     /// Starts the embedded engine, which writes one line per event to the returned pipe.
     ///
     /// # Errors
-    /// When Debezium cannot be downloaded or no JDK is installed.
+    /// Fails if Debezium cannot be downloaded or no JDK is installed.
     pub fn start_embedded(connector: Connector) -> Result<(Self, ChildStdout)> {
         let connector = connector.with("offset.storage.file.filename", "offsets");
         let mut debezium = Self::start(|home, dir| {
@@ -62,7 +62,7 @@ impl Debezium {
             command.arg(write(dir, "connector.properties", &connector.properties)?);
             File::create(dir.join(LOG_FILE))
                 .and_then(|log| command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log).spawn())
-                .map_err(|error| ServiceError::while_doing("can't start Java", error))
+                .map_err(|error| ServiceError::with_context("can't start Java", error))
         })?;
         let output = debezium.child.stdout.take().ok_or_else(|| ServiceError::new("Debezium has no output pipe"))?;
         Ok((debezium, output))
@@ -94,7 +94,7 @@ impl Debezium {
     /// Sends `SIGTERM` and waits for the process to exit. Kafka Connect commits its offsets first.
     ///
     /// # Errors
-    /// When it is still running after two minutes.
+    /// Fails if the process is still running after two minutes.
     pub fn stop(self) -> Result<()> {
         self.process.signal("TERM")?;
         self.process.wait_gone(STOP_TIMEOUT)
@@ -115,7 +115,7 @@ impl Drop for Debezium {
 /// Compiles the embedded engine's Java program with all lints enabled, without running it.
 ///
 /// # Errors
-/// When Debezium cannot be downloaded, no JDK is installed, or `javac` reports a warning.
+/// Fails if Debezium cannot be downloaded, no JDK is installed, or `javac` reports a warning.
 pub fn lint() -> Result<()> {
     let home = install()?;
     let dir = private_dir("outbox-debezium")?;
@@ -136,7 +136,7 @@ fn install() -> Result<PathBuf> {
     let home = base_dir().join(format!("debezium-{VERSION}"));
     if !home.is_dir() {
         java::download(&home, include_str!("pom.xml"), &format!("release={VERSION}")).map_err(|error| {
-            ServiceError::while_doing("can't download Debezium (install Maven and JDK 17 or newer)", error)
+            ServiceError::with_context("can't download Debezium (install Maven and JDK 17 or newer)", error)
         })?;
     }
     Ok(home)
@@ -144,6 +144,6 @@ fn install() -> Result<PathBuf> {
 
 fn write(dir: &Path, name: &str, text: &str) -> Result<PathBuf> {
     let path = dir.join(name);
-    fs::write(&path, text).map_err(|error| ServiceError::while_doing(&format!("can't write {name}"), error))?;
+    fs::write(&path, text).map_err(|error| ServiceError::with_context(&format!("can't write {name}"), error))?;
     Ok(path)
 }

@@ -1,44 +1,48 @@
-//! A private server: started, stopped, killed, paused and reconfigured by its owner.
+//! Launches a private NATS server that tests can stop, kill, pause and reconfigure.
 
 use std::fmt::Write as _;
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use super::{Binary, Version};
-use crate::process::{Guard, Identity, free_port, log_tail, private_dir, spawn_server, tail, wait_until};
+use crate::process::{Detached, Identity, Server, Spec, free_port, tail, wait_until};
 use crate::{Result, ServiceError};
 
-/// A start takes 0.1 s; longer when a store is recovered on a busy machine.
-const START_LIMIT: Duration = Duration::from_secs(30);
+const SPEC: Spec = Spec {
+    name: "NATS",
+    dir_prefix: "outbox-nats",
+    // Start-up takes 0.1 s, or longer when JetStream recovers its store on a loaded machine.
+    start_timeout: Duration::from_secs(30),
+    // A graceful shutdown takes milliseconds.
+    stop_timeout: Duration::from_secs(30),
+    rotate_log: true,
+    retry_on: None,
+};
 
-/// A polite stop takes milliseconds.
-const STOP_LIMIT: Duration = Duration::from_secs(30);
+/// The server logs the result of a reload within milliseconds.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A reload is noted in the log within milliseconds.
-const RELOAD_LIMIT: Duration = Duration::from_secs(10);
-
-/// PEM texts that make a server speak TLS.
+/// The certificates and key for a TLS server, in PEM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tls {
     /// The server's certificate.
     pub cert_pem: String,
-    /// Its private key.
+    /// The server's private key.
     pub key_pem: String,
-    /// The authority whose client certificates are required; `None`: clients show none.
+    /// The CA certificate that client certificates are verified against. If `None`, clients need no certificate.
     pub client_ca_pem: Option<String>,
 }
 
-/// How a private server differs from a plain one with JetStream.
+/// Settings in addition to the default JetStream configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Options {
-    /// Speaks TLS with these.
+    /// Enables TLS.
     pub tls: Option<Tls>,
-    /// Appended to the server's configuration file: users, limits.
+    /// Text appended to the configuration file, such as users or limits.
     pub extra: String,
 }
 
@@ -47,38 +51,25 @@ pub struct Options {
 pub struct Nats {
     binary: Binary,
     options: Options,
-    dir: PathBuf,
     port: u16,
-    server: Option<Child>,
-    guard: Option<Guard>,
-}
-
-/// What is needed to find a server again that outlives the process that started it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Detached {
-    /// The server.
-    pub process: Identity,
-    /// Its directory, to be removed after the process.
-    pub dir: PathBuf,
-    /// Where it listens.
-    pub url: String,
+    server: Server,
 }
 
 impl Nats {
     /// Starts a server with JetStream and no users.
     ///
     /// # Errors
-    /// When there is no program ([`Binary::find`]) or it does not come up; the text holds its log's end.
-    pub fn start(line: Version) -> Result<Self> {
-        Self::start_with(line, Options::default())
+    /// Fails if [`Binary::find`] fails or the server does not start. The message includes the end of the log.
+    pub fn start(series: Version) -> Result<Self> {
+        Self::start_with(series, Options::default())
     }
 
-    /// Starts a server with options and waits until it accepts work.
+    /// Starts a server with options and waits until it accepts connections.
     ///
     /// # Errors
     /// As [`Nats::start`].
-    pub fn start_with(line: Version, options: Options) -> Result<Self> {
-        Self::launch(Binary::find(line)?, options)
+    pub fn start_with(series: Version, options: Options) -> Result<Self> {
+        Self::launch(Binary::find(series)?, options)
     }
 
     /// Starts three clustered servers. JetStream becomes available once they have elected a leader.
@@ -96,17 +87,13 @@ impl Nats {
     }
 
     fn launch(binary: Binary, options: Options) -> Result<Self> {
-        let dir = private_dir("outbox-nats")?;
-        let guard = Some(Guard::new(&dir)?);
-        let mut server = Self { binary, options, dir, port: free_port()?, server: None, guard };
-        fs::set_permissions(&server.dir, fs::Permissions::from_mode(0o700))
-            .map_err(|error| ServiceError::while_doing("can't close the server's directory", error))?;
-        server.write_config()?;
-        server.start_again()?;
-        Ok(server)
+        let mut nats = Self { binary, options, server: Server::new(&SPEC)?, port: free_port()? };
+        nats.write_config()?;
+        nats.start_again()?;
+        Ok(nats)
     }
 
-    /// Where it listens; without user and password. With TLS the name in it is `localhost`.
+    /// The server's URL, without credentials. With TLS, the host is `localhost`.
     #[must_use]
     pub fn url(&self) -> String {
         match self.options.tls {
@@ -115,160 +102,129 @@ impl Nats {
         }
     }
 
-    /// The client port; it stays the same over restarts.
+    /// The client port, which does not change across restarts.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
     }
 
-    /// Its version, such as `2.9.10`.
+    /// The server version, such as `2.9.10`.
     #[must_use]
     pub fn version(&self) -> &str {
         &self.binary.version
     }
 
-    /// What it prints.
+    /// The server's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.server.log()
     }
 
-    /// A directory of its own for files that belong to a test; removed with it.
+    /// The server's directory, which tests may also use for their files. It is removed when the server is dropped.
     #[must_use]
     pub fn dir(&self) -> &Path {
-        &self.dir
+        self.server.dir()
     }
 
-    /// The process; `None` while it is stopped.
+    /// The server's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
-        self.server.as_ref().and_then(|child| Identity::of(child.id()))
+        self.server.process()
     }
 
-    /// Kills the server as the kernel would. Its store survives.
+    /// Kills the server with `SIGKILL`. The JetStream store survives.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        self.end("KILL")
+        self.server.stop("KILL")
     }
 
-    /// Stops the server politely and waits until it is gone.
+    /// Shuts the server down gracefully and waits for it to exit.
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the server does not exit within 30 s.
     pub fn stop(&mut self) -> Result<()> {
-        self.end("TERM")
+        self.server.stop("TERM")
     }
 
-    /// Starts a stopped or killed server on its port with its store and waits until it accepts work.
+    /// Starts a stopped or killed server with the same port and store, and waits until it accepts connections.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the server is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
-        if self.server.is_some() {
-            return Err(ServiceError::new("NATS runs already"));
-        }
-        let log = self.log();
-        if log.exists() {
-            fs::rename(&log, self.dir.join("log.before"))
-                .map_err(|error| ServiceError::while_doing("can't put the log aside", error))?;
-        }
+        let port = self.port;
         let mut command = Command::new(&self.binary.path);
-        let mut child = spawn_server(command.arg("-c").arg(self.config_file()).current_dir(&self.dir), &log)?;
-        if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(child.id())) {
-            guard.watch(&process)?;
-        }
-        let mut ended = None;
-        // It listens when JetStream has recovered its store: the greeting means that work is taken.
-        let up = wait_until(START_LIMIT, || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some() || greets(self.port)
-        });
-        if let Some(status) = ended {
-            return Err(ServiceError::new(format!("NATS ended at its start ({status}): {}", log_tail(&log))));
-        }
-        // Kept before the answer: `Drop` must see a server that hangs too.
-        self.server = Some(child);
-        if up {
-            return Ok(());
-        }
-        Err(ServiceError::new(format!("NATS was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
+        command.arg("-c").arg(self.config_file()).current_dir(self.dir());
+        // The server listens only after JetStream has recovered its store, so `INFO` means that it is ready.
+        self.server.start(&mut command, |_| sends_info(port))
     }
 
-    /// Stops the server in its tracks: connections stay open, nothing is answered.
+    /// Suspends the server with `SIGSTOP`. Connections stay open but receive no responses.
     ///
     /// # Errors
-    /// When it is not running, or does not stand still.
+    /// Fails if the server is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
-        self.running()?.pause()
+        self.server.pause()
     }
 
-    /// Lets a paused server go on.
+    /// Resumes a paused server.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the server is not running.
     pub fn resume(&self) -> Result<()> {
-        self.running()?.signal("CONT")
+        self.server.resume()
     }
 
-    /// Replaces [`Options::extra`] and lets the running server read its configuration again (SIGHUP).
+    /// Replaces [`Options::extra`] and reloads the configuration with `SIGHUP`.
     ///
     /// # Errors
-    /// When it is not running or refuses the configuration.
+    /// Fails if the server is not running or rejects the configuration.
     pub fn reload(&mut self, extra: &str) -> Result<()> {
         extra.clone_into(&mut self.options.extra);
         self.write_config()?;
-        let before = self.printed()?.len();
-        self.running()?.signal("HUP")?;
-        let since = |server: &Self| server.printed().map(|text| text[before.min(text.len())..].to_owned());
-        let done = wait_until(RELOAD_LIMIT, || {
+        let before = self.read_log()?.len();
+        self.server.signal("HUP")?;
+        let since = |server: &Self| server.read_log().map(|text| text[before.min(text.len())..].to_owned());
+        let done = wait_until(RELOAD_TIMEOUT, || {
             since(self).is_ok_and(|text| {
                 text.contains("Reloaded server configuration") || text.contains("Failed to reload server configuration")
             })
         });
-        let said = since(self)?;
-        if done && said.contains("Reloaded server configuration") {
+        let logged = since(self)?;
+        if done && logged.contains("Reloaded server configuration") {
             return Ok(());
         }
-        Err(ServiceError::new(format!("NATS did not take its new configuration: {}", tail(&said, 1500))))
+        Err(ServiceError::new(format!("NATS did not reload its configuration: {}", tail(&logged, 1500))))
     }
 
-    /// Lets the server outlive this process.
+    /// Leaves the server running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
-    pub fn detach(mut self) -> Result<Detached> {
-        let process = self.running()?;
-        if let Some(guard) = self.guard.take() {
-            guard.release()?;
-        }
-        self.server = None;
-        Ok(Detached { process, dir: self.dir.clone(), url: self.url() })
+    /// Fails if the server is not running.
+    pub fn detach(self) -> Result<Detached> {
+        let url = self.url();
+        self.server.detach(url)
     }
 
-    fn running(&self) -> Result<Identity> {
-        self.process().ok_or_else(|| ServiceError::new("NATS is not running"))
-    }
-
-    fn printed(&self) -> Result<String> {
-        fs::read_to_string(self.log()).map_err(|error| ServiceError::while_doing("can't read the server's log", error))
+    fn read_log(&self) -> Result<String> {
+        fs::read_to_string(self.log()).map_err(|error| ServiceError::with_context("can't read the server's log", error))
     }
 
     fn config_file(&self) -> PathBuf {
-        self.dir.join("nats.conf")
+        self.dir().join("nats.conf")
     }
 
     fn write_config(&self) -> Result<()> {
-        let (port, dir) = (self.port, self.dir.display());
-        // The store is bounded in memory and on disk, so that a test can't fill the machine.
+        let (port, dir) = (self.port, self.dir().display());
+        // Limit the store so that a test cannot exhaust the machine's memory or disk.
         let mut config = format!(
             "server_name: outbox-{port}\nlisten: 127.0.0.1:{port}\n\
              jetstream {{ store_dir: \"{dir}/store\", max_mem: 64MB, max_file: 1GB }}\n"
         );
         let write = |name: &str, text: &str| {
-            fs::write(self.dir.join(name), text)
-                .map_err(|error| ServiceError::while_doing("can't write the server's configuration", error))
+            fs::write(self.dir().join(name), text)
+                .map_err(|error| ServiceError::with_context("can't write the server's configuration", error))
         };
         if let Some(tls) = &self.options.tls {
             write("server.pem", &tls.cert_pem)?;
@@ -284,42 +240,18 @@ impl Nats {
         config.push_str(&self.options.extra);
         write("nats.conf", &config)
     }
-
-    fn end(&mut self, signal: &str) -> Result<()> {
-        let Some(mut child) = self.server.take() else { return Ok(()) };
-        if let Some(process) = Identity::of(child.id()) {
-            process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
-                self.server = Some(child);
-                return Err(error);
-            }
-        }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for NATS", error))
-    }
 }
 
-impl Drop for Nats {
-    fn drop(&mut self) {
-        // The guard kills the server and removes the directory.
-        drop(self.guard.take());
-        if let Some(mut child) = self.server.take()
-            && let Err(error) = child.wait()
-        {
-            eprintln!("NATS could not be waited for: {error}");
-        }
-    }
-}
-
-/// Whether a server introduces itself, which it does also where TLS is to follow.
-fn greets(port: u16) -> bool {
-    let greeted = || -> std::io::Result<[u8; 4]> {
+/// Whether the server sends `INFO`, which it does in plaintext even if TLS is enabled.
+fn sends_info(port: u16) -> bool {
+    let handshake = || -> std::io::Result<[u8; 4]> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
         socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         let mut first = [0; 4];
         socket.read_exact(&mut first)?;
-        // A client that leaves without a word is an error in the server's log.
+        // The server logs an error if a client disconnects without sending anything.
         socket.write_all(b"PING\r\n")?;
         Ok(first)
     };
-    greeted().is_ok_and(|first| first == *b"INFO")
+    handshake().is_ok_and(|first| first == *b"INFO")
 }

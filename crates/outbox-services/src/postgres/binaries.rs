@@ -1,59 +1,59 @@
-//! Which PostgreSQL binaries to run.
+//! Locates the PostgreSQL binaries.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::install;
+use super::download::{POSTGRES_MAJORS, downloaded_postgres};
 use crate::process::run;
-use crate::{Result, ServiceError};
+use crate::{Result, ServiceError, cache};
 
-/// A directory with `initdb`, `postgres` and `psql` to use before any other.
+/// Names a directory with `initdb`, `postgres` and `psql` that takes precedence over other installations.
 pub const BIN_VARIABLE: &str = "OUTBOX_TEST_PG_BIN";
 
 /// A directory with PostgreSQL's server binaries and their major version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Binaries {
-    /// Holds `initdb`, `postgres` and `psql`.
+    /// The directory that contains `initdb`, `postgres` and `psql`.
     pub dir: PathBuf,
-    /// For example 15.
+    /// The major version, such as 15.
     pub major: u32,
 }
 
 impl Binaries {
-    /// Looks, in this order, at [`BIN_VARIABLE`], the `PATH`, `/usr/lib/postgresql/*/bin` (newest first) and what
-    /// `cargo xtask services up` has downloaded.
+    /// Searches [`BIN_VARIABLE`], the `PATH`, `/usr/lib/postgresql/*/bin` (newest first) and the downloads of
+    /// `cargo xtask services up`, in that order.
     ///
     /// # Errors
-    /// When there are none, or none of the major version asked for.
+    /// Fails if no installation is found, or none has the requested major version.
     pub fn find(major: Option<u32>) -> Result<Self> {
         let found = candidates().into_iter().filter_map(|dir| Self::in_dir(&dir).ok());
         let fits = |binaries: &Self| major.is_none_or(|wanted| wanted == binaries.major);
         found.into_iter().find(fits).ok_or_else(|| {
-            let what = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
+            let product = major.map_or_else(|| "PostgreSQL".to_owned(), |major| format!("PostgreSQL {major}"));
             let flag = major.map_or_else(String::new, |major| format!(" --pg {major}"));
             ServiceError::new(format!(
-                "no {what} server here: set {} to a running one, or {BIN_VARIABLE} to a directory with initdb, or run \
-                 `cargo xtask services up{flag}`",
+                "{product} is not installed: set {} to a running server, or {BIN_VARIABLE} to a directory with \
+                 initdb, or run `cargo xtask services up{flag}`",
                 super::URL_VARIABLE
             ))
         })
     }
 
-    /// The binaries in this directory.
+    /// Uses the binaries in `dir`.
     ///
     /// # Errors
-    /// When one is missing, or `initdb` does not tell its version.
+    /// Fails if a binary is missing or `initdb` does not report its version.
     pub fn in_dir(dir: &Path) -> Result<Self> {
         for name in ["initdb", "postgres", "psql"] {
             if !dir.join(name).is_file() {
-                return Err(ServiceError::new(format!("{} holds no `{name}`", dir.display())));
+                return Err(ServiceError::new(format!("{} does not contain `{name}`", dir.display())));
             }
         }
-        let said = run(Command::new(dir.join("initdb")).arg("--version"))?;
-        let said = String::from_utf8_lossy(&said.stdout).into_owned();
-        let major = major_in(&said)
-            .ok_or_else(|| ServiceError::new(format!("`initdb --version` told no version: {}", said.trim())))?;
+        let printed = run(Command::new(dir.join("initdb")).arg("--version"))?;
+        let printed = String::from_utf8_lossy(&printed.stdout).into_owned();
+        let major = parse_major(&printed)
+            .ok_or_else(|| ServiceError::new(format!("`initdb --version` printed no version: {}", printed.trim())))?;
         Ok(Self { dir: dir.to_owned(), major })
     }
 
@@ -64,7 +64,7 @@ impl Binaries {
     }
 }
 
-/// `psql` for a server that is not ours: beside server binaries, else on the `PATH`.
+/// Returns a `psql` that does not depend on a launched server: from any server installation, or else the `PATH`.
 pub(super) fn any_psql() -> PathBuf {
     let beside = candidates().into_iter().map(|dir| dir.join("psql")).find(|psql| psql.is_file());
     beside.unwrap_or_else(|| PathBuf::from("psql"))
@@ -73,7 +73,7 @@ pub(super) fn any_psql() -> PathBuf {
 fn candidates() -> Vec<PathBuf> {
     let mut dirs: Vec<PathBuf> = std::env::var_os(BIN_VARIABLE).map(PathBuf::from).into_iter().collect();
     for dir in std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()) {
-        // A link on the PATH leads to the directory that holds the others.
+        // `initdb` on the `PATH` may be a symlink into the directory that contains the other binaries.
         if let Ok(real) = dir.join("initdb").canonicalize() {
             dirs.extend(real.parent().map(Path::to_owned));
         }
@@ -81,9 +81,9 @@ fn candidates() -> Vec<PathBuf> {
     let mut packaged: Vec<PathBuf> = children("/usr/lib/postgresql".as_ref()).map(|dir| dir.join("bin")).collect();
     packaged.sort();
     dirs.extend(packaged.into_iter().rev());
-    let base = install::base_dir();
-    for major in install::POSTGRES_MAJORS.rev() {
-        dirs.extend(install::downloaded_postgres(&base.join(format!("postgresql-{major}"))));
+    let base = cache::base_dir();
+    for major in POSTGRES_MAJORS.rev() {
+        dirs.extend(downloaded_postgres(&base.join(format!("postgresql-{major}"))));
     }
     dirs.retain(|dir| dir.join("initdb").is_file());
     dirs
@@ -93,20 +93,20 @@ fn children(dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// `initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)` → 15.
-fn major_in(said: &str) -> Option<u32> {
-    let (_, after) = said.split_once("(PostgreSQL) ")?;
+/// Extracts 15 from `initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)`.
+fn parse_major(printed: &str) -> Option<u32> {
+    let (_, after) = printed.split_once("(PostgreSQL) ")?;
     after.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::major_in;
+    use super::parse_major;
 
     #[test]
-    fn the_major_version_is_read() {
-        assert_eq!(major_in("initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
-        assert_eq!(major_in("initdb (PostgreSQL) 18beta1\n"), Some(18));
-        assert_eq!(major_in("initdb: nonsense"), None);
+    fn parses_major_version_from_initdb_output() {
+        assert_eq!(parse_major("initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
+        assert_eq!(parse_major("initdb (PostgreSQL) 18beta1\n"), Some(18));
+        assert_eq!(parse_major("initdb: nonsense"), None);
     }
 }

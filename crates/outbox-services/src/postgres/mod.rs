@@ -1,15 +1,22 @@
-//! PostgreSQL: a private server of one's own, the shared server of a test run, and a fresh database per test.
+//! PostgreSQL: private servers, the shared server of a test run, and a separate database for each test.
 //!
-//! A test of ordinary work takes a database from [`test_database`]; a test that stops or kills its server starts its
-//! own with [`Postgres::start`].
+//! Most tests use [`test_database`]. A test that stops or kills its server starts a private one with
+//! [`Postgres::start`].
 
 mod binaries;
 mod database;
+pub(crate) mod download;
 mod pooler;
+mod psql;
 mod server;
 mod standby;
 
 pub use binaries::{BIN_VARIABLE, Binaries};
-pub use database::{TestDb, URL_VARIABLE, shared, test_database, test_database_or_skip};
+pub use database::{TestDb, shared, test_database, test_database_or_skip};
 pub use pooler::Pooler;
-pub use server::{Detached, Mode, Options, Postgres};
+pub use server::{Mode, Options, Postgres};
+
+pub use crate::process::Detached;
+
+/// Holds the URL of an existing server. Its user must be allowed to create databases.
+pub const URL_VARIABLE: &str = "OUTBOX_TEST_PG_URL";

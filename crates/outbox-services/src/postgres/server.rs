@@ -1,57 +1,63 @@
-//! A PostgreSQL server of one's own.
+//! Launches a private PostgreSQL server.
 
 use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::process::Command;
+use std::time::Duration;
 
 use super::binaries::Binaries;
+use super::psql;
 use crate::process::{
-    Guard, Identity, free_port, give_to_unprivileged, is_listening, log_tail, private_dir, run, spawn_server,
-    unprivileged, wait_until,
+    Detached, Identity, Server, Spec, chown_unprivileged, free_port, is_listening, private_dir, run, unprivileged,
 };
-use crate::{Result, ServiceError, install};
+use crate::{Result, ServiceError, cache};
 
-/// A start takes 0.2 s here; recovery of a big WAL on a loaded machine takes longer.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const SPEC: Spec = Spec {
+    name: "PostgreSQL",
+    dir_prefix: "outbox-pg",
+    // Start-up normally takes 0.2 s, but replaying a large WAL on a loaded machine takes much longer.
+    start_timeout: Duration::from_secs(60),
+    // A fast shutdown terminates sessions and writes a checkpoint.
+    stop_timeout: Duration::from_secs(60),
+    rotate_log: true,
+    // After a kill, the backends keep the shared memory segment attached until they exit.
+    retry_on: Some("still in use"),
+};
 
-/// A fast stop ends sessions and writes a checkpoint.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
-
-/// How to start a server.
+/// Options for starting a server.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
     major: Option<u32>,
     durable: bool,
-    own_identity: bool,
+    unique_system_id: bool,
     settings: Vec<(String, String)>,
 }
 
 impl Options {
-    /// Asks for a major version; default: the first found.
+    /// Selects a major version. By default, the first installation found is used.
     #[must_use]
     pub fn with_major(mut self, major: u32) -> Self {
         self.major = Some(major);
         self
     }
 
-    /// Keeps `fsync` and `full_page_writes` on: for benchmarks and tests of lost power. Default: off, which a killed
-    /// server survives as well (the operating system keeps what was written).
+    /// Enables `fsync` and `full_page_writes`, for benchmarks and power loss tests. They are off by default, which is
+    /// safe when only the server is killed, because the operating system keeps the written data.
     #[must_use]
     pub fn durable(mut self) -> Self {
         self.durable = true;
         self
     }
 
-    /// Gives the server a system identifier of its own; default: all servers are copies of one `initdb`.
+    /// Gives the server a unique system identifier. By default, all servers are copies of one data directory.
     #[must_use]
     pub fn with_own_identity(mut self) -> Self {
-        self.own_identity = true;
+        self.unique_system_id = true;
         self
     }
 
-    /// One more server setting, for example `("max_connections", "20")`; the last one for a name counts.
+    /// Adds a server setting, such as `("max_connections", "20")`. The last value for a name takes effect.
     #[must_use]
     pub fn with_setting(mut self, name: &str, value: &str) -> Self {
         self.settings.push((name.to_owned(), value.to_owned()));
@@ -59,12 +65,12 @@ impl Options {
     }
 }
 
-/// How a server is stopped.
+/// The shutdown mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// Ends sessions, writes a checkpoint.
+    /// Terminates sessions and writes a checkpoint.
     Fast,
-    /// Ends at once; recovers at the next start.
+    /// Exits without a checkpoint, so the next start runs crash recovery.
     Immediate,
 }
 
@@ -73,57 +79,43 @@ pub enum Mode {
 pub struct Postgres {
     pub(super) binaries: Binaries,
     pub(super) options: Options,
-    pub(super) dir: PathBuf,
     port: u16,
-    child: Option<Child>,
-    guard: Option<Guard>,
-}
-
-/// What is needed to find a server again that outlives the process that started it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Detached {
-    /// The server process.
-    pub process: Identity,
-    /// Its directory, to be removed after the process.
-    pub dir: PathBuf,
-    /// Where it listens.
-    pub url: String,
+    server: Server,
 }
 
 impl Postgres {
-    /// Starts a server and waits until it accepts connections. Trusts every loopback connection as user `postgres`.
+    /// Starts a server and waits until it accepts connections. The user `postgres` needs no password on loopback.
     ///
     /// # Errors
-    /// When there are no binaries ([`Binaries::find`]) or the server does not come up; the text holds its log's end.
+    /// Fails if [`Binaries::find`] fails or the server does not start. The message includes the end of the log.
     pub fn start(options: Options) -> Result<Self> {
-        let mut server = Self::without_data(Binaries::find(options.major)?, options)?;
-        server.make_data()?;
+        let mut server = Self::uninitialized(Binaries::find(options.major)?, options)?;
+        server.init_data_dir()?;
         server.start_again()?;
         Ok(server)
     }
 
-    /// A server that has a directory and nothing in it.
-    pub(super) fn without_data(binaries: Binaries, options: Options) -> Result<Self> {
-        let dir = private_dir("outbox-pg")?;
-        let guard = Guard::new(&dir)?;
-        let server = Self { binaries, options, dir, port: free_port()?, child: None, guard: Some(guard) };
-        give_to_unprivileged(&server.dir)?;
-        Ok(server)
+    /// Allocates the directory and port of a server without initializing or starting it.
+    pub(super) fn uninitialized(binaries: Binaries, options: Options) -> Result<Self> {
+        let server = Server::new(&SPEC)?;
+        let port = free_port()?;
+        chown_unprivileged(server.dir())?;
+        Ok(Self { binaries, options, port, server })
     }
 
-    /// The address of the database `postgres`, for sqlx, psql and libpq.
+    /// The URL of the `postgres` database, for sqlx, psql and libpq.
     #[must_use]
     pub fn url(&self) -> String {
         self.url_of("postgres")
     }
 
-    /// The address of one database of this server.
+    /// The URL of a database on this server.
     #[must_use]
     pub fn url_of(&self, database: &str) -> String {
         format!("postgres://postgres@127.0.0.1:{}/{database}", self.port)
     }
 
-    /// The loopback port; it stays the same over restarts.
+    /// The loopback port, which does not change across restarts.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.port
@@ -138,24 +130,24 @@ impl Postgres {
     /// The server's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.server.log()
     }
 
-    /// The server process; `None` while it is stopped.
+    /// The postmaster process, or `None` if the server is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
-        self.child.as_ref().and_then(|child| Identity::of(child.id()))
+        self.server.process()
     }
 
-    /// Runs SQL with `psql` in the database `postgres` and returns its bare output.
+    /// Runs SQL with `psql` in the `postgres` database and returns the unaligned rows.
     ///
     /// # Errors
-    /// When the server is away or refuses a statement.
+    /// Fails if the server is unreachable or a statement fails.
     pub fn psql(&self, sql: &str) -> Result<String> {
-        super::database::psql(&self.binaries.path("psql"), &self.url(), sql)
+        psql::execute(&self.binaries.path("psql"), &self.url(), sql)
     }
 
-    /// Stops and starts again on the same port.
+    /// Restarts the server on the same port.
     ///
     /// # Errors
     /// As [`Self::stop`] and [`Self::start_again`].
@@ -164,66 +156,60 @@ impl Postgres {
         self.start_again()
     }
 
-    /// Stops the server and waits until it is gone; the data stays for [`Self::start_again`].
+    /// Stops the server and waits for it to exit. The data is kept for [`Self::start_again`].
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the server does not exit within 60 s.
     pub fn stop(&mut self, mode: Mode) -> Result<()> {
         let signal = match mode {
             Mode::Fast => "INT",
             Mode::Immediate => "QUIT",
         };
-        self.end(signal)
+        self.server.stop(signal)
     }
 
-    /// Kills the server process as the kernel would. Its sessions notice and end a moment later;
-    /// [`Self::start_again`] waits for that.
+    /// Kills the postmaster with `SIGKILL`. Its backends exit shortly afterwards, which [`Self::start_again`] waits
+    /// for.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        self.end("KILL")
+        self.server.stop("KILL")
     }
 
     /// Starts a stopped or killed server on its port and waits until it accepts connections.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the server is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
-        if self.child.is_some() {
-            return Err(ServiceError::new("PostgreSQL runs already"));
+        let (data, port) = (self.data(), self.port);
+        let mut command = Command::new(self.binaries.path("postgres"));
+        command.arg("-D").arg(&data).arg("-p").arg(port.to_string()).current_dir(self.dir());
+        for (name, value) in self.settings() {
+            command.arg("-c").arg(format!("{name}={value}"));
         }
-        let deadline = Instant::now() + START_LIMIT;
-        loop {
-            match self.start_once() {
-                Ok(()) => return Ok(()),
-                // After a kill the sessions hold the shared memory for a moment longer.
-                Err(error) if error.to_string().contains("still in use") && Instant::now() < deadline => {}
-                Err(error) => return Err(error),
-            }
-        }
+        self.server.start(unprivileged(&mut command), |pid| pid_file_shows_ready(&data, pid) && is_listening(port))
     }
 
-    /// Lets the server outlive this process.
+    /// Leaves the server running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
-    pub fn detach(mut self) -> Result<Detached> {
-        let stopped = || ServiceError::new("PostgreSQL is stopped: nothing to leave running");
-        let process = self.process().ok_or_else(stopped)?;
-        if let Some(guard) = self.guard.take() {
-            guard.release()?;
-        }
-        self.child = None;
-        Ok(Detached { process, dir: self.dir.clone(), url: self.url() })
+    /// Fails if the server is not running.
+    pub fn detach(self) -> Result<Detached> {
+        let url = self.url();
+        self.server.detach(url)
+    }
+
+    pub(super) fn dir(&self) -> &Path {
+        self.server.dir()
     }
 
     pub(super) fn data(&self) -> PathBuf {
-        self.dir.join("data")
+        self.dir().join("data")
     }
 
-    fn make_data(&self) -> Result<()> {
-        if self.options.own_identity {
+    fn init_data_dir(&self) -> Result<()> {
+        if self.options.unique_system_id {
             return initdb(&self.binaries, &self.data());
         }
         let template = template(&self.binaries)?;
@@ -232,117 +218,61 @@ impl Postgres {
         run(unprivileged(&mut copy)).map(|_| ())
     }
 
-    fn start_once(&mut self) -> Result<()> {
-        let log = self.log();
-        // The log tells why a start failed: only this start's lines may be read for that.
-        let old = self.dir.join("log.before");
-        if log.exists() {
-            fs::rename(&log, &old).map_err(|error| ServiceError::while_doing("can't put the log aside", error))?;
-        }
-        let mut command = Command::new(self.binaries.path("postgres"));
-        command.arg("-D").arg(self.data()).arg("-p").arg(self.port.to_string()).current_dir(&self.dir);
-        for (name, value) in self.settings() {
-            command.arg("-c").arg(format!("{name}={value}"));
-        }
-        let mut child = spawn_server(unprivileged(&mut command), &log)?;
-        let pid = child.id();
-        if let (Some(guard), Some(process)) = (self.guard.as_mut(), Identity::of(pid)) {
-            guard.watch(&process)?;
-        }
-        let data = self.data();
-        let mut ended = None;
-        let up = wait_until(START_LIMIT, || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some() || (says_ready(&data, pid) && is_listening(self.port))
-        });
-        if let Some(status) = ended {
-            return Err(ServiceError::new(format!("PostgreSQL ended at its start ({status}): {}", log_tail(&log))));
-        }
-        // Kept before the answer: `Drop` must see a server that hangs too.
-        self.child = Some(child);
-        if up {
-            return Ok(());
-        }
-        Err(ServiceError::new(format!("PostgreSQL was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
-    }
-
     fn settings(&self) -> Vec<(String, String)> {
-        let own = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        let setting = |name: &str, value: &str| (name.to_owned(), value.to_owned());
         let mut all = vec![
-            own("listen_addresses", "127.0.0.1"),
-            own("unix_socket_directories", &self.dir.to_string_lossy()),
-            own("shared_buffers", "64MB"),
-            own("max_connections", "200"),
-            own("max_prepared_transactions", "10"),
-            own("timezone", "UTC"),
+            setting("listen_addresses", "127.0.0.1"),
+            setting("unix_socket_directories", &self.dir().to_string_lossy()),
+            setting("shared_buffers", "64MB"),
+            setting("max_connections", "200"),
+            setting("max_prepared_transactions", "10"),
+            setting("timezone", "UTC"),
         ];
         if !self.options.durable {
-            // Never `synchronous_commit`: without it a killed server loses commits that it has acknowledged.
-            all.extend([own("fsync", "off"), own("full_page_writes", "off")]);
+            // `synchronous_commit` stays on; otherwise a killed server would lose acknowledged commits.
+            all.extend([setting("fsync", "off"), setting("full_page_writes", "off")]);
         }
         all.extend(self.options.settings.iter().cloned());
         all
     }
-
-    fn end(&mut self, signal: &str) -> Result<()> {
-        let Some(mut child) = self.child.take() else { return Ok(()) };
-        if let Some(process) = Identity::of(child.id()) {
-            process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
-                self.child = Some(child);
-                return Err(error);
-            }
-        }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for PostgreSQL", error))
-    }
 }
 
-impl Drop for Postgres {
-    fn drop(&mut self) {
-        // The guard kills the server and removes the directory.
-        drop(self.guard.take());
-        if let Some(mut child) = self.child.take()
-            && let Err(error) = child.wait()
-        {
-            eprintln!("PostgreSQL could not be waited for: {error}");
-        }
-    }
-}
-
-/// Whether the server with this pid has written in its pid file that it accepts connections, be it as a standby.
-fn says_ready(data: &Path, pid: u32) -> bool {
+/// Whether `postmaster.pid` shows that the server with this PID accepts connections, as a primary or a standby.
+fn pid_file_shows_ready(data: &Path, pid: u32) -> bool {
     let Ok(text) = fs::read_to_string(data.join("postmaster.pid")) else { return false };
     let mut lines = text.lines();
-    // The first line is the pid, the eighth the state. An older file may still lie there.
+    // The first line is the PID and the eighth is the status. The file may be left over from a previous run.
     lines.next().is_some_and(|first| first.trim() == pid.to_string())
         && lines.nth(6).is_some_and(|state| matches!(state.trim(), "ready" | "standby"))
 }
 
-/// A data directory made once and copied for each server: `initdb` takes a second, a copy a tenth of it.
+/// Returns a cached data directory to copy for each server. `initdb` takes 1 s, and a copy takes 0.1 s.
 fn template(binaries: &Binaries) -> Result<PathBuf> {
-    let shelf = install::make_base_dir()?.join("templates");
-    fs::create_dir_all(&shelf).map_err(|error| ServiceError::while_doing("can't make the template's place", error))?;
-    // The version and the path: two builds of one version may differ in what their data needs.
+    let templates = cache::make_base_dir()?.join("templates");
+    fs::create_dir_all(&templates)
+        .map_err(|error| ServiceError::with_context("can't create the template directory", error))?;
+    // The cache key includes the path, because two builds of one version may have incompatible data directories.
     let name: String = binaries.dir.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
     let user = if crate::process::is_root() { "nobody" } else { "own" };
     let version = run(Command::new(binaries.path("initdb")).arg("--version"))?;
     let version = String::from_utf8_lossy(&version.stdout).replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    let place = shelf.join(format!("{user}{name}{version}"));
-    if place.is_dir() {
-        return Ok(place.join("data"));
+    let cached = templates.join(format!("{user}{name}{version}"));
+    if cached.is_dir() {
+        return Ok(cached.join("data"));
     }
     let work = private_dir("outbox-pg-template")?;
-    give_to_unprivileged(&work)?;
+    chown_unprivileged(&work)?;
     initdb(binaries, &work.join("data"))?;
-    // Copied beside its place, then renamed: another process sees a whole template or none.
-    let part = shelf.join(format!("part-{}-{version}", std::process::id()));
-    run(Command::new("cp").arg("-a").arg(&work).arg(&part))?;
-    fs::remove_dir_all(&work).map_err(|error| ServiceError::while_doing("can't remove a work directory", error))?;
-    if fs::rename(&part, &place).is_err() {
-        // Another process was faster.
-        fs::remove_dir_all(&part).map_err(|error| ServiceError::while_doing("can't remove a spare template", error))?;
+    // Copy to a temporary name and then rename, so that other processes never see a partial template.
+    let staging = templates.join(format!("part-{}-{version}", std::process::id()));
+    run(Command::new("cp").arg("-a").arg(&work).arg(&staging))?;
+    fs::remove_dir_all(&work).map_err(|error| ServiceError::with_context("can't remove a work directory", error))?;
+    if fs::rename(&staging, &cached).is_err() {
+        // Another process created the template first.
+        fs::remove_dir_all(&staging)
+            .map_err(|error| ServiceError::with_context("can't remove a duplicate template", error))?;
     }
-    Ok(place.join("data"))
+    Ok(cached.join("data"))
 }
 
 fn initdb(binaries: &Binaries, data: &Path) -> Result<()> {

@@ -1,23 +1,29 @@
-//! A private node: started, stopped, killed, paused and blocked by its owner.
+//! Launches a private RabbitMQ node that tests can stop, kill, pause and block.
 
 use std::fs;
 use std::io::{Read, Write};
 use std::net::TcpStream;
-use std::os::unix::fs::{PermissionsExt, symlink};
-use std::path::PathBuf;
-use std::process::{Child, Command};
-use std::time::{Duration, Instant};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
 
 use super::Binaries;
 use super::tls::{self, Tls};
-use crate::process::{Guard, Identity, free_port, is_listening, log_tail, private_dir, run, spawn_server, wait_until};
+use crate::process::{Identity, Server, Spec, free_port, is_listening, log_tail, run, wait_until};
 use crate::{Result, ServiceError};
 
-/// A first start takes 4 to 7 s on a free machine, 17 s on a busy one.
-const START_LIMIT: Duration = Duration::from_secs(120);
-
-/// A polite stop takes up to 7 s.
-const STOP_LIMIT: Duration = Duration::from_secs(60);
+const SPEC: Spec = Spec {
+    name: "RabbitMQ",
+    dir_prefix: "outbox-amqp",
+    // The first start takes 4 to 7 s on an idle machine and 17 s on a loaded one.
+    start_timeout: Duration::from_secs(120),
+    // A graceful shutdown takes up to 7 s.
+    stop_timeout: Duration::from_secs(60),
+    rotate_log: true,
+    // The port mapper may still have the name of a node that has just been killed.
+    retry_on: Some("already running"),
+};
 
 /// The shared secret of a cluster, which Erlang generates when the first node starts.
 const COOKIE_FILE: &str = "home/.erlang.cookie";
@@ -48,41 +54,38 @@ impl Ports {
     }
 }
 
-/// A node on free loopback ports with its own directory. `Drop` kills it with its port mapper and removes the
+/// A node on free loopback ports with its own directory. `Drop` kills the node and its port mapper and removes the
 /// directory.
 #[derive(Debug)]
 pub struct RabbitMq {
     binaries: Binaries,
-    dir: PathBuf,
     ports: Ports,
-    server: Option<Child>,
-    mapper: Option<Child>,
-    guard: Option<Guard>,
+    server: Server,
 }
 
-/// What is needed to find a broker again that outlives the process that started it.
+/// A node that keeps running after the process that started it has exited.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Detached {
     /// The node and its port mapper.
     pub processes: Vec<Identity>,
-    /// Their directory, to be removed after the processes.
+    /// The node's directory, which the caller must remove after stopping the processes.
     pub dir: PathBuf,
-    /// Where the node listens.
+    /// The AMQP URL.
     pub url: String,
-    /// Its management interface.
+    /// The URL of the management API.
     pub management_url: String,
 }
 
 impl RabbitMq {
-    /// Starts a node and waits until it accepts work. User and password are `guest`.
+    /// Starts a node and waits until it accepts connections. The user name and password are `guest`.
     ///
     /// # Errors
-    /// When there are no binaries ([`Binaries::find`]) or the node does not come up; the text holds its log's end.
+    /// Fails if [`Binaries::find`] fails or the node does not start. The message includes the end of the log.
     pub fn start() -> Result<Self> {
         Self::start_node(None, &[])
     }
 
-    /// Starts a node that also speaks TLS, see [`RabbitMq::tls_port`].
+    /// Starts a node with an additional TLS listener on [`RabbitMq::tls_port`].
     ///
     /// # Errors
     /// As [`RabbitMq::start`].
@@ -106,14 +109,12 @@ impl RabbitMq {
 
     fn start_node(tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<Self> {
         let binaries = Binaries::find()?;
-        let dir = private_dir("outbox-amqp")?;
-        let guard = Some(Guard::new(&dir)?);
-        let mut broker = Self { binaries, dir, ports: Ports::pick()?, server: None, mapper: None, guard };
+        let mut broker = Self { binaries, server: Server::new(&SPEC)?, ports: Ports::pick()? };
         broker.write_config(tls, peers)?;
         if let Some(first) = peers.first() {
             broker.ports.mapper = first.ports.mapper;
-            fs::copy(first.dir.join(COOKIE_FILE), broker.dir.join(COOKIE_FILE))
-                .map_err(|error| ServiceError::while_doing("can't copy the Erlang cookie", error))?;
+            fs::copy(first.dir().join(COOKIE_FILE), broker.dir().join(COOKIE_FILE))
+                .map_err(|error| ServiceError::with_context("can't copy the Erlang cookie", error))?;
         } else {
             broker.start_mapper()?;
         }
@@ -127,149 +128,140 @@ impl RabbitMq {
         format!("outbox{}@localhost", self.ports.amqp)
     }
 
-    /// The AMQP address of the default virtual host.
+    /// The AMQP URL of the default virtual host.
     #[must_use]
     pub fn url(&self) -> String {
         format!("amqp://guest:guest@127.0.0.1:{}/%2f", self.ports.amqp)
     }
 
-    /// The management interface, for example for `GET /api/queues`.
+    /// The base URL of the management API, for requests such as `GET /api/queues`.
     #[must_use]
     pub fn management_url(&self) -> String {
         format!("http://guest:guest@127.0.0.1:{}", self.ports.management)
     }
 
-    /// The AMQP port; it stays the same over restarts.
+    /// The AMQP port, which does not change across restarts.
     #[must_use]
     pub fn port(&self) -> u16 {
         self.ports.amqp
     }
 
-    /// The port of AMQP over TLS, where the node was started with it.
+    /// The port of the TLS listener. Requires [`RabbitMq::start_with_tls`].
     #[must_use]
     pub fn tls_port(&self) -> u16 {
         self.ports.tls
     }
 
-    /// Gives the node another certificate, which new connections see. Takes 1 to 3 s.
+    /// Replaces the certificate that the node presents to new connections. Takes 1 to 3 s.
     ///
     /// # Errors
-    /// When the files can't be written or the node does not take the command.
+    /// Fails if the files cannot be written or `rabbitmqctl` fails.
     pub fn renew_certificate(&self, cert_pem: &str, key_pem: &str) -> Result<()> {
-        tls::renew(&self.dir, cert_pem, key_pem)
-            .map_err(|error| ServiceError::while_doing("can't write the broker's certificate", error))?;
+        tls::renew(self.dir(), cert_pem, key_pem)
+            .map_err(|error| ServiceError::with_context("can't write the broker's certificate", error))?;
         self.ctl(&["eval", "ssl:clear_pem_cache()."]).map(|_| ())
     }
 
-    /// What the node prints.
+    /// The node's log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.server.log()
     }
 
-    /// The node's process; `None` while it is stopped.
+    /// The node's process, or `None` if it is stopped.
     #[must_use]
     pub fn process(&self) -> Option<Identity> {
-        self.server.as_ref().and_then(|child| Identity::of(child.id()))
+        self.server.process()
     }
 
-    /// Kills the node as the kernel would. Persistent messages in durable queues survive.
+    /// Kills the node with `SIGKILL`. Persistent messages in durable queues survive.
     ///
     /// # Errors
-    /// When it can't be signalled.
+    /// Fails if the process cannot be signalled.
     pub fn kill9(&mut self) -> Result<()> {
-        self.end("KILL")
+        self.server.stop("KILL")
     }
 
-    /// Stops the node politely and waits until it is gone (up to 7 s).
+    /// Shuts the node down gracefully and waits for it to exit, which takes up to 7 s.
     ///
     /// # Errors
-    /// When it does not go.
+    /// Fails if the node does not exit within 60 s.
     pub fn stop(&mut self) -> Result<()> {
-        self.end("TERM")
+        self.server.stop("TERM")
     }
 
-    /// Starts a stopped or killed node on its ports and waits until it accepts work.
+    /// Starts a stopped or killed node on the same ports and waits until it accepts connections.
     ///
     /// # Errors
-    /// When it runs already or does not come up.
+    /// Fails if the node is already running or does not start.
     pub fn start_again(&mut self) -> Result<()> {
-        if self.server.is_some() {
-            return Err(ServiceError::new("RabbitMQ runs already"));
-        }
-        let deadline = Instant::now() + START_LIMIT;
-        loop {
-            match self.start_once() {
-                // The port mapper still holds the name of a node that has just been killed.
-                Err(error) if error.to_string().contains("already running") && Instant::now() < deadline => {}
-                other => return other,
-            }
-        }
+        let Ports { amqp, management, .. } = self.ports;
+        let (mut command, log) = (self.command("rabbitmq-server"), self.log());
+        // The plain listener opens before the TLS listener, so also wait for the end of the startup banner.
+        let booted = || fs::read_to_string(&log).is_ok_and(|text| text.contains("completed with"));
+        self.server.start(&mut command, |_| booted() && accepts_amqp(amqp) && is_listening(management))
     }
 
-    /// Stops the node in its tracks: connections stay open, nothing is answered.
+    /// Suspends the node with `SIGSTOP`. Connections stay open but receive no responses.
     ///
     /// # Errors
-    /// When it is not running, or does not stand still.
+    /// Fails if the node is not running or cannot be suspended.
     pub fn pause(&self) -> Result<()> {
-        self.running()?.pause()
+        self.server.pause()
     }
 
-    /// Lets a paused node go on.
+    /// Resumes a paused node.
     ///
     /// # Errors
-    /// When it is not running.
+    /// Fails if the node is not running.
     pub fn resume(&self) -> Result<()> {
-        self.running()?.signal("CONT")
+        self.server.resume()
     }
 
-    /// Raises the memory alarm: publishing connections are blocked, without an error. Takes 1 to 3 s.
+    /// Raises the memory alarm, which blocks publishing connections without returning an error. Takes 1 to 3 s.
     ///
     /// # Errors
-    /// When the node does not take the command.
+    /// Fails if `rabbitmqctl` fails.
     pub fn block_memory(&self) -> Result<()> {
         self.ctl(&["set_vm_memory_high_watermark", "0"]).map(|_| ())
     }
 
-    /// Ends the memory alarm.
+    /// Clears the memory alarm.
     ///
     /// # Errors
-    /// When the node does not take the command.
+    /// Fails if `rabbitmqctl` fails.
     pub fn unblock_memory(&self) -> Result<()> {
         self.ctl(&["set_vm_memory_high_watermark", "0.4"]).map(|_| ())
     }
 
-    /// Runs `rabbitmqctl` and returns what it prints. Costs 1 to 3 s a call.
+    /// Runs `rabbitmqctl` and returns its output. Each call takes 1 to 3 s.
     ///
     /// # Errors
-    /// When the command fails.
+    /// Fails if the command exits with an error.
     pub fn ctl(&self, arguments: &[&str]) -> Result<String> {
         let output = run(self.command("rabbitmqctl").arg("--quiet").args(arguments))?;
         Ok(String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
-    /// Lets the node outlive this process.
+    /// Leaves the node running after this process exits.
     ///
     /// # Errors
-    /// When it is stopped.
-    pub fn detach(mut self) -> Result<Detached> {
-        let mut processes = vec![self.running()?];
-        processes.extend(self.mapper.as_ref().and_then(|child| Identity::of(child.id())));
-        if let Some(guard) = self.guard.take() {
-            guard.release()?;
-        }
-        self.server = None;
-        self.mapper = None;
-        Ok(Detached { processes, dir: self.dir.clone(), url: self.url(), management_url: self.management_url() })
+    /// Fails if the node is not running.
+    pub fn detach(self) -> Result<Detached> {
+        let (url, management_url, mapper) = (self.url(), self.management_url(), self.server.sidecar());
+        let node = self.server.detach(url)?;
+        let processes = std::iter::once(node.process).chain(mapper).collect();
+        Ok(Detached { processes, dir: node.dir, url: node.url, management_url })
     }
 
-    fn running(&self) -> Result<Identity> {
-        self.process().ok_or_else(|| ServiceError::new("RabbitMQ is not running"))
+    fn dir(&self) -> &Path {
+        self.server.dir()
     }
 
     fn write_config(&self, tls: Option<&Tls<'_>>, peers: &[Self]) -> Result<()> {
         let Ports { amqp, management, .. } = self.ports;
-        // A queue that nobody reads yet passes 512 MB at some 20 000 messages; then publishers are blocked, time and again.
+        // The memory limit is high because a queue without consumers exceeds 512 MB at about 20,000 messages, after
+        // which publishers would be blocked repeatedly.
         let mut config = format!(
             "listeners.tcp.default = 127.0.0.1:{amqp}\n\
              management.tcp.ip = 127.0.0.1\nmanagement.tcp.port = {management}\n\
@@ -277,7 +269,7 @@ impl RabbitMq {
              log.console = true\nlog.console.level = warning\nlog.file = false\n"
         );
         if let Some(tls) = tls {
-            config += &tls.config(&self.dir, self.ports.tls);
+            config += &tls.config(self.dir(), self.ports.tls);
         }
         if !peers.is_empty() {
             config += "cluster_formation.peer_discovery_backend = classic_config\n";
@@ -285,20 +277,19 @@ impl RabbitMq {
                 config += &format!("cluster_formation.classic_config.nodes.{} = {}\n", index + 1, node.name());
             }
         }
-        let write = |name: &str, text: &str| fs::write(self.dir.join(name), text);
-        fs::set_permissions(&self.dir, fs::Permissions::from_mode(0o700))
-            .and_then(|()| write("rabbitmq.conf", &config))
-            .and_then(|()| tls.map_or(Ok(()), |tls| tls.write(&self.dir)))
+        let write = |name: &str, text: &str| fs::write(self.dir().join(name), text);
+        write("rabbitmq.conf", &config)
+            .and_then(|()| tls.map_or(Ok(()), |tls| tls.write(self.dir())))
             .and_then(|()| write("env.conf", ""))
             .and_then(|()| write("enabled_plugins", "[rabbitmq_management].\n"))
-            .and_then(|()| fs::create_dir(self.dir.join("home")))
+            .and_then(|()| fs::create_dir(self.dir().join("home")))
             .and_then(|()| self.link_plugins())
-            .map_err(|error| ServiceError::while_doing("can't write the broker's configuration", error))
+            .map_err(|error| ServiceError::with_context("can't write the broker's configuration", error))
     }
 
     /// Hides the unused plugins. RabbitMQ loads even disabled ones at startup, which doubles its CPU time.
     fn link_plugins(&self) -> std::io::Result<()> {
-        let links = self.dir.join("plugins");
+        let links = self.dir().join("plugins");
         fs::create_dir(&links)?;
         for entry in fs::read_dir(self.binaries.sbin.with_file_name("plugins"))? {
             let entry = entry?;
@@ -310,56 +301,21 @@ impl RabbitMq {
         Ok(())
     }
 
-    /// The port mapper is started by us, so that we know its pid: one that Erlang starts outlives the node.
+    /// Starts `epmd` explicitly so that it can be killed. An `epmd` that Erlang starts would outlive the node.
     fn start_mapper(&mut self) -> Result<()> {
         let port = self.ports.mapper;
-        let log = self.dir.join("mapper.log");
+        let log = self.dir().join("mapper.log");
         let mut command = Command::new(&self.binaries.epmd);
-        command.args(["-port", &port.to_string(), "-address", "127.0.0.1"]).env("HOME", self.dir.join("home"));
-        let child = spawn_server(command.current_dir(&self.dir), &log)?;
-        self.watch(child.id())?;
-        self.mapper = Some(child);
-        if wait_until(START_LIMIT, || is_listening(port)) {
+        command.args(["-port", &port.to_string(), "-address", "127.0.0.1"]).env("HOME", self.dir().join("home"));
+        command.current_dir(self.dir());
+        self.server.spawn_sidecar(&mut command, &log)?;
+        if wait_until(SPEC.start_timeout, || is_listening(port)) {
             return Ok(());
         }
         Err(ServiceError::new(format!("Erlang's port mapper did not start: {}", log_tail(&log))))
     }
 
-    fn start_once(&mut self) -> Result<()> {
-        let log = self.log();
-        if log.exists() {
-            fs::rename(&log, self.dir.join("log.before"))
-                .map_err(|error| ServiceError::while_doing("can't put the log aside", error))?;
-        }
-        let mut child = spawn_server(&mut self.command("rabbitmq-server"), &log)?;
-        self.watch(child.id())?;
-        let Ports { amqp, management, .. } = self.ports;
-        let mut ended = None;
-        // The plain listener opens before the TLS listener, so also wait for the end of the startup banner.
-        let booted = || fs::read_to_string(&log).is_ok_and(|text| text.contains("completed with"));
-        let up = wait_until(START_LIMIT, || {
-            ended = child.try_wait().ok().flatten();
-            ended.is_some() || (booted() && greets(amqp) && is_listening(management))
-        });
-        if let Some(status) = ended {
-            return Err(ServiceError::new(format!("RabbitMQ ended at its start ({status}): {}", log_tail(&log))));
-        }
-        // Kept before the answer: `Drop` must see a node that hangs too.
-        self.server = Some(child);
-        if up {
-            return Ok(());
-        }
-        Err(ServiceError::new(format!("RabbitMQ was not ready within {START_LIMIT:?}: {}", log_tail(&log))))
-    }
-
-    fn watch(&mut self, pid: u32) -> Result<()> {
-        match (self.guard.as_mut(), Identity::of(pid)) {
-            (Some(guard), Some(process)) => guard.watch(&process),
-            _ => Ok(()),
-        }
-    }
-
-    /// A script of the release with the environment that ties it to this node.
+    /// Builds a command that runs a RabbitMQ script with this node's environment.
     fn command(&self, script: &str) -> Command {
         let mut path = vec![self.binaries.erlang_bin.clone(), self.binaries.sbin.clone()];
         path.extend(std::env::split_paths(&std::env::var_os("PATH").unwrap_or_default()));
@@ -377,10 +333,10 @@ impl RabbitMq {
             ("RABBITMQ_PID_FILE", "pid"),
             ("RABBITMQ_GENERATED_CONFIG_DIR", "generated"),
         ] {
-            command.env(name, self.dir.join(file));
+            command.env(name, self.dir().join(file));
         }
         command
-            // Joining fails only on a path that holds a colon, which then was not on the PATH.
+            // `join_paths` fails only if a path contains a colon, which no `PATH` entry can.
             .env("PATH", std::env::join_paths(&path).unwrap_or_default())
             .env("RABBITMQ_NODENAME", self.name())
             .env("RABBITMQ_DIST_PORT", self.ports.distribution.to_string())
@@ -390,52 +346,29 @@ impl RabbitMq {
             // By default, the only scheduler of every node would be bound to the first CPU.
             .env("RABBITMQ_SCHEDULER_BIND_TYPE", "u")
             .env("RABBITMQ_CTL_ERL_ARGS", ERLANG_FLAGS)
-            // The script then becomes the node instead of a parent that would stay behind after a kill.
+            // This makes the script `exec` the Erlang VM, so that the child process is the node itself.
             .env("RABBITMQ_ALLOW_INPUT", "true")
             .env("RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS", format!("-noinput -start_epmd false {ERLANG_FLAGS}"))
-            .current_dir(&self.dir);
+            .current_dir(self.dir());
         command
     }
-
-    fn end(&mut self, signal: &str) -> Result<()> {
-        let Some(mut child) = self.server.take() else { return Ok(()) };
-        if let Some(process) = Identity::of(child.id()) {
-            process.signal(signal)?;
-            if let Err(error) = process.wait_gone(STOP_LIMIT) {
-                self.server = Some(child);
-                return Err(error);
-            }
-        }
-        child.wait().map(|_| ()).map_err(|error| ServiceError::while_doing("can't wait for RabbitMQ", error))
-    }
 }
 
-impl Drop for RabbitMq {
-    fn drop(&mut self) {
-        // The guard kills the node and its port mapper and removes the directory.
-        drop(self.guard.take());
-        for mut child in self.server.take().into_iter().chain(self.mapper.take()) {
-            if let Err(error) = child.wait() {
-                eprintln!("a process of RabbitMQ could not be waited for: {error}");
-            }
-        }
-    }
-}
-
-/// Loopback only, one scheduler, and no busy waiting: on a loaded machine, spinning threads make a start many times slower.
+/// Binds to loopback, uses one scheduler and disables busy waiting. On a loaded machine, spinning threads make start-up
+/// many times slower.
 const ERLANG_FLAGS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none";
 
-/// Whether a broker answers the AMQP protocol header with its first frame.
-fn greets(port: u16) -> bool {
-    let limit = Duration::from_secs(5);
-    let greeted = || -> std::io::Result<u8> {
+/// Whether the broker responds to the AMQP protocol header with a method frame.
+fn accepts_amqp(port: u16) -> bool {
+    let timeout = Duration::from_secs(5);
+    let handshake = || -> std::io::Result<u8> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-        socket.set_read_timeout(Some(limit))?;
+        socket.set_read_timeout(Some(timeout))?;
         socket.write_all(b"AMQP\x00\x00\x09\x01")?;
         let mut frame_type = [0];
         socket.read_exact(&mut frame_type)?;
         Ok(frame_type[0])
     };
-    // 1 is a method frame: `connection.start`.
-    greeted().is_ok_and(|frame_type| frame_type == 1)
+    // Type 1 is a method frame, in this case `connection.start`.
+    handshake().is_ok_and(|frame_type| frame_type == 1)
 }

@@ -1,23 +1,23 @@
-//! Gets an emulator through the machine's own package clients.
+//! Downloads an emulator with npm or pip.
 
 use std::path::PathBuf;
 use std::process::Command;
 
 use super::{Emulator, URL_VARIABLE};
-use crate::install::{fresh, make_base_dir, part_of, publish, remove};
+use crate::cache::{make_base_dir, move_into_place, recreate_dir, remove, staging_path};
 use crate::process::run;
 use crate::{Result, ServiceError};
 
-/// Downloads an emulator and returns its directory. Returns at once when it is there already.
+/// Downloads an emulator unless it is cached, and returns its directory.
 ///
 /// # Errors
-/// When its package client is missing or finds no package.
+/// Fails if the package manager is not installed or the download fails.
 pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
     let target = make_base_dir()?.join(emulator.name());
     if emulator.is_in(&target) {
         return Ok(target);
     }
-    let work = fresh(&part_of(&target))?;
+    let work = recreate_dir(&staging_path(&target))?;
     let (client, program, needs) = match emulator {
         Emulator::Fauxqs => ("npm", "npm", "Node.js 20 with npm"),
         Emulator::Ministack => ("pip", "python3", "python3 with pip"),
@@ -36,13 +36,13 @@ pub fn install(emulator: Emulator, progress: &dyn Fn(&str)) -> Result<PathBuf> {
             .arg(format!("ministack=={}", emulator.version())),
     };
     run(command.current_dir(&work)).map_err(|error| {
-        let advice = format!("install {needs}, or set {URL_VARIABLE} to a server that speaks SQS");
+        let advice = format!("install {needs}, or set {URL_VARIABLE} to an SQS-compatible server");
         ServiceError::new(format!("{} could not be downloaded ({advice}): {error}", emulator.name()))
     })?;
-    publish(&work, &target)?;
+    move_into_place(&work, &target)?;
     remove(&work)?;
     if emulator.is_in(&target) {
         return Ok(target);
     }
-    Err(ServiceError::new(format!("{} does not hold what was expected: package changed?", target.display())))
+    Err(ServiceError::new(format!("{} has no emulator; the package layout may have changed", target.display())))
 }
