@@ -21,6 +21,17 @@ const LOG_FILE: &str = "log";
 const EMBEDDED_JVM_OPTIONS: [&str; 5] =
     ["-Xms384m", "-Xmx384m", "-Xmn256m", "-XX:+UseParallelGC", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn"];
 
+/// Tunes Kafka Connect for throughput. A fixed set of compiler threads lets a benchmark measure their CPU time.
+const BENCHMARK_JVM_OPTIONS: [&str; 7] = [
+    "-Xms512m",
+    "-Xmx512m",
+    "-Xmn320m",
+    "-XX:+UseParallelGC",
+    "-XX:-UsePerfData",
+    "-XX:-UseDynamicNumberOfCompilerThreads",
+    "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn",
+];
+
 /// A Debezium process. `Drop` kills it and removes its directory.
 #[derive(Debug)]
 pub struct Debezium {
@@ -45,6 +56,22 @@ impl Debezium {
             for (index, connector) in connectors.iter().enumerate() {
                 command.arg(write(dir, &format!("connector-{index}.properties"), &connector.properties)?);
             }
+            spawn_server(&mut command, &dir.join(LOG_FILE))
+        })
+    }
+
+    /// Starts a Kafka Connect worker with the optimizing compiler and no connectors, without waiting for it.
+    /// `properties` are appended to the worker's configuration and must set `bootstrap.servers` and `listeners`.
+    ///
+    /// # Errors
+    /// Fails if Debezium cannot be downloaded or Java cannot be started.
+    pub fn start_connect_for_benchmarks(properties: &str) -> Result<Self> {
+        Self::start(|home, dir| {
+            let worker = [include_str!("worker.properties"), properties].concat();
+            let mut command = java::tool("java");
+            command.args(BENCHMARK_JVM_OPTIONS).arg("-cp").arg(home.join("libs/*")).current_dir(dir);
+            command.arg("org.apache.kafka.connect.cli.ConnectStandalone");
+            command.arg(write(dir, "worker.properties", &worker)?);
             spawn_server(&mut command, &dir.join(LOG_FILE))
         })
     }

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use crate::report::{Report, Spread, number};
 
-const WIDTH: f64 = 760.0;
+pub(crate) const WIDTH: f64 = 760.0;
 const ROW: f64 = 34.0;
 const TOP: f64 = 46.0;
 /// Names stand left of the bars, figures right of them.
@@ -48,10 +48,14 @@ pub(crate) fn draw(report: &Report) -> String {
         );
         y += ROW;
     }
+    document(&format!("{}: {}", report.title, measure.heading), y, &bars)
+}
+
+/// Wraps SVG elements in a document with a style sheet, a background and a title.
+pub(crate) fn document(title: &str, height: f64, elements: &str) -> String {
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {y}\" font-family=\"sans-serif\" \
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" \
          font-size=\"13\">\n<style>{STYLE}</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n\
-         <text x=\"12\" y=\"26\" font-size=\"15\">{}: {}</text>\n{bars}</svg>\n",
-        report.title, measure.heading,
+         <text x=\"12\" y=\"26\" font-size=\"15\">{title}</text>\n{elements}</svg>\n"
     )
 }

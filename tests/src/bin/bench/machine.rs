@@ -123,6 +123,17 @@ fn micros_here() -> u64 {
     read("self").map_or(0, |process| process.micros)
 }
 
+/// Returns the CPU time of a JVM's JIT compiler threads in microseconds, or 0 for any other process.
+pub(crate) fn jit_micros(pid: u32) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    // Linux truncates thread names such as `C2 CompilerThread0` to 15 bytes.
+    threads
+        .filter(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.contains("CompilerThre")))
+        .filter_map(|thread| read(&format!("{pid}/task/{}", thread.file_name().to_string_lossy())))
+        .map(|thread| thread.micros)
+        .sum()
+}
+
 /// The processor time of a server with everything that it has started.
 pub(crate) fn micros_of_tree(root: u32) -> u64 {
     let names =

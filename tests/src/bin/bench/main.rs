@@ -10,7 +10,9 @@ mod brokers;
 mod capture;
 mod chart;
 mod console;
+mod debezium_kafka;
 mod defaults;
+mod delay;
 mod held_snapshot;
 mod hot_aggregate;
 mod isolation;
@@ -20,6 +22,7 @@ mod memory;
 mod ordered_vs_none;
 mod page;
 mod producers;
+mod ratio_chart;
 mod relay;
 mod relay_process;
 mod relays;
@@ -84,6 +87,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "kafka",
         about: "Kafka throughput",
         run: |settings, servers| Box::pin(brokers::kafka::run(settings, servers)),
+    },
+    Scenario {
+        name: "debezium-kafka",
+        about: "throughput and latency to Kafka against Debezium on Kafka Connect; needs a JDK and Maven",
+        run: |settings, servers| Box::pin(debezium_kafka::run(settings, servers)),
     },
     Scenario {
         name: "sqs",

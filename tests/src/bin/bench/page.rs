@@ -7,9 +7,9 @@ use std::path::Path;
 use serde_json::json;
 
 use crate::machine::{Machine, build};
-use crate::report::{Report, Spread, number};
+use crate::report::{Case, Figures, Measure, Report, Spread, distinct, number};
 use crate::settings::Settings;
-use crate::{Outcome, chart};
+use crate::{Outcome, chart, ratio_chart};
 
 /// Of the published figures, below the project's root.
 const PUBLISHED: &str = "docs/performance";
@@ -30,7 +30,7 @@ pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings
     let files = [
         ("json", format!("{}\n", serde_json::to_string_pretty(&all)?)),
         ("md", markdown(scenario, report, machine)),
-        ("svg", chart::draw(report)),
+        ("svg", if report.charted_ratios.is_empty() { chart::draw(report) } else { ratio_chart::draw(report) }),
     ];
     for (ending, text) in files {
         let file = dir.join(scenario).with_extension(ending);
@@ -44,33 +44,17 @@ pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings
 /// The page for people.
 pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> String {
     let Report { title, about, .. } = report;
-    let measures = report.measures();
-    let mut page = format!("# {title}\n\n{about}\n\n|");
-    for heading in
-        ["variant"].into_iter().chain(measures.iter().map(|measure| measure.heading)).chain(["ratio to baseline"])
+    let cases = report.cases();
+    let tables = if cases.is_empty() {
+        table(report)
+    } else {
+        cases.into_iter().map(|case| case_table(report, case)).collect::<String>() + "## Variants\n\n"
+    };
+    let mut page = format!("# {title}\n\n{about}\n\n{tables}");
+    for (name, description) in
+        distinct(report.results.iter().map(|(contestant, _)| (contestant.name, contestant.about)))
     {
-        let _ = write!(page, " {heading} |"); // writing to a String can't fail
-    }
-    let _ = write!(page, "\n|{}\n", "---|".repeat(measures.len() + 2));
-    for (contestant, turns) in &report.results {
-        let _ = write!(page, "| `{}` |", contestant.name);
-        for (place, measure) in measures.iter().enumerate() {
-            let cell = match Spread::of(turns, *measure) {
-                Some(spread) if place == 0 && turns.len() > 1 => {
-                    format!("{} ({} to {})", number(spread.median), number(spread.lowest), number(spread.highest))
-                }
-                Some(spread) => number(spread.median),
-                None => String::new(),
-            };
-            let _ = write!(page, " {cell} |");
-        }
-        let ratios = report.ratios(contestant).into_iter();
-        let ratios: Vec<_> = ratios.map(|(name, ratio)| format!("{} × `{name}`", number(ratio))).collect();
-        let _ = writeln!(page, " {} |", ratios.join(", "));
-    }
-    page.push('\n');
-    for (contestant, _) in &report.results {
-        let _ = writeln!(page, "- `{}`: {}.", contestant.name, contestant.about);
+        let _ = writeln!(page, "- `{name}`: {description}."); // writing to a String can't fail
     }
     let plain = |value: &serde_json::Value| match value.as_f64() {
         Some(large) if large >= 1_000.0 => number(large),
@@ -87,6 +71,63 @@ pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> St
         build(),
     );
     page
+}
+
+/// Renders one row per contestant, with the ratios of the first measure in the last column.
+fn table(report: &Report) -> String {
+    let measures = report.measures();
+    let mut table = header(measures.iter().map(|measure| measure.heading).chain(["ratio to baseline"]));
+    for (contestant, turns) in &report.results {
+        let ratios = report.ratios(contestant).into_iter();
+        let ratios: Vec<_> = ratios.map(|(name, ratio)| format!("{} × `{name}`", number(ratio))).collect();
+        let mut cells = medians(turns, &measures);
+        cells.push(ratios.join(", "));
+        table.push_str(&row(&format!("`{}`", contestant.name), &cells));
+    }
+    table + "\n"
+}
+
+/// Renders the contestants of one case, followed by a row of ratios for each comparison.
+fn case_table(report: &Report, case: Case) -> String {
+    let results: Vec<_> = report.results.iter().filter(|(contestant, _)| contestant.case == Some(case)).collect();
+    let measures = distinct(results.iter().flat_map(|(_, turns)| turns.iter().flatten()).map(|(measure, _)| *measure));
+    let mut table = format!("## `{}`: {}\n\n", case.name, case.about);
+    table.push_str(&header(measures.iter().map(|measure| measure.heading)));
+    for (contestant, turns) in &results {
+        table.push_str(&row(&format!("`{}`", contestant.name), &medians(turns, &measures)));
+    }
+    for (contestant, _) in &results {
+        for baseline in contestant.against {
+            let cell = |measure: &Measure| match report.ratio(contestant, baseline, *measure) {
+                Some(ratio) => format!("{} ×", number(ratio)),
+                None => String::new(),
+            };
+            let cells: Vec<_> = measures.iter().map(cell).collect();
+            table.push_str(&row(&format!("`{}` / `{baseline}`", contestant.name), &cells));
+        }
+    }
+    table + "\n"
+}
+
+/// Formats the median of each measure. The first also shows its range if there were several rounds.
+fn medians(turns: &[Figures], measures: &[Measure]) -> Vec<String> {
+    let cell = |(column, measure): (usize, &Measure)| match Spread::of(turns, *measure) {
+        Some(spread) if column == 0 && turns.len() > 1 => {
+            format!("{} ({} to {})", number(spread.median), number(spread.lowest), number(spread.highest))
+        }
+        Some(spread) => number(spread.median),
+        None => String::new(),
+    };
+    measures.iter().enumerate().map(cell).collect()
+}
+
+fn header(headings: impl Iterator<Item = &'static str>) -> String {
+    let headings: Vec<_> = headings.collect();
+    format!("| variant | {} |\n|{}\n", headings.join(" | "), "---|".repeat(headings.len() + 1))
+}
+
+fn row(label: &str, cells: &[String]) -> String {
+    format!("| {label} | {} |\n", cells.join(" | "))
 }
 
 #[cfg(test)]
@@ -107,5 +148,21 @@ mod tests {
         for part in ["| `ours` | 5,000 | 0.50 × `bare` |\n", "- `bare`: a loop.\n", "window 2,000", "bench name"] {
             assert!(page.contains(part), "`{part}` is not in:\n{page}");
         }
+    }
+
+    #[test]
+    fn case_table_compares_within_its_case() {
+        let (near, far) = (Case { name: "near", about: "no delay" }, Case { name: "far", about: "10 ms" });
+        let result = |contestant: Contestant, case: Case, rate: f64| {
+            (Contestant { case: Some(case), ..contestant }, vec![vec![(EVENTS_PER_SECOND, rate)]])
+        };
+        let (ours, bare) = (Contestant::new("ours", "").against(&["bare"]), Contestant::new("bare", ""));
+        let mut report = Report::new("A title", "About it.");
+        report.results = vec![result(bare.clone(), near, 900.0), result(bare, far, 200.0), result(ours, far, 100.0)];
+        assert_eq!(
+            case_table(&report, far),
+            "## `far`: 10 ms\n\n| variant | events/s |\n|---|---|\n\
+             | `bare` | 200 |\n| `ours` | 100 |\n| `ours` / `bare` | 0.50 × |\n\n"
+        );
     }
 }

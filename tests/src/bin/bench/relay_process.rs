@@ -53,6 +53,11 @@ impl RelayProcess {
         Ok((relay, output))
     }
 
+    /// Starts the binary with a TOML configuration, without waiting for it.
+    pub(crate) fn start_with_config(database: &str, config: &str) -> Outcome<Self> {
+        Self::spawn(database, config, |command| command.stdout(Stdio::null()))
+    }
+
     fn spawn(database: &str, config: &str, adjust: impl FnOnce(&mut Command) -> &mut Command) -> Outcome<Self> {
         let dir = private_dir("outbox-bench")?;
         let mut guard = Guard::new(&dir)?;

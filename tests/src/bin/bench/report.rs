@@ -23,6 +23,21 @@ pub(crate) const EVENTS_PER_SECOND: Measure = Measure::new("events_per_second", 
 /// What one turn gave. The first one is what is compared and drawn; each turn of a scenario begins with the same.
 pub(crate) type Figures = Vec<(Measure, f64)>;
 
+/// The direction in which a measure improves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Better {
+    Higher,
+    Lower,
+}
+
+/// A workload in a scenario that runs the same contestants on several workloads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Case {
+    pub(crate) name: &'static str,
+    /// A short label for headings and charts.
+    pub(crate) about: &'static str,
+}
+
 /// One design that takes part.
 #[derive(Debug, Clone)]
 pub(crate) struct Contestant {
@@ -31,17 +46,29 @@ pub(crate) struct Contestant {
     pub(crate) about: &'static str,
     /// The contestants that it is compared with.
     pub(crate) against: &'static [&'static str],
+    /// If set, the contestant is compared only with baselines of the same case.
+    pub(crate) case: Option<Case>,
 }
 
 impl Contestant {
     pub(crate) const fn new(name: &'static str, about: &'static str) -> Self {
-        Self { name, about, against: &[] }
+        Self { name, about, against: &[], case: None }
     }
 
     /// Names its baselines: ratios to them are reported.
     pub(crate) const fn against(mut self, baselines: &'static [&'static str]) -> Self {
         self.against = baselines;
         self
+    }
+
+    /// Whether `--only` is absent or names this contestant or its case.
+    pub(crate) fn is_selected(&self, settings: &Settings) -> bool {
+        settings.only.as_deref().is_none_or(|only| self.selectors().any(|name| name == only))
+    }
+
+    /// The values of `--only` that select this contestant.
+    fn selectors(&self) -> impl Iterator<Item = &'static str> {
+        self.case.map(|case| case.name).into_iter().chain([self.name])
     }
 }
 
@@ -54,11 +81,13 @@ pub(crate) struct Report {
     /// What was chosen, and the versions of what took part.
     pub(crate) settings: Vec<(&'static str, Value)>,
     pub(crate) results: Vec<(Contestant, Vec<Figures>)>,
+    /// If not empty, the chart shows these measures as ratios per case, instead of the first measure's values.
+    pub(crate) charted_ratios: Vec<(Measure, Better)>,
 }
 
 impl Report {
     pub(crate) fn new(title: &'static str, about: impl Into<String>) -> Self {
-        Self { title, about: about.into(), settings: Vec::new(), results: Vec::new() }
+        Self { title, about: about.into(), settings: Vec::new(), results: Vec::new(), charted_ratios: Vec::new() }
     }
 
     /// Notes a setting, or the version of a service.
@@ -75,18 +104,28 @@ impl Report {
         contestants: Vec<Contestant>,
         mut turn: impl AsyncFnMut(&'static str) -> Outcome<Figures>,
     ) -> Outcome {
+        self.take_turns_by_case(settings, contestants, async |contestant: Contestant| turn(contestant.name).await).await
+    }
+
+    /// Like [`Self::take_turns`], but passes the whole contestant, including its case.
+    pub(crate) async fn take_turns_by_case(
+        &mut self,
+        settings: &Settings,
+        contestants: Vec<Contestant>,
+        mut turn: impl AsyncFnMut(Contestant) -> Outcome<Figures>,
+    ) -> Outcome {
         let rounds = settings.rounds();
         self.note("rounds", rounds);
-        let wanted = |contestant: &Contestant| settings.only.as_ref().is_none_or(|only| only == contestant.name);
-        let names: Vec<_> = contestants.iter().map(|contestant| contestant.name).collect();
+        let wanted = |contestant: &Contestant| contestant.is_selected(settings);
+        let names = distinct(contestants.iter().flat_map(Contestant::selectors));
         self.results = contestants.into_iter().filter(wanted).map(|contestant| (contestant, Vec::new())).collect();
         if self.results.is_empty() {
             return Err(format!("--only must be one of {names:?}").into());
         }
         for round in 1..=rounds {
             for (contestant, turns) in &mut self.results {
-                let name = contestant.name;
-                let figures = turn(name).await.map_err(|error| format!("{name}: {error}"))?;
+                let name = contestant.selectors().collect::<Vec<_>>().join(" ");
+                let figures = turn(contestant.clone()).await.map_err(|error| format!("{name}: {error}"))?;
                 let shown: Vec<_> =
                     figures.iter().map(|(measure, value)| format!("{} {}", number(*value), measure.heading)).collect();
                 eprintln!("round {round}: {name}: {}", shown.join(", "));
@@ -98,24 +137,37 @@ impl Report {
 
     /// Everything that was measured, in the order of its first appearance.
     pub(crate) fn measures(&self) -> Vec<Measure> {
-        let mut measures = Vec::new();
-        for (measure, _) in self.results.iter().flat_map(|(_, turns)| turns.iter().flatten()) {
-            if !measures.contains(measure) {
-                measures.push(*measure);
-            }
-        }
-        measures
+        distinct(self.results.iter().flat_map(|(_, turns)| turns.iter().flatten()).map(|(measure, _)| *measure))
+    }
+
+    /// Returns the cases in the order in which they ran.
+    pub(crate) fn cases(&self) -> Vec<Case> {
+        distinct(self.results.iter().filter_map(|(contestant, _)| contestant.case))
+    }
+
+    /// Divides a contestant's median by that of a baseline in the same case. Returns `None` if either is missing.
+    pub(crate) fn ratio(&self, contestant: &Contestant, baseline: &str, measure: Measure) -> Option<f64> {
+        let median = |name: &str| {
+            let (_, turns) =
+                self.results.iter().find(|(other, _)| other.name == name && other.case == contestant.case)?;
+            Some(Spread::of(turns, measure)?.median)
+        };
+        Some(median(contestant.name)? / median(baseline)?)
     }
 
     /// The ratios of a contestant's first figure to those of its baselines.
     pub(crate) fn ratios(&self, contestant: &Contestant) -> Vec<(&'static str, f64)> {
         let Some(measure) = self.measures().first().copied() else { return Vec::new() };
-        let median = |name: &str| {
-            let (_, turns) = self.results.iter().find(|(contestant, _)| contestant.name == name)?;
-            Some(Spread::of(turns, measure)?.median)
+        contestant.against.iter().filter_map(|name| Some((*name, self.ratio(contestant, name, measure)?))).collect()
+    }
+
+    /// Returns a contestant's ratios as a JSON object, by baseline and then by measure.
+    fn ratios_by_measure(&self, contestant: &Contestant) -> Value {
+        let ratios_to = |baseline: &str| -> Value {
+            let entry = |measure: Measure| Some((measure.key, self.ratio(contestant, baseline, measure)?));
+            self.measures().into_iter().filter_map(entry).map(|(key, ratio)| (key.to_owned(), json!(ratio))).collect()
         };
-        let Some(own) = median(contestant.name) else { return Vec::new() };
-        contestant.against.iter().filter_map(|name| Some((*name, own / median(name)?))).collect()
+        contestant.against.iter().map(|baseline| ((*baseline).to_owned(), ratios_to(baseline))).collect()
     }
 
     /// Everything, for programs.
@@ -130,12 +182,17 @@ impl Report {
             };
             let ratios: Value =
                 self.ratios(contestant).into_iter().map(|(name, ratio)| (name.to_owned(), json!(ratio))).collect();
-            json!({
+            let mut result = json!({
                 "name": contestant.name,
                 "median": medians.collect::<Value>(),
                 "ratio_to": ratios,
                 "rounds": turns.iter().map(each).collect::<Vec<_>>(),
-            })
+            });
+            if let Some(case) = contestant.case {
+                result["case"] = json!(case.name);
+                result["ratios_by_measure"] = self.ratios_by_measure(contestant);
+            }
+            result
         });
         let settings: Value = self.settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         json!({ "settings": settings, "results": results.collect::<Vec<_>>() })
@@ -160,6 +217,17 @@ impl Spread {
         let (upper, lower) = (*values.get(middle)?, *values.get((values.len() - 1) / 2)?);
         Some(Self { lowest: *values.first()?, median: f64::midpoint(lower, upper), highest: *values.last()? })
     }
+}
+
+/// Collects items in the order of their first appearance, without duplicates.
+pub(crate) fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut unique = Vec::new();
+    for item in items {
+        if !unique.contains(&item) {
+            unique.push(item);
+        }
+    }
+    unique
 }
 
 /// Formats a value with three significant digits and thousands separators.

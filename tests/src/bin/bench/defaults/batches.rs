@@ -1,15 +1,12 @@
 //! Throughput with ordered batches, by the number of aggregates and the distance to the broker.
 
-use outbox_testkit::kafka_gateway::Gateway;
-use tokio::net::TcpListener;
-
-use super::delay::DelayProxy;
 use super::drain;
 use super::throughput::{ABOUT, ROUND_TRIP};
 use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::brokers::kafka::Topic;
 use crate::brokers::nats::Stream;
+use crate::delay::DelayProxy;
 use crate::report::{Contestant, Report};
 use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;
@@ -39,9 +36,8 @@ async fn report(title: &'static str, settings: &Settings, servers: &Servers) -> 
 
 pub(crate) async fn kafka(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = report("Ordered batches to Kafka", settings, servers).await?;
-    let (broker, listener) = (servers.kafka()?, TcpListener::bind("127.0.0.1:0").await?);
-    let gateway = Gateway::start(&broker.address(), &listener.local_addr()?.to_string()).await?;
-    let proxy = DelayProxy::on(listener, gateway.address.parse()?, ROUND_TRIP)?;
+    let broker = servers.kafka()?;
+    let proxy = DelayProxy::start_for_kafka(&broker.address(), ROUND_TRIP).await?;
     let turn = async |name: &'static str| {
         let ((backlog, is_far), topic) = (case(settings, name)?, Topic::make(broker).await?);
         let route = topic.route_through(if is_far { proxy.address().to_string() } else { broker.address() });

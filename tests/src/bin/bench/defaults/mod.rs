@@ -2,7 +2,6 @@
 
 pub(crate) mod batches;
 pub(crate) mod database;
-mod delay;
 mod drain;
 pub(crate) mod memory;
 pub(crate) mod recovery;

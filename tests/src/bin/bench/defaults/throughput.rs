@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use super::delay::DelayProxy;
 use super::drain;
 use crate::backlog::Backlog;
 use crate::brokers::nats::Stream;
 use crate::brokers::rabbitmq::{Kind, Queue};
 use crate::brokers::{PIPELINED, Place as _, bare_client};
+use crate::delay::DelayProxy;
 use crate::report::{Contestant, Report};
 use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;

@@ -21,7 +21,7 @@ struct Moments {
 }
 
 #[derive(Debug)]
-pub(super) struct Journal {
+pub(crate) struct Journal {
     since: Instant,
     events: Vec<Moments>,
     arrival: Notify,
@@ -29,12 +29,12 @@ pub(super) struct Journal {
 
 impl Journal {
     /// For events with numbers below `total`.
-    pub(super) fn new(total: usize) -> Self {
+    pub(crate) fn new(total: usize) -> Self {
         let events = (0..total).map(|_| Moments::default()).collect();
         Self { since: Instant::now(), events, arrival: Notify::new() }
     }
 
-    pub(super) fn len(&self) -> usize {
+    pub(crate) fn len(&self) -> usize {
         self.events.len()
     }
 
@@ -42,24 +42,31 @@ impl Journal {
         u64::try_from(self.since.elapsed().as_micros()).unwrap_or(u64::MAX).max(1)
     }
 
-    pub(super) fn begins(&self, number: usize) {
+    pub(crate) fn begins(&self, number: usize) {
         self.events[number].begun.store(self.now(), Relaxed);
     }
 
-    pub(super) fn committed(&self, number: usize) {
+    pub(crate) fn committed(&self, number: usize) {
         self.events[number].committed.store(self.now(), Relaxed);
     }
 
     /// A consumer has this payload. The first copy counts.
-    pub(super) fn arrived(&self, payload: &[u8]) {
-        if let Some(event) = number(payload).and_then(|number| self.events.get(number)) {
+    pub(crate) fn arrived(&self, payload: &[u8]) {
+        if let Some(number) = number(payload) {
+            self.record_arrival(number);
+        }
+    }
+
+    /// Records that the consumer has received an event. Duplicates and unknown numbers are ignored.
+    pub(crate) fn record_arrival(&self, number: usize) {
+        if let Some(event) = self.events.get(number) {
             let _ = event.arrived.compare_exchange(0, self.now(), Relaxed, Relaxed);
             self.arrival.notify_one();
         }
     }
 
     /// Waits until the consumer has had all of them.
-    pub(super) async fn all_arrived(&self, numbers: Range<usize>) -> Outcome {
+    pub(crate) async fn all_arrived(&self, numbers: Range<usize>) -> Outcome {
         let missing =
             |among: Range<usize>| self.events[among].iter().filter(|event| event.arrived.load(Relaxed) == 0).count();
         let all = async {
@@ -74,12 +81,12 @@ impl Journal {
 
     /// From before the transaction until the consumer has the event: the median, the 99th percentile and the longest, in
     /// milliseconds.
-    pub(super) fn ways(&self, numbers: Range<usize>) -> [f64; 3] {
+    pub(crate) fn ways(&self, numbers: Range<usize>) -> [f64; 3] {
         self.between(numbers, |event| &event.arrived)
     }
 
     /// The same of the transactions alone.
-    pub(super) fn transactions(&self, numbers: Range<usize>) -> [f64; 3] {
+    pub(crate) fn transactions(&self, numbers: Range<usize>) -> [f64; 3] {
         self.between(numbers, |event| &event.committed)
     }
 
@@ -90,7 +97,7 @@ impl Journal {
 }
 
 /// An event's payload: its number first, so that the consumer need not parse the rest.
-pub(super) fn payload(number: usize) -> String {
+pub(crate) fn payload(number: usize) -> String {
     format!("{{\"number\":{number}}}")
 }
 

@@ -2,7 +2,7 @@
 //! takes of the machine.
 
 mod broker;
-mod journal;
+pub(crate) mod journal;
 mod writers;
 
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::report::{Contestant, Figures, Measure, Report};
 use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;
 
-const P50: Measure = Measure::new("p50_ms", "p50, ms");
-const P99: Measure = Measure::new("p99_ms", "p99, ms");
+pub(crate) const P50: Measure = Measure::new("p50_ms", "p50, ms");
+pub(crate) const P99: Measure = Measure::new("p99_ms", "p99, ms");
 const MAX: Measure = Measure::new("max_ms", "max, ms");
 const COMMIT: Measure = Measure::new("transaction_p50_ms", "transaction p50, ms");
 const CPU_RELAY: Measure = Measure::new("relay_percent_of_a_core", "relay, % of a core");

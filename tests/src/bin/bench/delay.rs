@@ -4,6 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use outbox_testkit::kafka_gateway::Gateway;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -15,18 +16,31 @@ const MAX_DELAYED_CHUNKS: usize = 1024;
 
 /// Listens on a loopback port until dropped.
 #[derive(Debug)]
-pub(super) struct DelayProxy {
+pub(crate) struct DelayProxy {
     address: SocketAddr,
     _task: JoinSet<()>,
+    _gateway: Option<Gateway>,
 }
 
 impl DelayProxy {
-    pub(super) async fn start(upstream: SocketAddr, delay: Duration) -> io::Result<Self> {
-        Self::on(TcpListener::bind("127.0.0.1:0").await?, upstream, delay)
+    pub(crate) async fn start(upstream: SocketAddr, delay: Duration) -> io::Result<Self> {
+        Self::serve(TcpListener::bind("127.0.0.1:0").await?, upstream, delay, None)
     }
 
-    /// For an upstream that must know the proxy's address.
-    pub(super) fn on(listener: TcpListener, upstream: SocketAddr, delay: Duration) -> io::Result<Self> {
+    /// Also replaces the broker's advertised address with the proxy's; otherwise clients would bypass the proxy.
+    pub(crate) async fn start_for_kafka(broker: &str, delay: Duration) -> io::Result<Self> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let gateway = Gateway::start(broker, &listener.local_addr()?.to_string()).await?;
+        let upstream = gateway.address.parse::<SocketAddr>().map_err(io::Error::other)?;
+        Self::serve(listener, upstream, delay, Some(gateway))
+    }
+
+    fn serve(
+        listener: TcpListener,
+        upstream: SocketAddr,
+        delay: Duration,
+        gateway: Option<Gateway>,
+    ) -> io::Result<Self> {
         let (address, mut task) = (listener.local_addr()?, JoinSet::new());
         task.spawn(async move {
             let mut connections = JoinSet::new();
@@ -34,10 +48,10 @@ impl DelayProxy {
                 connections.spawn(forward(client, upstream, delay));
             }
         });
-        Ok(Self { address, _task: task })
+        Ok(Self { address, _task: task, _gateway: gateway })
     }
 
-    pub(super) fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 }
