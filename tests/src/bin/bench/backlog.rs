@@ -1,4 +1,4 @@
-//! Events that wait in the outbox when a turn begins, and the same events for a client that has no outbox.
+//! The backlog that a run starts with, as rows in a table or as events in memory for a baseline client.
 
 use std::time::SystemTime;
 
@@ -10,31 +10,32 @@ use uuid::Uuid;
 use crate::Outcome;
 use crate::report::Report;
 
-/// For any table with these columns; the payload is the one of [`payload`], a text that becomes JSON or JSONB.
+/// The column list and query of the backlog's `INSERT`. The payload matches [`payload`] and fits a `json` or `jsonb`
+/// column.
 const ROWS: &str = "(aggregate_type, aggregate_id, event_type, payload)
     SELECT 'order', (n % $2::bigint)::text, 'order.placed',
            format('{\"order\":%s,\"note\":\"%s\"}', n, repeat('x', greatest(0, $3::int - 20 - length(n::text))))::json
       FROM generate_series(1, $1::bigint) AS n";
 
-/// How many events there are, and of which kind.
+/// The size and shape of a backlog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Backlog {
     pub(crate) events: i64,
-    /// Their events are mixed: one after another, and again from the first.
+    /// Events are assigned to the aggregates in round-robin order.
     pub(crate) aggregates: i64,
-    /// Bytes of each payload.
+    /// The payload size in bytes.
     pub(crate) payload: usize,
 }
 
 impl Backlog {
-    /// Says what it is on the scenario's page.
+    /// Adds the backlog's parameters to the report.
     pub(crate) fn note(&self, report: &mut Report) {
         report.note("events", self.events);
         report.note("aggregates", self.aggregates);
         report.note("payload bytes", self.payload);
     }
 
-    /// Writes it into a new outbox. The connection stays open for whoever wants to look.
+    /// Recreates the outbox schema, inserts the backlog and returns the open connection.
     pub(crate) async fn write(&self, url: &str) -> Outcome<PgConnection> {
         let mut connection = clean(url).await?;
         migrate::up(&mut connection, &SchemaName::default()).await?;
@@ -42,7 +43,7 @@ impl Backlog {
         Ok(connection)
     }
 
-    /// Writes it into any table, and leaves nothing to do for a vacuum or a checkpoint that would come at some time.
+    /// Inserts the backlog, then vacuums and checkpoints so that neither happens during the measurement.
     pub(crate) async fn fill(&self, connection: &mut PgConnection, table: &str) -> Outcome {
         self.insert(connection, table).await?;
         connection.execute(sqlx::raw_sql(AssertSqlSafe(format!("VACUUM ANALYZE {table}")))).await?;
@@ -50,7 +51,7 @@ impl Backlog {
         Ok(())
     }
 
-    /// Commits it in one transaction.
+    /// Inserts the backlog in one transaction.
     pub(crate) async fn insert(&self, connection: &mut PgConnection, table: &str) -> Outcome {
         let rows = AssertSqlSafe(format!("INSERT INTO {table} {ROWS}"));
         let payload = i32::try_from(self.payload)?;
@@ -58,7 +59,7 @@ impl Backlog {
         Ok(())
     }
 
-    /// The same in memory, for a client without an outbox.
+    /// Builds the same events in memory, for a baseline client that has no outbox.
     pub(crate) fn envelopes(&self) -> Vec<Envelope> {
         let now = SystemTime::now();
         let event = |number: i64| {
@@ -84,8 +85,7 @@ fn payload(number: i64, bytes: usize) -> String {
     format!("{{\"order\":{number},\"note\":\"{note}\"}}")
 }
 
-/// A database without any contestant's tables: none pays for cleaning up after another, whose dead rows would be
-/// vacuumed meanwhile.
+/// Connects and drops all contestants' tables, so that autovacuum does not process one run's dead rows during the next.
 pub(crate) async fn clean(url: &str) -> Outcome<PgConnection> {
     let mut connection = PgConnection::connect(url).await?;
     let drop = "DROP TABLE IF EXISTS baseline_outbox; DROP SCHEMA IF EXISTS outbox CASCADE";
@@ -93,11 +93,11 @@ pub(crate) async fn clean(url: &str) -> Outcome<PgConnection> {
     Ok(connection)
 }
 
-/// A contestant that leaves events behind has not finished.
+/// Fails if any events remain in the outbox.
 pub(crate) async fn must_be_empty(connection: &mut PgConnection) -> Outcome {
     let left: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.events").fetch_one(connection).await?;
     if left > 0 {
-        return Err(format!("{left} events are left in the table").into());
+        return Err(format!("{left} events remain in the outbox").into());
     }
     Ok(())
 }
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_has_the_size_that_was_asked_for() {
+    fn payload_is_valid_json_of_requested_size() {
         for (number, bytes) in [(1, 100), (123_456, 300)] {
             let text = payload(number, bytes);
             assert_eq!(text.len(), bytes);

@@ -1,5 +1,4 @@
-//! Loops to compare the relay with: plain SQL over one connection, with no order across workers and nothing about late
-//! commits.
+//! Baseline relays: plain SQL loops on one connection, without ordering across workers or handling of late commits.
 
 use outbox_core::{Envelope, EventId, NewEvent, Payload};
 use sqlx::postgres::PgRow;
@@ -12,7 +11,7 @@ use crate::machine::{CPU_BROKER, Meter};
 use crate::report::Figures;
 use crate::servers::Servers;
 
-/// The table of usual relays: processed rows stay, a partial index covers the pending ones.
+/// The table of a conventional relay: processed rows are kept, and a partial index covers the pending rows.
 const ARTICLE_TABLE: &str = "
     CREATE TABLE baseline_outbox (
       id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -31,29 +30,29 @@ const MARK_ALL: &str = "UPDATE baseline_outbox SET processed_at = now() WHERE id
 
 const MARK_ONE: &str = "UPDATE baseline_outbox SET processed_at = now() WHERE id = $1";
 
-/// Without a lock, and past the rows that were deleted before: nothing cheaper reads them.
+/// The cheapest possible read: it takes no row locks, and its cursor skips the rows already deleted.
 const READ: &str = "
     SELECT id, event_id, aggregate_type, aggregate_id, event_type, payload::text
       FROM outbox.events WHERE id > $2 ORDER BY id LIMIT $1";
 
 const DELETE: &str = "DELETE FROM outbox.events WHERE id = ANY ($1)";
 
-/// Rows of a batch, as many as the relay reads at once.
+/// The rows per batch, equal to the relay's default batch size.
 const BATCH: i64 = 1_000;
 
-/// Rows of a batch in which each has a statement of its own.
+/// The rows per batch when each row is updated by a separate statement.
 const SMALL_BATCH: i64 = 100;
 
-/// How a usual relay marks the rows that it has published.
+/// How a conventional relay marks rows as published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mark {
-    /// With one statement a batch.
+    /// One `UPDATE` per batch.
     All,
-    /// Each with a statement of its own.
+    /// One `UPDATE` per row.
     Each,
 }
 
-/// Drains the relay's own table: read, publish to nobody, delete.
+/// Drains the relay's own table by reading and deleting batches, without a broker.
 pub(crate) async fn bare_loop(servers: &Servers, backlog: &Backlog) -> Outcome<Figures> {
     let mut connection = backlog.write(&servers.postgres()?).await?;
     let (meter, mut last) = (Meter::start([servers.postgres_process()]), 0_i64);
@@ -69,7 +68,7 @@ pub(crate) async fn bare_loop(servers: &Servers, backlog: &Backlog) -> Outcome<F
     Ok(figures)
 }
 
-/// Drains the table of a usual relay: claim, publish to nobody and mark, in one transaction a batch.
+/// Drains a conventional outbox table without a broker. Each batch is claimed and marked in one transaction.
 pub(crate) async fn usual_relay(mark: Mark, servers: &Servers, backlog: &Backlog) -> Outcome<Figures> {
     let mut connection = baseline_table(servers, backlog).await?;
     let meter = Meter::start([servers.postgres_process()]);
@@ -125,7 +124,7 @@ fn envelope(row: &PgRow) -> sqlx::Result<Envelope> {
     Ok(Envelope::new(row.try_get(0)?, EventId::from_uuid(row.try_get(1)?), event))
 }
 
-/// Reads what a publisher needs at the least, the texts of each event, and returns the ids.
+/// Stands in for a publisher by decoding each event's text columns. Returns the row IDs.
 fn publish(rows: &[PgRow]) -> Outcome<Vec<i64>> {
     let mut ids = Vec::with_capacity(rows.len());
     for row in rows {

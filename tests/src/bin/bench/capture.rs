@@ -136,7 +136,7 @@ fn write(server: &Postgres, target: &str, backlog: Backlog) -> Outcome {
     Ok(())
 }
 
-/// A process's output.
+/// A line reader for a child process's standard output.
 struct Lines(BufReader<tokio::process::ChildStdout>);
 
 impl Lines {

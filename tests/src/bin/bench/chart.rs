@@ -1,4 +1,4 @@
-//! A scenario's first figure as bars, with a line from the lowest round to the highest.
+//! An SVG bar chart of a scenario's first measure. Bars show medians, and lines show the range across rounds.
 
 use std::fmt::Write as _;
 
@@ -7,18 +7,18 @@ use crate::report::{Report, Spread, number};
 pub(crate) const WIDTH: f64 = 760.0;
 const ROW: f64 = 34.0;
 const TOP: f64 = 46.0;
-/// Names stand left of the bars, figures right of them.
+/// The widths reserved for names to the left of the bars and for values to the right.
 const NAMES: f64 = 200.0;
 const FIGURES: f64 = 90.0;
 
-/// Who is compared with a baseline is drawn in colour, baselines in grey. The ground belongs to the picture, so that it can
-/// be read wherever it stands, on light pages and on dark ones.
+/// Baselines are grey and other contestants are blue. The chart has its own background, so it is legible on both light
+/// and dark pages.
 const STYLE: &str = "\
 .ground{fill:#fff}text{fill:#1f2328}path{stroke:#1f2328;stroke-width:1.5}.ours{fill:#4c8fc4}.baseline{fill:#b3b8bd}
 @media(prefers-color-scheme:dark){\
 .ground{fill:#15191e}text{fill:#e6edf3}path{stroke:#e6edf3}.ours{fill:#3f7fb3}.baseline{fill:#5c636b}}";
 
-/// The SVG.
+/// Renders the chart as an SVG document.
 pub(crate) fn draw(report: &Report) -> String {
     let Some(measure) = report.measures().first().copied() else { return String::new() };
     let rows: Vec<_> = report

@@ -26,7 +26,7 @@ const CONTESTANTS: [Contestant; 2] = [
     Contestant::new("five-open", "five consoles are open, one on each section").against(&["closed"]),
 ];
 
-/// The first five are the sections that stay open.
+/// The pages to time. The first five are the sections that the open consoles reload.
 const PAGES: [(Measure, &str); 8] = [
     (Measure::new("overview_ms", "overview, ms"), "/ui/"),
     (Measure::new("events_ms", "events, ms"), "/ui/events?state=pending"),
@@ -38,7 +38,7 @@ const PAGES: [(Measure, &str); 8] = [
     (Measure::new("search_ms", "search, ms"), "/ui/events?aggregate_id=absent"),
 ];
 
-/// Each has its own aggregate, so that a timeline must scan the backlog.
+/// Each dead letter has its own aggregate, so that building its timeline must scan the backlog.
 const DEAD_LETTERS: &str = "
     INSERT INTO outbox.dead_letters
     SELECT n, lpad(to_hex(n), 32, '0')::uuid, 'order', 'dead-' || n, 'order.placed', to_json(repeat('x', 98)), NULL, NULL,
@@ -48,7 +48,7 @@ const DEAD_LETTERS: &str = "
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let (mut report, url) = (Report::new("Console", ABOUT), servers.postgres()?);
     note_postgres(&mut report, &url).await?;
-    // The margin is delivered while the pages are timed.
+    // The 200,000 events beyond 2,000,000 are delivered while the pages are being timed.
     let backlog = Backlog { events: settings.events(2_200_000), aggregates: 10_000, payload: 100 };
     let dead_letters = (backlog.events / 22).max(1);
     backlog.note(&mut report);
@@ -91,7 +91,7 @@ async fn measure(port: u16, consoles: usize, window: Duration) -> Outcome<Figure
     Ok(figures)
 }
 
-/// Returns only on failure.
+/// Reloads a page at its refresh interval. Returns only on failure.
 async fn keep_open(port: u16, path: &str) -> Outcome {
     loop {
         let page = get(port, path).await?;

@@ -1,4 +1,5 @@
-//! A TCP proxy that adds round-trip time. The testkit's proxy delays chunks one after another, which also limits bandwidth.
+//! A TCP proxy that adds round-trip time. The testkit's proxy is unsuitable because it delays chunks sequentially,
+//! which also limits bandwidth.
 
 use std::io;
 use std::net::SocketAddr;

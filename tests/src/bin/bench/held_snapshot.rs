@@ -1,4 +1,4 @@
-//! A transaction that stands still while the outbox works: dead rows stay until it ends.
+//! Throughput while an idle transaction holds a snapshot, which prevents vacuum from removing dead rows.
 
 use std::sync::Arc;
 
@@ -25,7 +25,7 @@ const CONTESTANTS: [Contestant; 4] = [
     Contestant::new("set_based", "the conventional relay with no snapshot held"),
 ];
 
-/// Takes a snapshot, and no lock on any table.
+/// Takes a snapshot without locking any table.
 const HOLD: &str = "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT pg_current_snapshot()";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {

@@ -1,4 +1,4 @@
-//! All events of one aggregate: each may go only when the one before it is confirmed.
+//! Throughput with a single aggregate, where each event waits for the acknowledgement of the previous one.
 
 use crate::Outcome;
 use crate::backlog::Backlog;

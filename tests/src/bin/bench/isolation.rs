@@ -1,4 +1,4 @@
-//! What undeliverable events cost the healthy events of the same route.
+//! The effect of undeliverable events on the throughput of healthy events on the same route.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The machine that figures come from, and the processor time that a turn takes of it.
+//! A description of the benchmark machine, and measurement of CPU time through `/proc`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -15,15 +15,15 @@ pub(crate) const CPU_HERE: Measure = Measure::new("cpu_us_per_event", "client CP
 pub(crate) const CPU_POSTGRES: Measure = Measure::new("postgres_cpu_us_per_event", "PostgreSQL CPU, µs/event");
 pub(crate) const CPU_BROKER: Measure = Measure::new("broker_cpu_us_per_event", "broker CPU, µs/event");
 
-/// Linux tells processor time in hundredths of a second on every machine that matters here.
+/// Linux reports CPU time in ticks of 10 ms (`USER_HZ` is 100) on all supported architectures.
 const MICROS_PER_TICK: u64 = 10_000;
 
-/// What must be known about the machine to read a figure.
+/// The hardware, load, date and commit that are recorded with each report.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Machine {
     pub(crate) cores: usize,
     pub(crate) model: String,
-    /// Processes at work in the last minute, before the scenario began.
+    /// The one-minute load average before the scenario started.
     pub(crate) load: f64,
     pub(crate) day: String,
     pub(crate) commit: String,
@@ -57,7 +57,7 @@ pub(crate) fn build() -> &'static str {
     if cfg!(debug_assertions) { "debug build" } else { "optimized build" }
 }
 
-/// Time and processor time since it was started.
+/// Measures elapsed time and CPU time.
 #[derive(Debug)]
 pub(crate) struct Meter {
     begun: Instant,
@@ -66,7 +66,7 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// Begins to measure, with the processor time of these servers and their children.
+    /// Starts measuring this process and the given servers, including their descendants.
     pub(crate) fn start(servers: impl IntoIterator<Item = (Measure, Option<Identity>)>) -> Self {
         let started = |(measure, process): (Measure, Option<Identity>)| {
             let pid = process?.pid;
@@ -76,7 +76,7 @@ impl Meter {
         Self { servers, here: micros_here(), begun: Instant::now() }
     }
 
-    /// What so many events took.
+    /// Returns the throughput and the CPU time per event.
     pub(crate) fn stop(self, events: i64) -> Figures {
         self.figures(events, micros_here().saturating_sub(self.here))
     }
@@ -86,7 +86,7 @@ impl Meter {
         self.figures(events, read(&client.pid.to_string()).map_or(0, |process| process.micros))
     }
 
-    // Numbers of events and microseconds are far below 2^53, so exact.
+    // Event counts and microseconds are far below 2^53, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
     fn figures(&self, events: i64, client_micros: u64) -> Figures {
         let took = self.begun.elapsed().as_secs_f64();
@@ -97,17 +97,17 @@ impl Meter {
     }
 }
 
-/// A process as `/proc/PID/stat` has it.
+/// The parent and CPU time of a process, from `/proc/PID/stat`.
 struct Process {
     parent: u32,
     micros: u64,
-    /// Of children that have ended.
+    /// The CPU time of children that have exited and been reaped.
     children_micros: u64,
 }
 
 fn read(pid: &str) -> Option<Process> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command's name is in parentheses and may hold blanks; after it comes the state.
+    // The command name is in parentheses and may contain spaces. The first field after it is the state.
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks = |first: usize| -> Option<u64> {
         Some(fields.get(first)?.parse::<u64>().ok()? + fields.get(first + 1)?.parse::<u64>().ok()?)
@@ -134,7 +134,7 @@ pub(crate) fn jit_micros(pid: u32) -> u64 {
         .sum()
 }
 
-/// The processor time of a server with everything that it has started.
+/// Returns the CPU time of a process and all its descendants, in microseconds.
 pub(crate) fn micros_of_tree(root: u32) -> u64 {
     let names =
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());

@@ -1,8 +1,9 @@
-//! `cargo xtask bench`: scenarios that measure the relay beside its baselines, in the same run, against real services.
+//! `cargo xtask bench`: measures the relay and its baselines side by side against real servers.
 //!
-//! A scenario is a function that returns a [`Report`]: it names contestants, which take turns, and says what one turn is.
-//! [`SCENARIOS`] lists them. The rest is here for all: arguments, servers that are started when first asked for, a backlog,
-//! a meter of time and processor time, and the pages of `docs/performance`.
+//! A scenario is a function that returns a [`Report`]. It defines the *contestants*, which are the relay and its
+//! baselines, and how to measure one *run* of a contestant. A *round* runs each contestant once. [`SCENARIOS`] lists
+//! the scenarios. The other modules are shared: argument parsing, servers started on demand, backlogs, CPU measurement
+//! and the report files in `docs/performance`.
 
 mod backlog;
 mod baselines;
@@ -43,15 +44,15 @@ use crate::settings::Settings;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 
-/// One subject of `cargo xtask bench`.
+/// A benchmark that can be selected by name.
 struct Scenario {
     name: &'static str,
-    /// One line of `--help`.
+    /// The description in `--help`.
     about: &'static str,
     run: for<'a> fn(&'a Settings, &'a Servers) -> LocalBoxFuture<'a, Outcome<Report>>,
 }
 
-/// In the order in which they run: what starts brokers comes last, for they stay until the end.
+/// The scenarios in execution order. Those that need brokers come last, because a broker keeps running once started.
 const SCENARIOS: &[Scenario] = &[
     Scenario {
         name: "store",
@@ -206,7 +207,7 @@ async fn main() -> Outcome {
     };
     let known = |name: &String| SCENARIOS.iter().any(|scenario| selects(name, scenario.name));
     if let Some(unknown) = settings.scenarios.iter().find(|name| !known(name)) {
-        return Err(format!("no scenario `{unknown}`\n\n{}", settings::help(SCENARIOS)).into());
+        return Err(format!("unknown scenario `{unknown}`\n\n{}", settings::help(SCENARIOS)).into());
     }
     let servers = Servers::default();
     for Scenario { name, run, .. } in SCENARIOS {
@@ -217,7 +218,7 @@ async fn main() -> Outcome {
         let machine = Machine::look()?;
         let report = run(&settings, &servers).await?;
         println!("{}", page::markdown(name, &report, &machine));
-        // One contestant alone is for a profiler: there is nothing to compare.
+        // `--only` gives partial results, which must not replace a complete report.
         if settings.only.is_none() {
             page::write(name, &report, &machine, &settings)?;
         }

@@ -1,4 +1,4 @@
-//! A relay process under a steady load, for ten minutes: whether its memory stays as it is.
+//! Checks whether the relay's memory grows during ten minutes of steady load.
 
 use std::time::Duration;
 
@@ -19,12 +19,12 @@ const FIRST: Measure = Measure::new("first_tenth_mb", "peak in first 10% of run,
 const MIDDLE: Measure = Measure::new("middle_tenth_mb", "peak at 50–60%, MB");
 const LAST: Measure = Measure::new("last_tenth_mb", "peak in last 10%, MB");
 
-/// Between two transactions of the service.
+/// The interval between the producer's transactions.
 const PAUSE: Duration = Duration::from_millis(50);
 
 const EVENTS_A_SECOND: i64 = 1_000;
 const SECONDS: i64 = 600;
-/// Of `--quick`, which takes a twentieth of it.
+/// The nominal duration with `--quick`, which then divides the number of events by 20.
 const SECONDS_WHEN_QUICK: i64 = 100;
 
 const ABOUT: &str = "\

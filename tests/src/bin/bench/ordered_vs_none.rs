@@ -1,4 +1,4 @@
-//! What it costs to keep the events of each aggregate in order.
+//! The throughput cost of per-aggregate ordering.
 
 use outbox_relay::Ordering;
 

@@ -1,4 +1,4 @@
-//! The pages of a scenario in `docs/performance`: one for people, one for programs, a chart. Nothing else writes there.
+//! Writes a scenario's report as Markdown, JSON and an SVG chart. All files in `docs/performance` are generated here.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -11,18 +11,18 @@ use crate::report::{Case, Figures, Measure, Report, Spread, distinct, number};
 use crate::settings::Settings;
 use crate::{Outcome, chart, ratio_chart};
 
-/// Of the published figures, below the project's root.
+/// The directory for published results, relative to the repository root.
 const PUBLISHED: &str = "docs/performance";
 
-/// Of all others.
+/// The directory for results of debug builds or non-default settings.
 const OTHERS: &str = "target/bench";
 
-/// Writes what a scenario has measured where it belongs, and says where.
+/// Writes the report files and prints their location.
 pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings: &Settings) -> Outcome {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let place = if settings.are_default() { PUBLISHED } else { OTHERS };
     let dir = settings.out().unwrap_or_else(|| root.join(place));
-    fs::create_dir_all(&dir).map_err(|error| format!("can't make {}: {error}", dir.display()))?;
+    fs::create_dir_all(&dir).map_err(|error| format!("can't create {}: {error}", dir.display()))?;
     let mut all = report.json();
     all["scenario"] = json!(scenario);
     all["version"] = json!(env!("CARGO_PKG_VERSION"));
@@ -37,11 +37,11 @@ pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings
         fs::write(&file, text).map_err(|error| format!("can't write {}: {error}", file.display()))?;
     }
     let shown = if settings.out().is_some() { dir.display().to_string() } else { place.to_owned() };
-    eprintln!("written: {shown}/{scenario}.md, .json and .svg");
+    eprintln!("wrote {shown}/{scenario}.md, .json and .svg");
     Ok(())
 }
 
-/// The page for people.
+/// Renders the report as Markdown.
 pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> String {
     let Report { title, about, .. } = report;
     let cases = report.cases();
@@ -136,7 +136,7 @@ mod tests {
     use crate::report::{Contestant, EVENTS_PER_SECOND};
 
     #[test]
-    fn a_page_says_who_was_how_fast_against_whom() {
+    fn markdown_lists_rates_ratios_and_settings() {
         let mut report = Report::new("A title", "About it.");
         report.note("window", 2000);
         report.results = vec![

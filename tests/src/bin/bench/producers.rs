@@ -1,5 +1,5 @@
-//! Producer overhead: commits a second of single inserts with no trigger, with the doorbell, and with a
-//! trigger that notifies for each row, each beside relays that deliver what is committed.
+//! Producer overhead: the commit rate of single inserts with no trigger, with the doorbell, and with a trigger that
+//! notifies for each row. Relays deliver the events during each measurement.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
@@ -20,13 +20,13 @@ use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;
 use crate::store::Null;
 
-/// How long each design is measured in each round.
+/// The duration of one run.
 const LENGTH: Duration = Duration::from_secs(5);
 
-/// The same in a quick run.
+/// The duration of one run with `--quick`.
 const QUICK_LENGTH: Duration = Duration::from_secs(1);
 
-/// Between two reads of a relay that is not rung.
+/// The fallback poll interval of a relay that receives no notification.
 const FALLBACK: Duration = Duration::from_secs(2);
 
 const ABOUT: &str = "\
@@ -34,7 +34,8 @@ Producers commit single inserts as fast as possible, each on its own connection,
 The variants differ in wake-up mechanism and number of relays.
 All relays run in one process and share CPUs with the producers and the database.";
 
-/// `_3` in a name: so many relays; `_one_busy`: all events are of one aggregate, so that one of them has all the work.
+/// `_3` in a name means three relays. With `_one_busy`, all events have the same aggregate, so one relay does all the
+/// work.
 const CONTESTANTS: [Contestant; 7] = [
     Contestant::new("doorbell", "a trigger that notifies only while relays sleep, the default")
         .against(&["no_trigger"]),
@@ -81,12 +82,12 @@ async fn commits(url: &str, design: &str, writers: usize, length: Duration, serv
     let relays = if design.contains("_3") { 3 } else { 1 };
     let (pg, shutdown, mut running, mut health) =
         (PgConfig::new(url), CancellationToken::new(), JoinSet::new(), Vec::new());
-    // They end when dropped.
+    // Dropping the set aborts the doorbell tasks.
     let mut bells = JoinSet::new();
     for number in 1..=relays {
         let store = Arc::new(PgStore::new(&pg, format!("bench-{number}"))?);
         let mut config = RouteConfig::new("bench");
-        // Relays share a route once they have lived for a third of it.
+        // A short lease speeds up the rebalance, which waits until a relay has run for a third of the lease.
         config.lease = RouteConfig::MIN_LEASE;
         let mut route = Route::new(config, store, Arc::new(Null))
             .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;

@@ -1,4 +1,4 @@
-//! The whole relay over a backlog, with any publisher.
+//! Drains a backlog with a relay embedded in the benchmark process, using any publisher.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -17,10 +17,10 @@ use crate::report::{Figures, Report};
 use crate::servers::{Servers, note_postgres};
 use crate::settings::Settings;
 
-/// A drain takes seconds; a relay that waits for a broker would wait for ever.
+/// A drain takes seconds, but the relay would retry an unavailable broker indefinitely.
 pub(crate) const LIMIT: Duration = Duration::from_secs(300);
 
-/// How the relay is run.
+/// The parameters of a drain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Drain<'a> {
     pub(crate) servers: &'a Servers,
@@ -30,7 +30,8 @@ pub(crate) struct Drain<'a> {
 }
 
 impl<'a> Drain<'a> {
-    /// Ordered by aggregate. Says on the scenario's page what is drained, how the relay is set, and which PostgreSQL takes part.
+    /// Creates a drain with per-aggregate ordering, and adds the backlog, the route settings and the PostgreSQL version
+    /// to the report.
     pub(crate) async fn ordered(
         settings: &'a Settings,
         servers: &'a Servers,
@@ -46,18 +47,18 @@ impl<'a> Drain<'a> {
         Ok(drain)
     }
 
-    /// From the start of the relay until everything is published and its rows are gone. The broker's process is for its
-    /// processor time.
+    /// Measures from the start of the relay until all events are published and deleted. `broker` is used to measure the
+    /// broker's CPU time.
     pub(crate) async fn run(&self, publisher: Arc<dyn Publisher>, broker: Option<Identity>) -> Outcome<Figures> {
         self.run_over(self.store()?, publisher, broker).await
     }
 
-    /// As the relay's own defaults have it.
+    /// Creates a store with default settings.
     pub(crate) fn store(&self) -> Outcome<PgStore> {
         Ok(PgStore::new(&PgConfig::new(self.servers.postgres()?), "bench")?)
     }
 
-    /// The same over a store that is set otherwise.
+    /// Like [`Self::run`], with a custom store.
     pub(crate) async fn run_over(
         &self,
         store: PgStore,
@@ -68,7 +69,7 @@ impl<'a> Drain<'a> {
         let mut connection = backlog.write(&servers.postgres()?).await?;
         let relay = Relay::builder(Arc::new(store)).route(self.route(), Arc::clone(&publisher)).build();
         let relay = relay.map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-        // Opens the connection, as the baselines do before their time begins.
+        // Connect to the broker before the measurement starts, as the baselines do.
         publisher.check().await?;
         let health = relay.health();
         let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, broker)]);
@@ -77,17 +78,16 @@ impl<'a> Drain<'a> {
         let counted = |route: &outbox_relay::RouteHealth| route.counters().published.load(Relaxed);
         let published: u64 = health.routes().iter().map(counted).sum();
         let events = backlog.events;
-        let rest = ended.map_err(|_| format!("{published} of {events} events were published in {LIMIT:?}"))??;
+        let rest =
+            ended.map_err(|_| format!("only {published} of {events} events were published within {LIMIT:?}"))??;
         if rest != Rest::Idle {
-            return Err(
-                format!("the relay ended early, {published} of {events} events were published: {rest:?}").into()
-            );
+            return Err(format!("the relay stopped after {published} of {events} events: {rest:?}").into());
         }
         must_be_empty(&mut connection).await?;
         Ok(figures)
     }
 
-    /// Its route: the relay's own defaults where nothing else is asked for.
+    /// Returns the route configuration: the relay's defaults with any command-line overrides.
     pub(crate) fn route(&self) -> RouteConfig {
         let mut config = RouteConfig::new("bench");
         config.window = self.settings.window(config.window);

@@ -1,4 +1,4 @@
-//! The relay's process, and what Linux tells of it and of others.
+//! Runs the relay binary as a child process, and reads the memory and CPU use of processes from `/proc`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -12,26 +12,26 @@ use crate::Outcome;
 use crate::machine::micros_of_tree;
 use crate::report::{Figures, Measure};
 
-/// A start or a stop takes far less, also on a busy machine.
+/// The timeout for starting or stopping the relay, with ample margin for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// What the relay logs once a commit wakes it.
+/// The log message that shows that the relay is ready to be woken by commits.
 const LISTENS: &str = "listening for commit notifications";
 
 #[derive(Debug)]
 pub(crate) struct RelayProcess {
     child: Child,
     identity: Identity,
-    /// The loopback port of its admin listener.
+    /// The loopback port of the relay's admin listener.
     pub(crate) port: u16,
     log: PathBuf,
-    // Ends the process when we end in any way, and removes its directory.
+    // Kills the relay and removes its directory, even if the benchmark itself is killed.
     _guard: Guard,
 }
 
 impl RelayProcess {
-    /// Starts the binary beside this one with its default settings, but for the port of its probes, and waits until it
-    /// listens for commits.
+    /// Starts the `outbox-relay` binary from the benchmark's directory and waits until it listens for commit
+    /// notifications. All settings are defaults except the route and the admin port.
     pub(crate) fn start(database: &str, route: &[(&str, String)]) -> Outcome<Self> {
         let relay = Self::spawn(database, "", |command| {
             command
@@ -41,7 +41,7 @@ impl RelayProcess {
         let listens = || relay.log().contains(LISTENS);
         block_in_place(|| wait_until(PATIENCE, || listens() || !relay.identity.is_alive()));
         if !listens() {
-            return Err(format!("the relay does not listen for commits:\n{}", relay.log()).into());
+            return Err(format!("the relay did not start listening for commits:\n{}", relay.log()).into());
         }
         Ok(relay)
     }
@@ -66,7 +66,7 @@ impl RelayProcess {
         command.env("OUTBOX__ADMIN__LISTEN", format!("127.0.0.1:{port}"));
         adjust(&mut command).arg("run").stderr(File::create(&log)?);
         let child = command.spawn().map_err(|error| format!("{}: {error}", command.get_program().display()))?;
-        let identity = Identity::of(child.id()).ok_or("the relay ended at once")?;
+        let identity = Identity::of(child.id()).ok_or("the relay exited during start-up")?;
         guard.watch(&identity)?;
         Ok(Self { child, identity, port, log, _guard: guard })
     }
@@ -79,17 +79,18 @@ impl RelayProcess {
         self.identity.clone()
     }
 
-    /// The memory that it holds.
+    /// Returns the current resident set size.
     pub(crate) fn resident_megabytes(&self) -> Outcome<f64> {
         megabytes(&self.identity, "VmRSS:")
     }
 
-    /// The same without the pages of files, its own binary's above all: the system takes those back as it likes.
+    /// Returns the resident anonymous memory. This excludes file-backed pages, mainly the executable, which the kernel
+    /// can reclaim at any time.
     pub(crate) fn private_megabytes(&self) -> Outcome<f64> {
         megabytes(&self.identity, "RssAnon:")
     }
 
-    /// The most memory that it has held.
+    /// Returns the peak resident set size.
     pub(crate) fn peak_megabytes(&self) -> Outcome<f64> {
         peak_megabytes(&self.identity)
     }
@@ -101,7 +102,7 @@ impl RelayProcess {
         Ok(())
     }
 
-    /// Asks it to stop in order, and waits for that.
+    /// Sends SIGTERM and waits for a successful exit.
     pub(crate) fn stop(mut self) -> Outcome {
         self.identity.signal("TERM")?;
         let mut ended = None;
@@ -113,8 +114,8 @@ impl RelayProcess {
         });
         match ended {
             Some(status) if status.success() => Ok(()),
-            Some(status) => Err(format!("the relay ended with {status}").into()),
-            None => Err(format!("the relay did not end within {PATIENCE:?}").into()),
+            Some(status) => Err(format!("the relay exited with {status}").into()),
+            None => Err(format!("the relay did not exit within {PATIENCE:?}").into()),
         }
     }
 }
@@ -141,11 +142,11 @@ pub(crate) fn peak_megabytes(process: &Identity) -> Outcome<f64> {
 fn megabytes(process: &Identity, name: &str) -> Outcome<f64> {
     let status = fs::read_to_string(PathBuf::from(format!("/proc/{}/status", process.pid)))?;
     let value = status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB"));
-    let kilobytes: f64 = value.ok_or("the process has ended")?.parse()?;
+    let kilobytes: f64 = value.ok_or("the process has exited")?.parse()?;
     Ok(kilobytes * 1024.0 / 1e6)
 }
 
-/// Processor time of several processes with their children, as shares of one core.
+/// Measures the CPU utilization of several processes, including their descendants.
 #[derive(Debug)]
 pub(crate) struct Shares {
     begun: Instant,
@@ -161,8 +162,8 @@ impl Shares {
         Self { begun: Instant::now(), processes: processes.into_iter().filter_map(begun).collect() }
     }
 
-    /// In percent.
-    // Microseconds are far below 2^53, so exact.
+    /// Returns each utilization as a percentage of one core.
+    // The durations are far below 2^53 microseconds, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
     pub(crate) fn end(self) -> Figures {
         let took = self.begun.elapsed().as_micros() as f64;

@@ -22,7 +22,7 @@ use crate::report::{Contestant, Figures, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// How often it is looked whether all is published: short against a turn of seconds.
+/// The interval for polling progress. It is negligible compared with a run of several seconds.
 const LOOK_EVERY: Duration = Duration::from_millis(5);
 
 const ABOUT: &str = "\
@@ -73,7 +73,7 @@ async fn share(relays: usize, queue: &Queue, drain: &Drain<'_>, url: &str) -> Ou
     Ok(figures)
 }
 
-/// From the commit of the backlog until the last of its events is published.
+/// Waits for the rebalance, then measures from the backlog's commit until its last event is published.
 async fn publish(
     health: &[RouteHealth],
     connection: &mut PgConnection,

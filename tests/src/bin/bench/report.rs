@@ -1,11 +1,11 @@
-//! What a scenario measures: contestants that take turns, and the medians of their figures.
+//! Runs a scenario's contestants in rounds, and computes the medians and ratios of their results.
 
 use serde_json::{Value, json};
 
 use crate::Outcome;
 use crate::settings::Settings;
 
-/// Something that is measured in a turn, with its key in the JSON and its heading in the table.
+/// A measured quantity, with its JSON key and its table heading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Measure {
     pub(crate) key: &'static str,
@@ -20,7 +20,8 @@ impl Measure {
 
 pub(crate) const EVENTS_PER_SECOND: Measure = Measure::new("events_per_second", "events/s");
 
-/// What one turn gave. The first one is what is compared and drawn; each turn of a scenario begins with the same.
+/// The results of one run. The first measure is the one that is compared and charted, so all runs of a scenario, or of
+/// a case, must start with the same measure.
 pub(crate) type Figures = Vec<(Measure, f64)>;
 
 /// The direction in which a measure improves.
@@ -38,13 +39,13 @@ pub(crate) struct Case {
     pub(crate) about: &'static str,
 }
 
-/// One design that takes part.
+/// A design under test: a configuration of the relay, or a baseline.
 #[derive(Debug, Clone)]
 pub(crate) struct Contestant {
     pub(crate) name: &'static str,
-    /// A sentence for the page, without its stop.
+    /// The description in the report, without a final period.
     pub(crate) about: &'static str,
-    /// The contestants that it is compared with.
+    /// The names of this contestant's baselines.
     pub(crate) against: &'static [&'static str],
     /// If set, the contestant is compared only with baselines of the same case.
     pub(crate) case: Option<Case>,
@@ -55,7 +56,7 @@ impl Contestant {
         Self { name, about, against: &[], case: None }
     }
 
-    /// Names its baselines: ratios to them are reported.
+    /// Sets the baselines. The report includes the ratio to each.
     pub(crate) const fn against(mut self, baselines: &'static [&'static str]) -> Self {
         self.against = baselines;
         self
@@ -72,13 +73,13 @@ impl Contestant {
     }
 }
 
-/// A scenario's result: all that its page says.
+/// The description, settings and results of a scenario.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) title: &'static str,
     /// Markdown between the title and the table.
     pub(crate) about: String,
-    /// What was chosen, and the versions of what took part.
+    /// The settings and the server versions.
     pub(crate) settings: Vec<(&'static str, Value)>,
     pub(crate) results: Vec<(Contestant, Vec<Figures>)>,
     /// If not empty, the chart shows these measures as ratios per case, instead of the first measure's values.
@@ -90,14 +91,14 @@ impl Report {
         Self { title, about: about.into(), settings: Vec::new(), results: Vec::new(), charted_ratios: Vec::new() }
     }
 
-    /// Notes a setting, or the version of a service.
+    /// Records a setting or a server version.
     pub(crate) fn note(&mut self, name: &'static str, value: impl Into<Value>) {
         self.settings.push((name, value.into()));
     }
 
-    /// Lets each contestant have its turn, round after round, so that a busy minute of the machine meets all.
+    /// Runs every contestant once per round, so that a period of high machine load affects all of them.
     ///
-    /// `turn` gets the contestant's name and prepares what it needs itself; what it measures is its own business.
+    /// The closure receives the contestant's name and performs one run, including its setup.
     pub(crate) async fn take_turns(
         &mut self,
         settings: &Settings,
@@ -135,7 +136,7 @@ impl Report {
         Ok(())
     }
 
-    /// Everything that was measured, in the order of its first appearance.
+    /// Returns all measures in the order of their first appearance.
     pub(crate) fn measures(&self) -> Vec<Measure> {
         distinct(self.results.iter().flat_map(|(_, turns)| turns.iter().flatten()).map(|(measure, _)| *measure))
     }
@@ -155,7 +156,7 @@ impl Report {
         Some(median(contestant.name)? / median(baseline)?)
     }
 
-    /// The ratios of a contestant's first figure to those of its baselines.
+    /// Returns a contestant's ratio to each of its baselines, for the report's first measure.
     pub(crate) fn ratios(&self, contestant: &Contestant) -> Vec<(&'static str, f64)> {
         let Some(measure) = self.measures().first().copied() else { return Vec::new() };
         contestant.against.iter().filter_map(|name| Some((*name, self.ratio(contestant, name, measure)?))).collect()
@@ -170,7 +171,7 @@ impl Report {
         contestant.against.iter().map(|baseline| ((*baseline).to_owned(), ratios_to(baseline))).collect()
     }
 
-    /// Everything, for programs.
+    /// Returns the settings and all results as JSON.
     pub(crate) fn json(&self) -> Value {
         let results = self.results.iter().map(|(contestant, turns)| {
             let medians = self.measures().into_iter().filter_map(|measure| {
@@ -199,7 +200,7 @@ impl Report {
     }
 }
 
-/// The lowest, the middle and the highest of several rounds.
+/// The minimum, median and maximum of a measure across rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) lowest: f64,
@@ -208,7 +209,7 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// `None` when it was not measured.
+    /// Returns `None` if no run has this measure.
     pub(crate) fn of(turns: &[Figures], measure: Measure) -> Option<Self> {
         let of_turn = |figures: &Figures| figures.iter().find(|(other, _)| *other == measure).map(|(_, value)| *value);
         let mut values: Vec<f64> = turns.iter().filter_map(of_turn).collect();
@@ -262,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_those_of_medians() {
+    fn ratios_compare_medians_and_skip_missing_baselines() {
         let turns = |rates: &[f64]| rates.iter().map(|rate| vec![(EVENTS_PER_SECOND, *rate)]).collect();
         let mut report = Report::new("title", "about");
         report.results = vec![

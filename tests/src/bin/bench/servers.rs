@@ -1,4 +1,4 @@
-//! The servers of a run: each is started when a scenario first asks for it, and ends with the run.
+//! The servers shared by scenarios. Each starts on first use and stops when the benchmark exits.
 
 use std::cell::OnceCell;
 
@@ -15,10 +15,10 @@ use crate::Outcome;
 use crate::machine::CPU_POSTGRES;
 use crate::report::{Measure, Report};
 
-/// An own server may be measured elsewhere: its settings are its owner's then.
+/// The environment variable that selects an existing PostgreSQL server. The benchmark does not configure that server.
 const POSTGRES_URL: &str = "OUTBOX_BENCH_PG_URL";
 
-/// Starts nothing by itself.
+/// Lazily started servers.
 #[derive(Debug, Default)]
 pub(crate) struct Servers {
     statement_statistics: bool,
@@ -35,7 +35,7 @@ impl Servers {
         Self { statement_statistics: true, ..Self::default() }
     }
 
-    /// The address of a PostgreSQL that loses nothing when the power fails.
+    /// Returns the URL of the external PostgreSQL server, or else starts one with durable settings.
     pub(crate) fn postgres(&self) -> Outcome<String> {
         if let Ok(url) = std::env::var(POSTGRES_URL) {
             return Ok(url);
@@ -50,7 +50,7 @@ impl Servers {
         Ok(started(&self.postgres, start)?.url())
     }
 
-    /// Its process, for the meter; `None` where an address was given.
+    /// Returns the PostgreSQL process to measure, which is `None` for an external server.
     pub(crate) fn postgres_process(&self) -> (Measure, Option<Identity>) {
         (CPU_POSTGRES, self.postgres.get().and_then(Postgres::process))
     }
@@ -101,18 +101,18 @@ pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
 
 fn started<T>(server: &OnceCell<T>, start: impl FnOnce() -> Result<T, ServiceError>) -> Outcome<&T> {
     if server.get().is_none() {
-        // A start takes up to a minute; other tasks of a scenario must go on meanwhile.
+        // Start-up takes up to a minute and must not block the scenario's other tasks.
         let started = tokio::task::block_in_place(start)?;
         return Ok(server.get_or_init(|| started));
     }
-    server.get().ok_or_else(|| "the server is gone".into())
+    server.get().ok_or_else(|| "the server was not started".into())
 }
 
 fn progress(line: &str) {
     eprintln!("{line}");
 }
 
-/// Notes which PostgreSQL took part.
+/// Adds the PostgreSQL version to the report.
 pub(crate) async fn note_postgres(report: &mut Report, url: &str) -> Outcome {
     let mut connection = PgConnection::connect(url).await?;
     let version: String = sqlx::query_scalar("SHOW server_version").fetch_one(&mut connection).await?;

@@ -1,4 +1,4 @@
-//! What can be chosen on the command line.
+//! Command-line options.
 
 use std::path::PathBuf;
 
@@ -25,16 +25,16 @@ docs/performance; other runs write to target/bench. --out overrides both.
 PostgreSQL is started with durable settings unless OUTBOX_BENCH_PG_URL is set. Brokers are started on demand and
 downloaded if they are not installed.";
 
-/// Rounds of a full run: the fewest with a median that one disturbed round does not decide.
+/// The default number of rounds: the smallest for which one outlier cannot determine the median.
 const ROUNDS: usize = 3;
 
-/// How much shorter a quick run is.
+/// `--quick` divides the number of events by this factor.
 const QUICK: i64 = 20;
 
-/// What was chosen.
+/// The parsed command line.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
 pub(crate) struct Settings {
-    /// Empty: all.
+    /// The scenarios to run. An empty list selects all.
     pub(crate) scenarios: Vec<String>,
     pub(crate) only: Option<String>,
     pub(crate) quick: bool,
@@ -48,12 +48,12 @@ pub(crate) struct Settings {
 }
 
 impl Settings {
-    /// Reads the command line; `None` when help is asked for.
+    /// Parses the command line. Returns `None` for `--help`.
     pub(crate) fn from_arguments(arguments: impl IntoIterator<Item = String>) -> Outcome<Option<Self>> {
         let mut settings = Self::default();
         let mut arguments = arguments.into_iter();
         while let Some(argument) = arguments.next() {
-            let mut value = || arguments.next().ok_or_else(|| format!("{argument} needs a value, see --help"));
+            let mut value = || arguments.next().ok_or_else(|| format!("{argument} requires a value; see --help"));
             match argument.as_str() {
                 "--quick" => settings.quick = true,
                 "--rounds" => settings.rounds = Some(value()?.parse()?),
@@ -65,7 +65,9 @@ impl Settings {
                 "--only" => settings.only = Some(value()?),
                 "--out" => settings.out = Some(value()?.into()),
                 "--help" | "-h" => return Ok(None),
-                option if option.starts_with('-') => return Err(format!("no option `{option}`, see --help").into()),
+                option if option.starts_with('-') => {
+                    return Err(format!("unknown option `{option}`; see --help").into());
+                }
                 _ => settings.scenarios.push(argument),
             }
         }
@@ -80,27 +82,25 @@ impl Settings {
         self.rounds.unwrap_or(if self.quick { 1 } else { ROUNDS })
     }
 
-    /// These settings, with another number of rounds unless `--rounds` was given.
+    /// Returns a copy with a different default for `--rounds`.
     pub(crate) fn with_default_rounds(&self, rounds: usize) -> Self {
         Self { rounds: self.rounds.or(Some(rounds)), ..self.clone() }
     }
 
-    /// How many events a turn has, where the scenario usually takes so many.
+    /// Returns `--events`, or else the scenario's default, which `--quick` reduces.
     pub(crate) fn events(&self, usual: i64) -> i64 {
         self.events.unwrap_or(if self.quick { (usual / QUICK).max(1) } else { usual })
     }
 
-    /// How many bytes a payload has, where the scenario usually takes so many.
+    /// Returns `--payload`, or else the scenario's default size in bytes.
     pub(crate) fn payload(&self, usual: usize) -> usize {
         self.payload.unwrap_or(usual)
     }
 
-    /// The relay's own default where nothing is said.
     pub(crate) fn window(&self, default: usize) -> usize {
         self.window.unwrap_or(default)
     }
 
-    /// The relay's own default where nothing is said.
     pub(crate) fn batch_size(&self, default: usize) -> usize {
         self.batch_size.unwrap_or(default)
     }
@@ -109,12 +109,12 @@ impl Settings {
         self.writers.unwrap_or(8)
     }
 
-    /// Where a directory was asked for.
+    /// Returns the directory given with `--out`.
     pub(crate) fn out(&self) -> Option<PathBuf> {
         self.out.clone()
     }
 
-    /// Whether figures are made as the published ones are.
+    /// Whether this is an optimized build with default options, as required for published results.
     pub(crate) fn are_default(&self) -> bool {
         let Self { scenarios, out, .. } = self.clone();
         !cfg!(debug_assertions) && *self == Self { scenarios, out, ..Self::default() }
@@ -123,6 +123,6 @@ impl Settings {
 
 /// The text of `--help`.
 pub(crate) fn help(scenarios: &[Scenario]) -> String {
-    let lines = scenarios.iter().map(|scenario| format!("\n  {:<20} {}", scenario.name, scenario.about));
+    let lines = scenarios.iter().map(|scenario| format!("\n  {:<22} {}", scenario.name, scenario.about));
     format!("{HELP}\n\nscenarios:{}", lines.collect::<String>())
 }

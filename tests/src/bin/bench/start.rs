@@ -1,4 +1,4 @@
-//! A relay process that starts with a backlog: how soon its first event goes out, and what memory it takes.
+//! The time to the first message and the memory use of a relay process that starts with a large backlog.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +17,7 @@ const FIRST: Measure = Measure::new("first_ms", "start to first message, ms");
 const PEAK: Measure = Measure::new("peak_resident_mb", "peak memory, MB");
 const AFTER: Measure = Measure::new("resident_mb", "memory after draining, MB");
 
-/// Between two looks whether all is sent.
+/// The interval for polling whether the outbox is empty.
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
 const ABOUT: &str = "\
@@ -47,13 +47,13 @@ async fn start(servers: &Servers, backlog: Backlog) -> Outcome<Figures> {
     let stream = Stream::make(servers.nats()?).await?;
     let (first, begun) = (stream.first().await?, Instant::now());
     let relay = RelayProcess::start(&url, &stream.route())?;
-    let first = first.await?.ok_or("the connection to NATS has ended")? - begun;
+    let first = first.await?.ok_or("the connection to NATS closed")? - begun;
     let mut look = interval(LOOK_EVERY);
     while sqlx::query_scalar("SELECT EXISTS (SELECT FROM outbox.events)").fetch_one(&mut connection).await? {
         look.tick().await;
     }
     let took = begun.elapsed();
-    // Far below 2^53, so exact.
+    // The event count is far below 2^53, so the cast is exact.
     #[allow(clippy::cast_precision_loss)]
     let rate = backlog.events as f64 / took.as_secs_f64();
     let figures = vec![

@@ -1,4 +1,4 @@
-//! The engine over PostgreSQL with a publisher that confirms at once: what is left is the claim, the engine and the settle.
+//! Throughput with a no-op publisher, which isolates the cost of reading, ordering and deleting events.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     Ok(report)
 }
 
-/// Confirms everything at once.
+/// A publisher that acknowledges every event immediately.
 #[derive(Debug)]
 pub(crate) struct Null;
 

@@ -1,4 +1,4 @@
-//! Kafka: a topic with three partitions.
+//! Kafka throughput, using a topic with three partitions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -21,7 +21,7 @@ use crate::settings::Settings;
 
 const PARTITIONS: u32 = 3;
 
-/// Enough to fill batches without a flush.
+/// Long enough for batches to fill without an explicit flush.
 const LINGER: Duration = Duration::from_millis(5);
 const BATCH_BYTES: usize = 256 * 1024;
 
@@ -48,7 +48,7 @@ pub(crate) struct Topic {
 
 impl Topic {
     pub(crate) async fn make(broker: &Kafka) -> Outcome<Self> {
-        // Of a topic that is made again under its name clients remember the old one.
+        // Each topic has a unique name, because clients keep stale metadata when a topic is recreated.
         static MADE: AtomicU32 = AtomicU32::new(0);
         let (address, name) = (broker.address(), format!("bench-{}", MADE.fetch_add(1, Relaxed)));
         tokio::task::block_in_place(|| broker.create_topic(&name, PARTITIONS))?;
@@ -63,7 +63,7 @@ impl Topic {
         Ok(Self { address, name, producer: producer.build().await?, broker: broker.process() })
     }
 
-    /// The settings of a relay process that reaches the broker at this address.
+    /// Returns the route settings for a relay process that reaches the broker at `address`.
     pub(crate) fn route_through(&self, address: String) -> Vec<(&'static str, String)> {
         vec![("KAFKA__BROKERS", address), ("KAFKA__TOPIC", self.name.clone())]
     }
@@ -94,7 +94,7 @@ impl Place for Topic {
     }
 }
 
-/// As the project's publisher makes it.
+/// Builds the same record as the relay's publisher.
 fn record(topic: &str, event: &Envelope) -> Record {
     let message = Format::Plain.render(event, "");
     let content_type = [("content-type", &*message.content_type)];

@@ -1,5 +1,5 @@
-//! The relay with a broker's publisher, beside the bare client of the same broker: what a service without an outbox would
-//! reach with it at best.
+//! Compares the relay with each broker's client library alone, which is the upper bound for a service without an
+//! outbox.
 
 pub(crate) mod kafka;
 pub(crate) mod nats;
@@ -22,36 +22,37 @@ use crate::report::{Contestant, Figures, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// Answers that a bare client waits for at a time: as many events as the relay's own window holds.
+/// The baseline client's limit on messages in flight, equal to the relay's default window.
 pub(crate) const PIPELINED: usize = 2_000;
 
-/// Each event only after the answer to the one before: what it takes to keep an order through failures.
+/// One message in flight, which a plain client needs to preserve order across failures.
 pub(crate) const ONE_BY_ONE: usize = 1;
 
-/// Where the events of one turn go, empty when it begins.
+/// The queue, stream, topic or endpoint that one run publishes to. It is empty when the run starts.
 pub(crate) trait Place {
-    /// What the relay publishes with.
+    /// Creates the relay's publisher for this destination.
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>>;
 
-    /// The broker's process, for its processor time.
+    /// Returns the broker process, whose CPU time is measured.
     fn broker(&self) -> Option<Identity>;
 
-    /// Sends with the client alone: the same messages with the same confirmation, so many of them unanswered at a time.
+    /// Publishes with the client library alone, using the same messages and acknowledgements as the relay. At most
+    /// `outstanding` messages are in flight.
     async fn send(&self, events: Vec<Envelope>, outstanding: usize) -> Outcome;
 
-    /// Cleans up. Fails when there are not as many messages as events, where the broker can tell.
+    /// Cleans up the destination. If the broker reports a message count, fails unless it equals `events`.
     async fn end(self, events: i64) -> Outcome;
 }
 
-/// Who sends in a turn.
+/// The publisher that a run measures.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Sender {
     Relay,
-    /// The bare client, with so many events unanswered at a time.
+    /// The client library alone, with this limit on messages in flight.
     Client(usize),
 }
 
-/// One turn at a place of its own.
+/// Measures one run, then verifies and cleans up its destination.
 pub(crate) async fn take_turn(place: impl Place, sender: Sender, drain: &Drain<'_>) -> Outcome<Figures> {
     let events = drain.backlog.events;
     let figures = match sender {
@@ -75,13 +76,14 @@ pub(crate) async fn bare_client(
     Ok(meter.stop(backlog.events))
 }
 
-/// The words on what is the same for all brokers.
+/// The part of the report's introduction that all brokers share.
 const ABOUT: &str = "\
 The relay drains a backlog with per-aggregate ordering.
 The baseline is the client library alone, publishing the same messages from memory without a database or ordering.
 It waits for the same acknowledgements, with in-flight messages limited to the relay's window.";
 
-/// A scenario of one broker: its contestants are called `relay…` and `client…`, and `place` gets their names.
+/// Runs the scenario for one broker. Contestants whose names start with `relay` use the relay; the others use the
+/// client library alone. The closure creates a destination for the named contestant.
 async fn compare<P: Place>(
     settings: &Settings,
     servers: &Servers,
@@ -100,10 +102,10 @@ async fn compare<P: Place>(
     Ok(report)
 }
 
-/// Begins to send each, in this order, as soon as fewer than so many wait for their confirmation. `send` ends with that.
+/// Sends messages in order with at most `outstanding` in flight. `send` completes when the broker acknowledges.
 ///
-/// A client may put a message on its way at the first poll and then wait until it is written: so all are polled together,
-/// and none is waited for before the next one begins.
+/// A client may queue a message on the first poll and then wait until it is written, so the futures are polled
+/// concurrently instead of being awaited one by one.
 async fn pipeline<T, S: Future<Output = Outcome>>(
     messages: impl IntoIterator<Item = T>,
     outstanding: usize,
@@ -116,7 +118,7 @@ async fn pipeline<T, S: Future<Output = Outcome>>(
     Ok(())
 }
 
-/// Whether as many messages arrived as there were events.
+/// Fails unless the number of messages at the broker equals the number of events.
 fn must_be(arrived: i64, events: i64) -> Outcome {
-    if arrived == events { Ok(()) } else { Err(format!("{arrived} messages arrived of {events} events").into()) }
+    if arrived == events { Ok(()) } else { Err(format!("the broker has {arrived} messages, expected {events}").into()) }
 }

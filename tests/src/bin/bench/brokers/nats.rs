@@ -1,4 +1,4 @@
-//! NATS: a stream on disk that takes everything.
+//! NATS throughput, using a file-backed stream that captures all of the benchmark's subjects.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -19,7 +19,7 @@ use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// Of the stream, and the first token of its subjects.
+/// The name of the stream and the first token of its subjects.
 pub(crate) const NAME: &str = "bench";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
@@ -60,21 +60,21 @@ impl Stream {
         if updated["error"].is_null() { Ok(self) } else { Err(format!("cannot allow batches: {updated}").into()) }
     }
 
-    /// The settings of a relay process that publishes to it.
+    /// Returns the route settings for a relay process that publishes to this stream.
     pub(crate) fn route(&self) -> Vec<(&'static str, String)> {
         Self::route_through(self.url.clone())
     }
 
-    /// The same settings with another URL, such as a proxy's.
+    /// Returns the route settings with another server URL, such as a proxy's.
     pub(crate) fn route_through(url: String) -> Vec<(&'static str, String)> {
         vec![("NATS__URL", url), ("NATS__TOPIC", topic())]
     }
 
-    /// Notes when the first message comes.
+    /// Subscribes to the stream's subjects and returns a task that yields the arrival time of the next message.
     pub(crate) async fn first(&self) -> Outcome<JoinHandle<Option<Instant>>> {
         let mut messages = self.client.subscribe(format!("{NAME}.>")).await?;
         messages.unsubscribe_after(1).await?;
-        // Before anybody publishes.
+        // The server must have the subscription before anything is published.
         self.client.flush().await?;
         Ok(tokio::spawn(async move { messages.next().await.map(|_| Instant::now()) }))
     }
@@ -93,7 +93,7 @@ impl Place for Stream {
         self.broker.clone()
     }
 
-    /// Without the JetStream API of the client, which makes a future for each answer: that takes several times as long.
+    /// Avoids the client's JetStream API, which creates a future per acknowledgement and is several times slower.
     async fn send(&self, events: Vec<Envelope>, outstanding: usize) -> Outcome {
         let inbox = self.client.new_inbox();
         let mut answers = self.client.subscribe(inbox.clone()).await?;
@@ -121,9 +121,10 @@ impl Place for Stream {
     }
 }
 
-/// Waits for an answer, and counts it with those that came meanwhile. How many messages arrived is asked in the end.
+/// Waits for an acknowledgement and returns the number received, including any already buffered. Their contents are
+/// ignored, because the stream's message count is checked after the run.
 async fn answered(answers: &mut Subscriber) -> Outcome<usize> {
-    answers.next().await.ok_or("the connection to NATS has ended")?;
+    answers.next().await.ok_or("the connection to NATS closed")?;
     let mut count = 1;
     while let Some(Some(_)) = answers.next().now_or_never() {
         count += 1;
@@ -131,7 +132,7 @@ async fn answered(answers: &mut Subscriber) -> Outcome<usize> {
     Ok(count)
 }
 
-/// As the project's publisher sets them.
+/// Builds the same headers as the relay's publisher.
 fn headers(event: &Envelope) -> HeaderMap {
     let message = Format::Plain.render(event, "");
     let mut headers = HeaderMap::new();

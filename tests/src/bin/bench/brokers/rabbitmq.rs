@@ -1,4 +1,4 @@
-//! RabbitMQ: a durable queue behind an exchange that takes everything.
+//! RabbitMQ throughput, using a durable queue bound to all routing keys of a topic exchange.
 
 use std::sync::Arc;
 
@@ -20,10 +20,10 @@ use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// Of the exchange and of the queue.
+/// The name of both the exchange and the queue.
 pub(crate) const NAME: &str = "bench";
 
-/// AMQP 0-9-1: "persistent".
+/// The AMQP 0-9-1 delivery mode of persistent messages.
 const PERSISTENT: u8 = 2;
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
@@ -44,7 +44,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     compare(settings, servers, report, 50_000, contestants, place).await
 }
 
-/// How RabbitMQ keeps a queue.
+/// The queue type (`x-queue-type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Classic,
@@ -77,12 +77,12 @@ impl Queue {
         Ok(Self { url, connection, channel, broker: broker.process() })
     }
 
-    /// A relay's route to it.
+    /// Returns the route settings for a relay process that publishes to this queue.
     pub(crate) fn route(&self) -> Vec<(&'static str, String)> {
         vec![("RABBITMQ__URL", self.url.clone()), ("RABBITMQ__EXCHANGE", NAME.to_owned())]
     }
 
-    /// Declares the queue `full`, which refuses everything, and returns a route that selects the queue by header.
+    /// Declares the queue `full`, which rejects every message, and returns a route that selects the queue by header.
     pub(crate) async fn route_beside_full_queue(&self) -> Outcome<Vec<(&'static str, String)>> {
         let mut limit = FieldTable::default();
         limit.insert("x-max-length".into(), AMQPValue::LongInt(0));
@@ -147,7 +147,7 @@ impl Place for Queue {
     }
 }
 
-/// As the project's publisher sets them.
+/// Builds the same message properties as the relay's publisher.
 fn properties(event: &Envelope) -> BasicProperties {
     let message = Format::Plain.render(event, "");
     let mut headers = FieldTable::default();

@@ -1,4 +1,4 @@
-//! SQS: a FIFO queue of an emulator.
+//! SQS throughput, using a FIFO queue on an emulator.
 
 use std::sync::Arc;
 
@@ -17,14 +17,14 @@ use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// What SQS takes in one request.
+/// The maximum number of messages in a `SendMessageBatch` request.
 const BATCH: usize = 10;
 
-/// Requests under way at a time, as the project's publisher has them.
+/// The number of concurrent requests, equal to the default of the relay's publisher.
 const REQUESTS: usize = 16;
 
 const REGION: &str = "us-east-1";
-/// The emulator takes any.
+/// The emulator accepts any access key.
 const KEY: &str = "bench";
 
 const SERVER: &str = "The queue is a FIFO queue on a local SQS emulator: the figures measure client overhead, not the performance of AWS.";
@@ -59,7 +59,7 @@ impl Queue {
             .http_client(aws_smithy_http_client::Builder::new().build_http());
         let client = Client::from_conf(config.build());
         let made = client.create_queue().queue_name("bench.fifo").attributes(QueueAttributeName::FifoQueue, "true");
-        let url = made.send().await?.queue_url.ok_or("the new queue has no address")?;
+        let url = made.send().await?.queue_url.ok_or("CreateQueue returned no URL")?;
         Ok(Self { endpoint, url, client, broker: server.process() })
     }
 }
@@ -81,7 +81,7 @@ impl Place for Queue {
                 request = request.entries(entry(index, event)?);
             }
             let failed = request.send().await?.failed;
-            if failed.is_empty() { Ok(()) } else { Err(format!("not taken: {failed:?}").into()) }
+            if failed.is_empty() { Ok(()) } else { Err(format!("SQS rejected messages: {failed:?}").into()) }
         };
         let mut events = events.into_iter();
         let batches = std::iter::from_fn(|| Some(events.by_ref().take(BATCH).collect()));
@@ -93,11 +93,11 @@ impl Place for Queue {
         let asked = self.client.get_queue_attributes().queue_url(&self.url).attribute_names(number.clone());
         let arrived = asked.send().await?.attributes.and_then(|all| all.get(&number)?.parse().ok());
         self.client.delete_queue().queue_url(&self.url).send().await?;
-        must_be(arrived.ok_or("the queue does not say how many messages it has")?, events)
+        must_be(arrived.ok_or("the queue reported no message count")?, events)
     }
 }
 
-/// As the project's publisher makes it.
+/// Builds the same batch entry as the relay's publisher.
 fn entry(index: usize, event: &Envelope) -> Outcome<SendMessageBatchRequestEntry> {
     let message = Format::Plain.render(event, "");
     let mut entry = SendMessageBatchRequestEntry::builder()

@@ -1,4 +1,4 @@
-//! Webhooks: a receiver that reads each request and answers 204, in a process of its own.
+//! Webhook throughput, using a receiver process that reads each request and responds with 204.
 
 use std::convert::Infallible;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -25,13 +25,13 @@ use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// Makes this program the receiver.
+/// The argument that runs the benchmark binary as the webhook receiver.
 pub(crate) const RECEIVER: &str = "--receive-webhooks";
 
 /// The response time of URLs under `/remote/`.
 pub(crate) const REMOTE_LATENCY: Duration = Duration::from_millis(10);
 
-/// Requests under way at a time, as the project's publisher has them.
+/// The number of concurrent requests, equal to the default of the relay's publisher.
 const REQUESTS: usize = 32;
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
@@ -45,7 +45,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     compare(settings, servers, report, 20_000, contestants, place).await
 }
 
-/// A receiver, and the way to it. It ends when its input does, so also with us.
+/// A receiver process and its URL. The process exits when its standard input closes, so it cannot outlive the
+/// benchmark.
 #[derive(Debug)]
 pub(crate) struct Receiver {
     child: Child,
@@ -57,7 +58,7 @@ impl Receiver {
         let mut command = Command::new(std::env::current_exe()?);
         let mut child = command.arg(RECEIVER).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut url = String::new();
-        BufReader::new(child.stdout.take().ok_or("no output")?).read_line(&mut url)?;
+        BufReader::new(child.stdout.take().ok_or("the receiver has no output pipe")?).read_line(&mut url)?;
         Ok(Self { child, url: url.trim().to_owned() })
     }
 }
@@ -80,7 +81,7 @@ impl Place for Receiver {
                 let answer = client.request(request?).await?;
                 let status = answer.status();
                 answer.into_body().collect().await?;
-                if status.is_success() { Ok(()) } else { Err(format!("answered {status}").into()) }
+                if status.is_success() { Ok(()) } else { Err(format!("the receiver returned {status}").into()) }
             }
         };
         pipeline(events, REQUESTS, send).await
@@ -93,7 +94,7 @@ impl Place for Receiver {
     }
 }
 
-/// As the project's publisher makes it.
+/// Builds the same request as the relay's publisher.
 fn request(url: &str, event: &Envelope) -> Outcome<Request<Full<Bytes>>> {
     let message = Format::Plain.render(event, "");
     let mut request = Request::post(url).header("webhook-id", event.event_id.to_string());
@@ -104,7 +105,7 @@ fn request(url: &str, event: &Envelope) -> Outcome<Request<Full<Bytes>>> {
     Ok(request.body(Full::new(message.body))?)
 }
 
-/// Receives until the input ends.
+/// Serves webhook requests until standard input closes.
 pub(crate) async fn receive() -> Outcome {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}/", listener.local_addr()?);
@@ -113,7 +114,7 @@ pub(crate) async fn receive() -> Outcome {
         loop {
             let Ok((connection, _)) = listener.accept().await else { continue };
             tokio::spawn(async move {
-                // A connection that breaks is its client's business.
+                // Connection errors are ignored here, because the client reports them.
                 let _ = hyper::server::conn::http1::Builder::new()
                     .serve_connection(TokioIo::new(connection), service_fn(answer))
                     .await;
@@ -138,7 +139,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, In
         Some(_) => tokio::time::sleep(REMOTE_LATENCY).await,
         None => {}
     }
-    // A body that breaks off is answered too: only its sender could mind.
+    // A truncated body is ignored here, because the client reports the failure.
     let _ = request.into_body().collect().await;
     let mut response = Response::new(Empty::new());
     *response.status_mut() = status;

@@ -19,7 +19,7 @@ pub(super) const PEAK_MEMORY: Measure = Measure::new("peak_resident_mb", "peak m
 pub(super) const TIMEOUT: Duration = Duration::from_secs(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A backlog of 300-byte events over 50 aggregates.
+/// Returns a backlog over 50 aggregates, with 300-byte payloads by default.
 pub(super) fn backlog(settings: &Settings, events: i64) -> Backlog {
     Backlog { events: settings.events(events), aggregates: 50, payload: settings.payload(300) }
 }

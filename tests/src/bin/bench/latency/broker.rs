@@ -1,4 +1,4 @@
-//! Both ends of a broker besides the relay's: the consumer's, and that of a service that publishes by itself.
+//! The broker clients of the latency scenario: the consumer, and the baseline producer that publishes directly.
 
 use std::sync::Arc;
 
@@ -17,23 +17,23 @@ use crate::brokers::nats::Stream;
 use crate::brokers::rabbitmq::{Kind, Queue};
 use crate::brokers::{nats as of_nats, rabbitmq as of_rabbitmq};
 
-/// Messages that RabbitMQ sends ahead of the acknowledgements.
+/// The number of unacknowledged messages that RabbitMQ may deliver to the consumer.
 const PREFETCH: u16 = 500;
 
-/// AMQP 0-9-1: "persistent".
+/// The AMQP 0-9-1 delivery mode of persistent messages.
 const PERSISTENT: u8 = 2;
 
 pub(super) trait Broker {
-    /// The relay's route to it.
+    /// Returns the route settings for a relay process that publishes to this broker.
     fn route(&self) -> Vec<(&'static str, String)>;
 
-    /// Notes what arrives, for as long as the broker's connection lives.
+    /// Starts a consumer that records arrival times until its connection closes.
     async fn consume(&mut self, journal: Arc<Journal>) -> Outcome;
 
-    /// Sends a message that is kept on disk, and does not wait for its confirmation.
+    /// Publishes a persistent message without waiting for its acknowledgement.
     async fn publish(&self, body: String) -> Outcome;
 
-    /// Cleans up. Fails when not as many messages arrived as there were events, where the broker can tell.
+    /// Cleans up the destination. If the broker reports a message count, fails unless it matches.
     async fn end(self, events: i64) -> Outcome;
 }
 
@@ -44,7 +44,7 @@ pub(super) struct RabbitMq {
     consumer: Option<Consumer>,
 }
 
-/// What takes the messages, and how to end it.
+/// The consumer task, with the channel and tag needed to cancel it.
 struct Consumer {
     channel: Channel,
     tag: ShortString,
@@ -75,7 +75,7 @@ impl Broker for RabbitMq {
             while let Some(Ok(message)) = messages.next().await {
                 journal.arrived(&message.data);
                 if message.ack(BasicAckOptions::default()).await.is_err() {
-                    return; // whoever waits for the events tells what is missing
+                    return; // The wait for the events times out and reports how many are missing.
                 }
             }
         });
@@ -91,14 +91,14 @@ impl Broker for RabbitMq {
     }
 
     async fn end(self, _: i64) -> Outcome {
-        // The last message has arrived, and its acknowledgement may be still to come. The channel stays until all are closed.
+        // The last message may not be acknowledged yet, so the channel stays open until the connection closes.
         let mut consumer = self.consumer;
         if let Some(Consumer { channel, tag, task }) = &mut consumer {
             channel.basic_cancel(tag.clone(), BasicCancelOptions::default()).await?;
             task.await?;
         }
         self.connection.close(200, "OK".into()).await?;
-        // Each was consumed and acknowledged.
+        // The queue must be empty, because every message was consumed and acknowledged.
         self.queue.end(0).await
     }
 }
@@ -128,7 +128,7 @@ impl Broker for Nats {
             while let Some(Ok(message)) = messages.next().await {
                 journal.arrived(&message.payload);
                 if message.ack().await.is_err() {
-                    return; // whoever waits for the events tells what is missing
+                    return; // The wait for the events times out and reports how many are missing.
                 }
             }
         });

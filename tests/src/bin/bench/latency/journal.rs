@@ -1,4 +1,4 @@
-//! When each event's transaction began and ended, and when its consumer had it, by the event's number.
+//! Timestamps of each event's transaction and of its arrival at the consumer, indexed by event number.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,10 +9,10 @@ use tokio::time::timeout;
 
 use crate::Outcome;
 
-/// Nothing that is measured takes nearly as long.
+/// The time to wait for events, far above any measured latency.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Microseconds since the journal began; 0 is not yet.
+/// The timestamps of one event, in microseconds since recording began. 0 means not yet recorded.
 #[derive(Debug, Default)]
 struct Moments {
     begun: AtomicU64,
@@ -28,7 +28,7 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// For events with numbers below `total`.
+    /// Allocates timestamps for the event numbers `0..total`.
     pub(crate) fn new(total: usize) -> Self {
         let events = (0..total).map(|_| Moments::default()).collect();
         Self { since: Instant::now(), events, arrival: Notify::new() }
@@ -50,7 +50,7 @@ impl Journal {
         self.events[number].committed.store(self.now(), Relaxed);
     }
 
-    /// A consumer has this payload. The first copy counts.
+    /// Records the arrival of the event whose number is in `payload`.
     pub(crate) fn arrived(&self, payload: &[u8]) {
         if let Some(number) = number(payload) {
             self.record_arrival(number);
@@ -65,27 +65,26 @@ impl Journal {
         }
     }
 
-    /// Waits until the consumer has had all of them.
+    /// Waits until the consumer has received all of the given events.
     pub(crate) async fn all_arrived(&self, numbers: Range<usize>) -> Outcome {
         let missing =
             |among: Range<usize>| self.events[among].iter().filter(|event| event.arrived.load(Relaxed) == 0).count();
         let all = async {
-            // All are counted only once the last one is there.
+            // Check the last event first, to avoid scanning the whole range after every arrival.
             while missing(numbers.end - 1..numbers.end) > 0 || missing(numbers.clone()) > 0 {
                 self.arrival.notified().await;
             }
         };
-        let late = |_| format!("{} events did not come within {PATIENCE:?}", missing(numbers.clone())).into();
+        let late = |_| format!("{} events did not arrive within {PATIENCE:?}", missing(numbers.clone())).into();
         timeout(PATIENCE, all).await.map_err(late)
     }
 
-    /// From before the transaction until the consumer has the event: the median, the 99th percentile and the longest, in
-    /// milliseconds.
+    /// Returns the median, 99th percentile and maximum time from an event's start to its arrival, in milliseconds.
     pub(crate) fn ways(&self, numbers: Range<usize>) -> [f64; 3] {
         self.between(numbers, |event| &event.arrived)
     }
 
-    /// The same of the transactions alone.
+    /// Returns the median, 99th percentile and maximum transaction duration, in milliseconds.
     pub(crate) fn transactions(&self, numbers: Range<usize>) -> [f64; 3] {
         self.between(numbers, |event| &event.committed)
     }
@@ -96,7 +95,7 @@ impl Journal {
     }
 }
 
-/// An event's payload: its number first, so that the consumer need not parse the rest.
+/// Builds a payload from which the consumer can read the event number without a JSON parser.
 pub(crate) fn payload(number: usize) -> String {
     format!("{{\"number\":{number}}}")
 }
@@ -108,7 +107,7 @@ fn number(payload: &[u8]) -> Option<usize> {
 fn percentiles(mut micros: Vec<u64>) -> [f64; 3] {
     micros.sort_unstable();
     let last = micros.len().saturating_sub(1);
-    // Microseconds of a minute are far below 2^53, so exact.
+    // The durations are far below 2^53 microseconds, so the cast is exact.
     #[allow(clippy::cast_precision_loss)]
     let at = |percent: usize| micros.get(last * percent / 100).map_or(f64::NAN, |micros| *micros as f64 / 1000.0);
     [at(50), at(99), at(100)]
@@ -119,13 +118,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_payload_tells_its_number() {
+    fn event_number_is_parsed_from_payload() {
         assert_eq!(number(payload(1234).as_bytes()), Some(1234));
         assert_eq!(number(b"{}"), None);
     }
 
     #[test]
-    fn percentiles_are_those_of_sorted_times() {
+    fn percentiles_are_computed_from_unsorted_durations() {
         assert_eq!(percentiles((0..=1000).rev().map(|ms| ms * 1000).collect()), [500.0, 990.0, 1000.0]);
         assert_eq!(percentiles(vec![7]), [0.007; 3]);
     }

@@ -1,5 +1,4 @@
-//! How long an event takes from a service to a consumer, through a relay process as users run it, and what that process
-//! takes of the machine.
+//! End-to-end latency from producer to consumer through the relay binary, and the relay's CPU and memory use.
 
 mod broker;
 pub(crate) mod journal;
@@ -27,10 +26,10 @@ const CPU_RELAY: Measure = Measure::new("relay_percent_of_a_core", "relay, % of 
 const CPU_POSTGRES: Measure = Measure::new("postgres_percent_of_a_core", "PostgreSQL, % of a core");
 const MEMORY: Measure = Measure::new("relay_resident_mb", "relay memory, MB");
 
-/// How long each rate is kept up.
+/// The duration of the measurement at each rate.
 const SECONDS: i64 = 10;
 
-/// Events before those that are measured: they open the relay's connection to the broker, and prepare the producers'
+/// The number of unmeasured events at the start. They open the relay's broker connection and prepare the producers'
 /// statements.
 const WARM_UP: usize = 50;
 
@@ -74,7 +73,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
 struct Turn<'a> {
     servers: &'a Servers,
     url: &'a str,
-    /// Events a second.
+    /// In events per second.
     rate: i64,
     events: usize,
 }

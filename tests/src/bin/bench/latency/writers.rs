@@ -1,4 +1,4 @@
-//! The service: connections that commit events, at moments that do not wait for what became of earlier ones.
+//! The producers: connections that commit events on a schedule, without waiting for earlier events to be delivered.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use super::broker::Broker;
 use super::journal::{Journal, payload};
 use crate::Outcome;
 
-/// As many connections as a service's pool has.
+/// The size of a typical service's connection pool.
 const CONNECTIONS: usize = 8;
 
 const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
@@ -20,7 +20,7 @@ const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, e
 pub(super) struct Writers<'a, B> {
     connections: Vec<PgConnection>,
     journal: &'a Journal,
-    /// The service publishes by itself.
+    /// Set for the baseline, in which the producer publishes directly after each commit.
     direct: Option<&'a B>,
 }
 
@@ -30,7 +30,7 @@ impl<'a, B: Broker> Writers<'a, B> {
         Ok(Self { connections, journal, direct })
     }
 
-    /// Commits the events with these numbers, so many a second.
+    /// Commits the events with the given numbers at `rate` events per second.
     pub(super) async fn write(&mut self, numbers: Range<usize>, rate: i64) -> Outcome {
         let (journal, direct, begun) = (self.journal, self.direct, Instant::now());
         let writers = self.connections.iter_mut().enumerate().map(|(writer, connection)| {
@@ -57,9 +57,9 @@ impl<'a, B: Broker> Writers<'a, B> {
     }
 }
 
-/// When each event is written: anywhere in its own share of time, so that no timer keeps step with them.
+/// Schedules an event at a random time within its interval, so that commits do not synchronize with any timer.
 fn due(begun: Instant, place: usize, rate: i64) -> Instant {
-    // Far below 2^53, so exact.
+    // Both values are far below 2^53, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
     let (place, rate) = (place as f64, rate as f64);
     begun + Duration::from_secs_f64((place + fastrand::f64()) / rate)
