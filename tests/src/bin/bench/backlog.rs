@@ -29,15 +29,15 @@ pub(crate) struct Backlog {
 
 impl Backlog {
     /// Adds the backlog's parameters to the report.
-    pub(crate) fn note(&self, report: &mut Report) {
-        report.note("events", self.events);
-        report.note("aggregates", self.aggregates);
-        report.note("payload bytes", self.payload);
+    pub(crate) fn record_settings(&self, report: &mut Report) {
+        report.record_setting("events", self.events);
+        report.record_setting("aggregates", self.aggregates);
+        report.record_setting("payload bytes", self.payload);
     }
 
     /// Recreates the outbox schema, inserts the backlog and returns the open connection.
     pub(crate) async fn write(&self, url: &str) -> Outcome<PgConnection> {
-        let mut connection = clean(url).await?;
+        let mut connection = reset_database(url).await?;
         migrate::up(&mut connection, &SchemaName::default()).await?;
         self.fill(&mut connection, "outbox.events").await?;
         Ok(connection)
@@ -81,12 +81,12 @@ impl Backlog {
 
 fn payload(number: i64, bytes: usize) -> String {
     let number = number.to_string();
-    let note = "x".repeat(bytes.saturating_sub(20 + number.len()));
-    format!("{{\"order\":{number},\"note\":\"{note}\"}}")
+    let padding = "x".repeat(bytes.saturating_sub(20 + number.len()));
+    format!("{{\"order\":{number},\"note\":\"{padding}\"}}")
 }
 
 /// Connects and drops all contestants' tables, so that autovacuum does not process one run's dead rows during the next.
-pub(crate) async fn clean(url: &str) -> Outcome<PgConnection> {
+pub(crate) async fn reset_database(url: &str) -> Outcome<PgConnection> {
     let mut connection = PgConnection::connect(url).await?;
     let drop = "DROP TABLE IF EXISTS baseline_outbox; DROP SCHEMA IF EXISTS outbox CASCADE";
     connection.execute(sqlx::raw_sql(drop)).await?;
@@ -94,10 +94,10 @@ pub(crate) async fn clean(url: &str) -> Outcome<PgConnection> {
 }
 
 /// Fails if any events remain in the outbox.
-pub(crate) async fn must_be_empty(connection: &mut PgConnection) -> Outcome {
-    let left: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.events").fetch_one(connection).await?;
-    if left > 0 {
-        return Err(format!("{left} events remain in the outbox").into());
+pub(crate) async fn check_empty(connection: &mut PgConnection) -> Outcome {
+    let remaining: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.events").fetch_one(connection).await?;
+    if remaining > 0 {
+        return Err(format!("{remaining} events remain in the outbox").into());
     }
     Ok(())
 }

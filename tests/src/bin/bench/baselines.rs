@@ -5,14 +5,14 @@ use sqlx::postgres::PgRow;
 use sqlx::{Connection as _, Executor as _, PgConnection, Row as _};
 
 use crate::Outcome;
-use crate::backlog::{Backlog, clean, must_be_empty};
-use crate::brokers::{PIPELINED, Place};
+use crate::backlog::{Backlog, check_empty, reset_database};
+use crate::brokers::{Destination, PIPELINED};
 use crate::machine::{CPU_BROKER, Meter};
 use crate::report::Figures;
 use crate::servers::Servers;
 
 /// The table of a conventional relay: processed rows are kept, and a partial index covers the pending rows.
-const ARTICLE_TABLE: &str = "
+const CONVENTIONAL_TABLE: &str = "
     CREATE TABLE baseline_outbox (
       id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
       event_id uuid NOT NULL DEFAULT gen_random_uuid(),
@@ -64,12 +64,12 @@ pub(crate) async fn bare_loop(servers: &Servers, backlog: &Backlog) -> Outcome<F
         sqlx::query(DELETE).bind(ids).execute(&mut connection).await?;
     }
     let figures = meter.stop(backlog.events);
-    must_be_empty(&mut connection).await?;
+    check_empty(&mut connection).await?;
     Ok(figures)
 }
 
 /// Drains a conventional outbox table without a broker. Each batch is claimed and marked in one transaction.
-pub(crate) async fn usual_relay(mark: Mark, servers: &Servers, backlog: &Backlog) -> Outcome<Figures> {
+pub(crate) async fn conventional_relay(mark: Mark, servers: &Servers, backlog: &Backlog) -> Outcome<Figures> {
     let mut connection = baseline_table(servers, backlog).await?;
     let meter = Meter::start([servers.postgres_process()]);
     loop {
@@ -91,10 +91,10 @@ pub(crate) async fn usual_relay(mark: Mark, servers: &Servers, backlog: &Backlog
     }
 }
 
-/// Like [`usual_relay`] with [`Mark::All`], but publishes each batch to a broker and waits for its acknowledgements.
-pub(crate) async fn set_based(servers: &Servers, backlog: &Backlog, place: impl Place) -> Outcome<Figures> {
+/// Like [`conventional_relay`] with [`Mark::All`], but publishes each batch to a broker and waits for its acknowledgements.
+pub(crate) async fn set_based(servers: &Servers, backlog: &Backlog, destination: impl Destination) -> Outcome<Figures> {
     let mut connection = baseline_table(servers, backlog).await?;
-    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, place.broker())]);
+    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, destination.broker())]);
     loop {
         let mut transaction = connection.begin().await?;
         let events = sqlx::query(CLAIM).bind(BATCH).try_map(|row| envelope(&row)).fetch_all(&mut *transaction).await?;
@@ -102,18 +102,18 @@ pub(crate) async fn set_based(servers: &Servers, backlog: &Backlog, place: impl 
             break;
         }
         let ids: Vec<i64> = events.iter().map(|event| event.id).collect();
-        place.send(events, PIPELINED).await?;
+        destination.send(events, PIPELINED).await?;
         sqlx::query(MARK_ALL).bind(ids).execute(&mut *transaction).await?;
         transaction.commit().await?;
     }
     let figures = meter.stop(backlog.events);
-    place.end(backlog.events).await?;
+    destination.finish(backlog.events).await?;
     Ok(figures)
 }
 
 async fn baseline_table(servers: &Servers, backlog: &Backlog) -> Outcome<PgConnection> {
-    let mut connection = clean(&servers.postgres()?).await?;
-    connection.execute(sqlx::raw_sql(ARTICLE_TABLE)).await?;
+    let mut connection = reset_database(&servers.postgres()?).await?;
+    connection.execute(sqlx::raw_sql(CONVENTIONAL_TABLE)).await?;
     backlog.fill(&mut connection, "baseline_outbox").await?;
     Ok(connection)
 }

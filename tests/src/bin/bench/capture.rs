@@ -11,8 +11,8 @@ use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::time::timeout;
 
 use crate::Outcome;
-use crate::backlog::{Backlog, clean};
-use crate::machine::{CPU_HERE, CPU_POSTGRES, Meter};
+use crate::backlog::{Backlog, reset_database};
+use crate::machine::{CPU_CLIENT, CPU_POSTGRES, Meter};
 use crate::relay_process::{self, RelayProcess};
 use crate::report::{Contestant, Figures, Measure, Report};
 use crate::servers::postgres_options;
@@ -52,7 +52,7 @@ pub(crate) async fn run(settings: &Settings) -> Outcome<Report> {
     let mut report = Report::new("Change data capture against Debezium", ABOUT);
     let backlog = Backlog { events: settings.events(1_000_000), aggregates: 50, payload: settings.payload(300) };
     let (mut version, mut debezium_memory) = (String::new(), None);
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let server = Postgres::start(postgres_options()?.with_setting("wal_level", "logical"))?;
         version = server.psql("SHOW server_version")?;
         server.psql(CREATE_SOURCE)?;
@@ -66,11 +66,11 @@ pub(crate) async fn run(settings: &Settings) -> Outcome<Report> {
         figures.extend(debezium_memory.map(|baseline| (MEMORY_RATIO, 100.0 * memory / baseline)));
         Ok(figures)
     };
-    report.take_turns(&settings.with_default_rounds(1), CONTESTANTS.to_vec(), turn).await?;
-    backlog.note(&mut report);
-    report.note("events per transaction", EVENTS_PER_TRANSACTION);
-    report.note("PostgreSQL", version.trim());
-    report.note("Debezium", debezium::VERSION);
+    report.run_rounds(&settings.with_default_rounds(1), CONTESTANTS.to_vec(), run_one).await?;
+    backlog.record_settings(&mut report);
+    report.record_setting("events per transaction", EVENTS_PER_TRANSACTION);
+    report.record_setting("PostgreSQL", version.trim());
+    report.record_setting("Debezium", debezium::VERSION);
     Ok(report)
 }
 
@@ -92,7 +92,7 @@ async fn run_debezium(server: &Postgres, backlog: Backlog) -> Outcome<(Figures, 
 /// Returns the figures and the peak memory.
 async fn run_relay(server: &Postgres, backlog: Backlog, capture: bool) -> Outcome<(Figures, f64)> {
     let (url, mut config) = (server.url(), ROUTE.to_owned());
-    migrate::up(&mut clean(&url).await?, &SchemaName::default()).await?;
+    migrate::up(&mut reset_database(&url).await?, &SchemaName::default()).await?;
     if capture {
         config.push_str(CAPTURE);
         server.psql(&relay_process::call(&url, &config, &["wal", "sql"])?)?;
@@ -113,7 +113,7 @@ async fn run_relay(server: &Postgres, backlog: Backlog, capture: bool) -> Outcom
 async fn measure(server: &Postgres, process: Identity, lines: &mut Lines, backlog: Backlog) -> Outcome<Figures> {
     let meter = Meter::start([(CPU, Some(process)), (CPU_POSTGRES, server.process())]);
     lines.skip(backlog.events).await?;
-    Ok(meter.stop(backlog.events).into_iter().filter(|(measure, _)| *measure != CPU_HERE).collect())
+    Ok(meter.stop(backlog.events).into_iter().filter(|(measure, _)| *measure != CPU_CLIENT).collect())
 }
 
 /// Commits the backlog in small transactions. `target` is a table with its columns.

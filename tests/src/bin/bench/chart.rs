@@ -21,11 +21,8 @@ const STYLE: &str = "\
 /// Renders the chart as an SVG document.
 pub(crate) fn draw(report: &Report) -> String {
     let Some(measure) = report.measures().first().copied() else { return String::new() };
-    let rows: Vec<_> = report
-        .results
-        .iter()
-        .filter_map(|(contestant, turns)| Some((contestant, Spread::of(turns, measure)?)))
-        .collect();
+    let rows: Vec<_> =
+        report.results.iter().filter_map(|(contestant, runs)| Some((contestant, Spread::of(runs, measure)?))).collect();
     let longest = rows.iter().map(|(_, spread)| spread.highest).fold(f64::MIN_POSITIVE, f64::max);
     let length = |value: f64| value / longest * (WIDTH - NAMES - FIGURES);
     let (mut y, mut bars) = (TOP, String::new());

@@ -9,11 +9,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::Outcome;
 use crate::backlog::Backlog;
-use crate::brokers::Place as _;
+use crate::brokers::Destination as _;
 use crate::brokers::nats::Stream;
 use crate::relay_process::RelayProcess;
 use crate::report::{Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
@@ -47,19 +47,19 @@ const DEAD_LETTERS: &str = "
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let (mut report, url) = (Report::new("Console", ABOUT), servers.postgres()?);
-    note_postgres(&mut report, &url).await?;
+    record_postgres_version(&mut report, &url).await?;
     // The 200,000 events beyond 2,000,000 are delivered while the pages are being timed.
     let backlog = Backlog { events: settings.events(2_200_000), aggregates: 10_000, payload: 100 };
     let dead_letters = (backlog.events / 22).max(1);
-    backlog.note(&mut report);
-    report.note("dead letters", dead_letters);
+    backlog.record_settings(&mut report);
+    report.record_setting("dead letters", dead_letters);
     let mut connection = backlog.write(&url).await?;
     sqlx::query(DEAD_LETTERS).bind(dead_letters).execute(&mut connection).await?;
     sqlx::raw_sql("VACUUM ANALYZE outbox.dead_letters").execute(&mut connection).await?;
     let (window, mut delivered) = (Duration::from_secs(if settings.quick { 1 } else { 8 }), 0);
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         Backlog { events: delivered, ..backlog }.fill(&mut connection, "outbox.events").await?;
-        let stream = Stream::make(servers.nats()?).await?;
+        let stream = Stream::create(servers.nats()?).await?;
         let relay = RelayProcess::start(&url, &stream.route())?;
         let figures = measure(relay.port, if name == "closed" { 0 } else { 5 }, window).await?;
         relay.stop()?;
@@ -68,10 +68,10 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
             return Err("the backlog ran out during the measurement; raise --events".into());
         }
         delivered = backlog.events - left;
-        stream.end(delivered).await?;
+        stream.finish(delivered).await?;
         Ok(figures)
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 

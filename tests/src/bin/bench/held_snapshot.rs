@@ -6,12 +6,12 @@ use sqlx::{Connection as _, Executor as _, PgConnection};
 
 use crate::Outcome;
 use crate::backlog::Backlog;
-use crate::baselines::{Mark, usual_relay};
+use crate::baselines::{Mark, conventional_relay};
 use crate::relay::Drain;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
-use crate::store::Null;
+use crate::store::NoOpPublisher;
 
 const ABOUT: &str = "\
 A long-running transaction holds a snapshot that prevents PostgreSQL from removing dead rows.
@@ -33,19 +33,19 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let url = servers.postgres()?;
     let backlog = Backlog { events: settings.events(200_000), aggregates: 10_000, payload: settings.payload(50) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let mut holder = PgConnection::connect(&url).await?;
         if name.ends_with("held") {
             holder.execute(sqlx::raw_sql(HOLD)).await?;
         }
         let figures = if name.starts_with("relay") {
-            drain.run(Arc::new(Null), None).await?
+            drain.run(Arc::new(NoOpPublisher), None).await?
         } else {
-            usual_relay(Mark::All, servers, &backlog).await?
+            conventional_relay(Mark::All, servers, &backlog).await?
         };
         holder.close().await?;
         Ok(figures)
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }

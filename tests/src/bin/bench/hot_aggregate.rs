@@ -4,7 +4,7 @@ use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::brokers::nats::Stream;
 use crate::brokers::rabbitmq::{Kind, Queue};
-use crate::brokers::{ONE_BY_ONE, Sender, take_turn};
+use crate::brokers::{ONE_BY_ONE, Sender, measure_run};
 use crate::relay::Drain;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -25,14 +25,14 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let mut report = Report::new("Hot aggregate", ABOUT);
     let backlog = Backlog { events: settings.events(5_000), aggregates: 1, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let sender = if name.starts_with("relay") { Sender::Relay } else { Sender::Client(ONE_BY_ONE) };
         if name.ends_with("nats") {
-            take_turn(Stream::make(servers.nats()?).await?, sender, &drain).await
+            measure_run(Stream::create(servers.nats()?).await?, sender, &drain).await
         } else {
-            take_turn(Queue::make(servers.rabbitmq()?, Kind::Classic).await?, sender, &drain).await
+            measure_run(Queue::create(servers.rabbitmq()?, Kind::Classic).await?, sender, &drain).await
         }
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }

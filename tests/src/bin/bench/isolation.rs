@@ -6,15 +6,15 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use outbox_pg::{SchemaName, migrate};
 
 use crate::Outcome;
-use crate::backlog::{Backlog, clean};
-use crate::brokers::Place as _;
+use crate::backlog::{Backlog, reset_database};
+use crate::brokers::Destination as _;
 use crate::brokers::nats::Stream;
 use crate::brokers::rabbitmq::{Kind, Queue};
 use crate::brokers::webhook::{REMOTE_LATENCY, Receiver};
 use crate::machine::Meter;
 use crate::relay_process::RelayProcess;
 use crate::report::{Contestant, Figures, Measure, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
@@ -35,15 +35,15 @@ pub(crate) async fn webhooks(settings: &Settings, servers: &Servers) -> Outcome<
     let about =
         format!("{ABOUT}\nThe URL has one path per tenant, and the receiver responds after {REMOTE_LATENCY:?}.");
     let (mut report, database) = (Report::new("Failing webhook tenants", about), servers.postgres()?);
-    note_postgres(&mut report, &database).await?;
+    record_postgres_version(&mut report, &database).await?;
     let backlog = Backlog { events: settings.events(40_000), aggregates: 1_000, payload: settings.payload(300) };
-    backlog.note(&mut report);
+    backlog.record_settings(&mut report);
     let contestants = vec![
         Contestant::new("healthy", "healthy events only"),
         Contestant::new("failing", "500 aggregates on the same URL get status 500").against(&["healthy"]),
         Contestant::new("hanging", "another tenant's URL, with 500 aggregates, never responds").against(&["healthy"]),
     ];
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let fault = match name {
             "failing" => FAILING,
             "hanging" => HANGING,
@@ -53,19 +53,19 @@ pub(crate) async fn webhooks(settings: &Settings, servers: &Servers) -> Outcome<
         let url = format!("{}remote/{{aggregate_type}}", receiver.url);
         let figures =
             drain(&database, backlog, fault, &[("WEBHOOK__URL", url), ("WEBHOOK__SIGNING", "none".to_owned())]).await?;
-        receiver.end(backlog.events).await.map(|()| figures)
+        receiver.finish(backlog.events).await.map(|()| figures)
     };
-    report.take_turns(settings, contestants, turn).await?;
+    report.run_rounds(settings, contestants, run_one).await?;
     Ok(report)
 }
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let (mut report, database) = (Report::new("Failure isolation", ABOUT), servers.postgres()?);
-    note_postgres(&mut report, &database).await?;
-    report.note("NATS", servers.nats()?.version());
-    report.note("RabbitMQ", outbox_services::rabbitmq::Binaries::find()?.version());
+    record_postgres_version(&mut report, &database).await?;
+    report.record_setting("NATS", servers.nats()?.version());
+    report.record_setting("RabbitMQ", outbox_services::rabbitmq::Binaries::find()?.version());
     let backlog = Backlog { events: settings.events(100_000), aggregates: 10_000, payload: settings.payload(300) };
-    backlog.note(&mut report);
+    backlog.record_settings(&mut report);
     let contestants = vec![
         Contestant::new("nats", "healthy events only"),
         Contestant::new("nats_full", "100 aggregates wait on a full stream").against(&["nats"]),
@@ -75,7 +75,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("webhook_refused", "one aggregate gets 404").against(&["webhook"]),
         Contestant::new("webhook_oversized", "one row has a 200 MB payload").against(&["webhook"]),
     ];
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let (broker, fault) = name.split_once('_').unwrap_or((name, ""));
         let fault = match fault {
             "full" => FULL,
@@ -86,7 +86,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         let measure = async |route: &[(&str, String)]| drain(&database, backlog, fault, route).await;
         match broker {
             "nats" => {
-                let (healthy, url) = (Stream::make(servers.nats()?).await?, servers.nats()?.url());
+                let (healthy, url) = (Stream::create(servers.nats()?).await?, servers.nats()?.url());
                 let admin = async_nats::jetstream::new(async_nats::connect(&url).await?);
                 let (name, subjects) = ("full".to_owned(), vec!["full.>".to_owned()]);
                 admin
@@ -101,27 +101,27 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
                 let figures =
                     measure(&[("NATS__URL", url), ("NATS__TOPIC", "{header:queue}.events".to_owned())]).await?;
                 admin.delete_stream("full").await?;
-                healthy.end(backlog.events).await.map(|()| figures)
+                healthy.finish(backlog.events).await.map(|()| figures)
             }
             "rabbitmq" => {
-                let healthy = Queue::make(servers.rabbitmq()?, Kind::Classic).await?;
+                let healthy = Queue::create(servers.rabbitmq()?, Kind::Classic).await?;
                 let figures = measure(&healthy.route_beside_full_queue().await?).await?;
-                healthy.end(backlog.events).await.map(|()| figures)
+                healthy.finish(backlog.events).await.map(|()| figures)
             }
             _ => {
                 let receiver = Receiver::start()?;
                 let figures =
                     measure(&[("WEBHOOK__URL", receiver.url.clone()), ("WEBHOOK__SIGNING", "none".to_owned())]).await?;
-                receiver.end(backlog.events).await.map(|()| figures)
+                receiver.finish(backlog.events).await.map(|()| figures)
             }
         }
     };
-    report.take_turns(settings, contestants, turn).await?;
+    report.run_rounds(settings, contestants, run_one).await?;
     Ok(report)
 }
 
 async fn drain(url: &str, backlog: Backlog, fault: &'static str, route: &[(&str, String)]) -> Outcome<Figures> {
-    let mut database = clean(url).await?;
+    let mut database = reset_database(url).await?;
     migrate::up(&mut database, &SchemaName::default()).await?;
     sqlx::raw_sql(fault).execute(&mut database).await?;
     let faulty: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.events").fetch_one(&mut database).await?;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::Outcome;
 use crate::report::{EVENTS_PER_SECOND, Figures, Measure};
 
-pub(crate) const CPU_HERE: Measure = Measure::new("cpu_us_per_event", "client CPU, µs/event");
+pub(crate) const CPU_CLIENT: Measure = Measure::new("cpu_us_per_event", "client CPU, µs/event");
 pub(crate) const CPU_POSTGRES: Measure = Measure::new("postgres_cpu_us_per_event", "PostgreSQL CPU, µs/event");
 pub(crate) const CPU_BROKER: Measure = Measure::new("broker_cpu_us_per_event", "broker CPU, µs/event");
 
@@ -30,9 +30,10 @@ pub(crate) struct Machine {
 }
 
 impl Machine {
-    pub(crate) fn look() -> Outcome<Self> {
+    pub(crate) fn detect() -> Outcome<Self> {
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-        let model = cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, it)| it));
+        let model =
+            cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, value)| value));
         let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let now = outbox_core::rfc3339_micros(SystemTime::now());
         let describe = ["describe", "--always", "--dirty", "--exclude=*"];
@@ -60,25 +61,25 @@ pub(crate) fn build() -> &'static str {
 /// Measures elapsed time and CPU time.
 #[derive(Debug)]
 pub(crate) struct Meter {
-    begun: Instant,
-    here: u64,
+    started_at: Instant,
+    own_micros: u64,
     servers: Vec<(Measure, u32, u64)>,
 }
 
 impl Meter {
     /// Starts measuring this process and the given servers, including their descendants.
     pub(crate) fn start(servers: impl IntoIterator<Item = (Measure, Option<Identity>)>) -> Self {
-        let started = |(measure, process): (Measure, Option<Identity>)| {
+        let sample = |(measure, process): (Measure, Option<Identity>)| {
             let pid = process?.pid;
-            Some((measure, pid, micros_of_tree(pid)))
+            Some((measure, pid, tree_cpu_micros(pid)))
         };
-        let servers = servers.into_iter().filter_map(started).collect();
-        Self { servers, here: micros_here(), begun: Instant::now() }
+        let servers = servers.into_iter().filter_map(sample).collect();
+        Self { servers, own_micros: own_cpu_micros(), started_at: Instant::now() }
     }
 
     /// Returns the throughput and the CPU time per event.
     pub(crate) fn stop(self, events: i64) -> Figures {
-        self.figures(events, micros_here().saturating_sub(self.here))
+        self.figures(events, own_cpu_micros().saturating_sub(self.own_micros))
     }
 
     /// Like [`Self::stop`], for a client that is a separate process started after the meter.
@@ -89,10 +90,12 @@ impl Meter {
     // Event counts and microseconds are far below 2^53, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
     fn figures(&self, events: i64, client_micros: u64) -> Figures {
-        let took = self.begun.elapsed().as_secs_f64();
-        let each = |since: u64, now: u64| now.saturating_sub(since) as f64 / events as f64;
-        let mut figures = vec![(EVENTS_PER_SECOND, events as f64 / took), (CPU_HERE, each(0, client_micros))];
-        figures.extend(self.servers.iter().map(|(measure, pid, since)| (*measure, each(*since, micros_of_tree(*pid)))));
+        let elapsed = self.started_at.elapsed().as_secs_f64();
+        let per_event = |since: u64, now: u64| now.saturating_sub(since) as f64 / events as f64;
+        let mut figures = vec![(EVENTS_PER_SECOND, events as f64 / elapsed), (CPU_CLIENT, per_event(0, client_micros))];
+        figures.extend(
+            self.servers.iter().map(|(measure, pid, since)| (*measure, per_event(*since, tree_cpu_micros(*pid)))),
+        );
         figures
     }
 }
@@ -119,7 +122,7 @@ fn read(pid: &str) -> Option<Process> {
     })
 }
 
-fn micros_here() -> u64 {
+fn own_cpu_micros() -> u64 {
     read("self").map_or(0, |process| process.micros)
 }
 
@@ -135,14 +138,14 @@ pub(crate) fn jit_micros(pid: u32) -> u64 {
 }
 
 /// Returns the CPU time of a process and all its descendants, in microseconds.
-pub(crate) fn micros_of_tree(root: u32) -> u64 {
+pub(crate) fn tree_cpu_micros(root: u32) -> u64 {
     let names =
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
     let processes: HashMap<u32, Process> = names.filter_map(|name| Some((name.parse().ok()?, read(&name)?))).collect();
-    let (mut sum, mut open) = (0, vec![root]);
-    while let Some(pid) = open.pop() {
+    let (mut sum, mut pending) = (0, vec![root]);
+    while let Some(pid) = pending.pop() {
         sum += processes.get(&pid).map_or(0, |process| process.micros + process.children_micros);
-        open.extend(processes.iter().filter(|(_, process)| process.parent == pid).map(|(pid, _)| *pid));
+        pending.extend(processes.iter().filter(|(_, process)| process.parent == pid).map(|(pid, _)| *pid));
     }
     sum
 }

@@ -215,7 +215,7 @@ async fn main() -> Outcome {
             continue;
         }
         eprintln!("== {name}");
-        let machine = Machine::look()?;
+        let machine = Machine::detect()?;
         let report = run(&settings, &servers).await?;
         println!("{}", page::markdown(name, &report, &machine));
         // `--only` gives partial results, which must not replace a complete report.

@@ -5,7 +5,7 @@ use outbox_relay::Ordering;
 use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::brokers::rabbitmq::{Kind, Queue};
-use crate::brokers::{Sender, take_turn};
+use crate::brokers::{Sender, measure_run};
 use crate::relay::Drain;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -27,13 +27,13 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let mut report = Report::new("Ordering overhead", ABOUT);
     let backlog = Backlog { events: settings.events(50_000), aggregates: 10_000, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let aggregates = name.strip_prefix("ordered_").map(str::parse::<i64>).transpose()?;
         let ordering = if aggregates.is_some() { Ordering::Aggregate } else { Ordering::None };
         let backlog = Backlog { aggregates: aggregates.unwrap_or(backlog.aggregates), ..backlog };
-        let queue = Queue::make(servers.rabbitmq()?, Kind::Classic).await?;
-        take_turn(queue, Sender::Relay, &Drain { backlog, ordering, ..drain }).await
+        let queue = Queue::create(servers.rabbitmq()?, Kind::Classic).await?;
+        measure_run(queue, Sender::Relay, &Drain { backlog, ordering, ..drain }).await
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }

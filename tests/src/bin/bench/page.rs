@@ -12,16 +12,16 @@ use crate::settings::Settings;
 use crate::{Outcome, chart, ratio_chart};
 
 /// The directory for published results, relative to the repository root.
-const PUBLISHED: &str = "docs/performance";
+const PUBLISHED_DIR: &str = "docs/performance";
 
 /// The directory for results of debug builds or non-default settings.
-const OTHERS: &str = "target/bench";
+const SCRATCH_DIR: &str = "target/bench";
 
 /// Writes the report files and prints their location.
 pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings: &Settings) -> Outcome {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let place = if settings.are_default() { PUBLISHED } else { OTHERS };
-    let dir = settings.out().unwrap_or_else(|| root.join(place));
+    let default_dir = if settings.are_default() { PUBLISHED_DIR } else { SCRATCH_DIR };
+    let dir = settings.out().unwrap_or_else(|| root.join(default_dir));
     fs::create_dir_all(&dir).map_err(|error| format!("can't create {}: {error}", dir.display()))?;
     let mut all = report.json();
     all["scenario"] = json!(scenario);
@@ -32,11 +32,11 @@ pub(crate) fn write(scenario: &str, report: &Report, machine: &Machine, settings
         ("md", markdown(scenario, report, machine)),
         ("svg", if report.charted_ratios.is_empty() { chart::draw(report) } else { ratio_chart::draw(report) }),
     ];
-    for (ending, text) in files {
-        let file = dir.join(scenario).with_extension(ending);
+    for (extension, text) in files {
+        let file = dir.join(scenario).with_extension(extension);
         fs::write(&file, text).map_err(|error| format!("can't write {}: {error}", file.display()))?;
     }
-    let shown = if settings.out().is_some() { dir.display().to_string() } else { place.to_owned() };
+    let shown = if settings.out().is_some() { dir.display().to_string() } else { default_dir.to_owned() };
     eprintln!("wrote {shown}/{scenario}.md, .json and .svg");
     Ok(())
 }
@@ -77,10 +77,10 @@ pub(crate) fn markdown(scenario: &str, report: &Report, machine: &Machine) -> St
 fn table(report: &Report) -> String {
     let measures = report.measures();
     let mut table = header(measures.iter().map(|measure| measure.heading).chain(["ratio to baseline"]));
-    for (contestant, turns) in &report.results {
+    for (contestant, runs) in &report.results {
         let ratios = report.ratios(contestant).into_iter();
         let ratios: Vec<_> = ratios.map(|(name, ratio)| format!("{} × `{name}`", number(ratio))).collect();
-        let mut cells = medians(turns, &measures);
+        let mut cells = medians(runs, &measures);
         cells.push(ratios.join(", "));
         table.push_str(&row(&format!("`{}`", contestant.name), &cells));
     }
@@ -90,11 +90,11 @@ fn table(report: &Report) -> String {
 /// Renders the contestants of one case, followed by a row of ratios for each comparison.
 fn case_table(report: &Report, case: Case) -> String {
     let results: Vec<_> = report.results.iter().filter(|(contestant, _)| contestant.case == Some(case)).collect();
-    let measures = distinct(results.iter().flat_map(|(_, turns)| turns.iter().flatten()).map(|(measure, _)| *measure));
+    let measures = distinct(results.iter().flat_map(|(_, runs)| runs.iter().flatten()).map(|(measure, _)| *measure));
     let mut table = format!("## `{}`: {}\n\n", case.name, case.about);
     table.push_str(&header(measures.iter().map(|measure| measure.heading)));
-    for (contestant, turns) in &results {
-        table.push_str(&row(&format!("`{}`", contestant.name), &medians(turns, &measures)));
+    for (contestant, runs) in &results {
+        table.push_str(&row(&format!("`{}`", contestant.name), &medians(runs, &measures)));
     }
     for (contestant, _) in &results {
         for baseline in contestant.against {
@@ -110,9 +110,9 @@ fn case_table(report: &Report, case: Case) -> String {
 }
 
 /// Formats the median of each measure. The first also shows its range if there were several rounds.
-fn medians(turns: &[Figures], measures: &[Measure]) -> Vec<String> {
-    let cell = |(column, measure): (usize, &Measure)| match Spread::of(turns, *measure) {
-        Some(spread) if column == 0 && turns.len() > 1 => {
+fn medians(runs: &[Figures], measures: &[Measure]) -> Vec<String> {
+    let cell = |(column, measure): (usize, &Measure)| match Spread::of(runs, *measure) {
+        Some(spread) if column == 0 && runs.len() > 1 => {
             format!("{} ({} to {})", number(spread.median), number(spread.lowest), number(spread.highest))
         }
         Some(spread) => number(spread.median),
@@ -138,7 +138,7 @@ mod tests {
     #[test]
     fn markdown_lists_rates_ratios_and_settings() {
         let mut report = Report::new("A title", "About it.");
-        report.note("window", 2000);
+        report.record_setting("window", 2000);
         report.results = vec![
             (Contestant::new("ours", "the relay").against(&["bare"]), vec![vec![(EVENTS_PER_SECOND, 5_000.0)]]),
             (Contestant::new("bare", "a loop"), vec![vec![(EVENTS_PER_SECOND, 10_000.0)]]),

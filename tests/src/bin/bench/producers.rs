@@ -13,21 +13,21 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
 use crate::Outcome;
-use crate::backlog::clean;
+use crate::backlog::reset_database;
 use crate::machine::Meter;
 use crate::report::{Contestant, Figures, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
-use crate::store::Null;
+use crate::store::NoOpPublisher;
 
 /// The duration of one run.
-const LENGTH: Duration = Duration::from_secs(5);
+const DURATION: Duration = Duration::from_secs(5);
 
 /// The duration of one run with `--quick`.
-const QUICK_LENGTH: Duration = Duration::from_secs(1);
+const QUICK_DURATION: Duration = Duration::from_secs(1);
 
 /// The fallback poll interval of a relay that receives no notification.
-const FALLBACK: Duration = Duration::from_secs(2);
+const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 const ABOUT: &str = "\
 Producers commit single inserts as fast as possible, each on its own connection, while relays deliver the events.
@@ -59,21 +59,21 @@ const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, e
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new("Producer overhead", ABOUT);
     let url = servers.postgres()?;
-    let (writers, length) = (settings.writers(), if settings.quick { QUICK_LENGTH } else { LENGTH });
-    report.note("writers", writers);
-    report.note("seconds", length.as_secs());
-    note_postgres(&mut report, &url).await?;
-    let take_turn = async |name| commits(&url, name, writers, length, servers).await;
-    report.take_turns(settings, CONTESTANTS.to_vec(), take_turn).await?;
+    let (writers, duration) = (settings.writers(), if settings.quick { QUICK_DURATION } else { DURATION });
+    report.record_setting("writers", writers);
+    report.record_setting("seconds", duration.as_secs());
+    record_postgres_version(&mut report, &url).await?;
+    let run_one = async |name| commits(&url, name, writers, duration, servers).await;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 
-async fn commits(url: &str, design: &str, writers: usize, length: Duration, servers: &Servers) -> Outcome<Figures> {
-    let mut connection = clean(url).await?;
+async fn commits(url: &str, design: &str, writers: usize, duration: Duration, servers: &Servers) -> Outcome<Figures> {
+    let mut connection = reset_database(url).await?;
     let schema = SchemaName::default();
     migrate::up(&mut connection, &schema).await?;
-    let rings = design.starts_with("doorbell");
-    if !rings {
+    let has_doorbell = design.starts_with("doorbell");
+    if !has_doorbell {
         migrate::remove_doorbell(&mut connection, &schema).await?;
     }
     if design == "notify_each_row" {
@@ -83,18 +83,18 @@ async fn commits(url: &str, design: &str, writers: usize, length: Duration, serv
     let (pg, shutdown, mut running, mut health) =
         (PgConfig::new(url), CancellationToken::new(), JoinSet::new(), Vec::new());
     // Dropping the set aborts the doorbell tasks.
-    let mut bells = JoinSet::new();
+    let mut doorbells = JoinSet::new();
     for number in 1..=relays {
         let store = Arc::new(PgStore::new(&pg, format!("bench-{number}"))?);
         let mut config = RouteConfig::new("bench");
         // A short lease speeds up the rebalance, which waits until a relay has run for a third of the lease.
         config.lease = RouteConfig::MIN_LEASE;
-        let mut route = Route::new(config, store, Arc::new(Null))
+        let mut route = Route::new(config, store, Arc::new(NoOpPublisher))
             .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
-        if rings {
-            let doorbell = Doorbell::new(&pg, FALLBACK)?;
+        if has_doorbell {
+            let doorbell = Doorbell::new(&pg, FALLBACK_POLL_INTERVAL)?;
             route = route.with_wakeup(doorbell.wakeup());
-            bells.spawn(async move {
+            doorbells.spawn(async move {
                 doorbell.run().await;
             });
         }
@@ -111,12 +111,12 @@ async fn commits(url: &str, design: &str, writers: usize, length: Duration, serv
     }
     let mut writing = JoinSet::new();
     let meter = Meter::start([servers.postgres_process()]);
-    let until = Instant::now() + length;
+    let deadline = Instant::now() + duration;
     let one_busy = design.ends_with("one_busy");
     for (writer, mut connection) in connections.into_iter().enumerate() {
         let committed = Arc::clone(&committed);
         writing.spawn(async move {
-            while Instant::now() < until {
+            while Instant::now() < deadline {
                 let number = committed.fetch_add(1, Relaxed);
                 let aggregate = if one_busy { "busy".to_owned() } else { format!("{writer}-{}", number % 100) };
                 sqlx::query(INSERT).bind(aggregate).execute(&mut connection).await?;

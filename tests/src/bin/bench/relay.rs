@@ -11,14 +11,14 @@ use outbox_services::process::Identity;
 use tokio::time::timeout;
 
 use crate::Outcome;
-use crate::backlog::{Backlog, must_be_empty};
+use crate::backlog::{Backlog, check_empty};
 use crate::machine::{CPU_BROKER, Meter};
 use crate::report::{Figures, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 /// A drain takes seconds, but the relay would retry an unavailable broker indefinitely.
-pub(crate) const LIMIT: Duration = Duration::from_secs(300);
+pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The parameters of a drain.
 #[derive(Debug, Clone, Copy)]
@@ -40,10 +40,10 @@ impl<'a> Drain<'a> {
     ) -> Outcome<Self> {
         let drain = Self { servers, settings, backlog, ordering: Ordering::Aggregate };
         let RouteConfig { window, batch_size, .. } = drain.route();
-        backlog.note(report);
-        report.note("window", window);
-        report.note("batch_size", batch_size);
-        note_postgres(report, &servers.postgres()?).await?;
+        backlog.record_settings(report);
+        report.record_setting("window", window);
+        report.record_setting("batch_size", batch_size);
+        record_postgres_version(report, &servers.postgres()?).await?;
         Ok(drain)
     }
 
@@ -73,17 +73,17 @@ impl<'a> Drain<'a> {
         publisher.check().await?;
         let health = relay.health();
         let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, broker)]);
-        let ended = timeout(LIMIT, relay.run_until_idle(std::future::pending())).await;
+        let ended = timeout(DRAIN_TIMEOUT, relay.run_until_idle(std::future::pending())).await;
         let figures = meter.stop(backlog.events);
         let counted = |route: &outbox_relay::RouteHealth| route.counters().published.load(Relaxed);
         let published: u64 = health.routes().iter().map(counted).sum();
         let events = backlog.events;
-        let rest =
-            ended.map_err(|_| format!("only {published} of {events} events were published within {LIMIT:?}"))??;
+        let rest = ended
+            .map_err(|_| format!("only {published} of {events} events were published within {DRAIN_TIMEOUT:?}"))??;
         if rest != Rest::Idle {
             return Err(format!("the relay stopped after {published} of {events} events: {rest:?}").into());
         }
-        must_be_empty(&mut connection).await?;
+        check_empty(&mut connection).await?;
         Ok(figures)
     }
 

@@ -9,14 +9,14 @@ use outbox_services::process::{Guard, Identity, free_port, private_dir, run, wai
 use tokio::task::block_in_place;
 
 use crate::Outcome;
-use crate::machine::micros_of_tree;
+use crate::machine::tree_cpu_micros;
 use crate::report::{Figures, Measure};
 
 /// The timeout for starting or stopping the relay, with ample margin for a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The log message that shows that the relay is ready to be woken by commits.
-const LISTENS: &str = "listening for commit notifications";
+const READY_MESSAGE: &str = "listening for commit notifications";
 
 #[derive(Debug)]
 pub(crate) struct RelayProcess {
@@ -38,9 +38,9 @@ impl RelayProcess {
                 .envs(route.iter().map(|(key, value)| (format!("OUTBOX__ROUTE__0__{key}"), value)))
                 .stdout(Stdio::null())
         })?;
-        let listens = || relay.log().contains(LISTENS);
-        block_in_place(|| wait_until(PATIENCE, || listens() || !relay.identity.is_alive()));
-        if !listens() {
+        let is_ready = || relay.log().contains(READY_MESSAGE);
+        block_in_place(|| wait_until(TIMEOUT, || is_ready() || !relay.identity.is_alive()));
+        if !is_ready() {
             return Err(format!("the relay did not start listening for commits:\n{}", relay.log()).into());
         }
         Ok(relay)
@@ -105,17 +105,17 @@ impl RelayProcess {
     /// Sends SIGTERM and waits for a successful exit.
     pub(crate) fn stop(mut self) -> Outcome {
         self.identity.signal("TERM")?;
-        let mut ended = None;
+        let mut exit_status = None;
         block_in_place(|| {
-            wait_until(PATIENCE, || {
-                ended = self.child.try_wait().ok().flatten();
-                ended.is_some()
+            wait_until(TIMEOUT, || {
+                exit_status = self.child.try_wait().ok().flatten();
+                exit_status.is_some()
             })
         });
-        match ended {
+        match exit_status {
             Some(status) if status.success() => Ok(()),
             Some(status) => Err(format!("the relay exited with {status}").into()),
-            None => Err(format!("the relay did not exit within {PATIENCE:?}").into()),
+            None => Err(format!("the relay did not exit within {TIMEOUT:?}").into()),
         }
     }
 }
@@ -148,26 +148,27 @@ fn megabytes(process: &Identity, name: &str) -> Outcome<f64> {
 
 /// Measures the CPU utilization of several processes, including their descendants.
 #[derive(Debug)]
-pub(crate) struct Shares {
-    begun: Instant,
+pub(crate) struct CpuUtilization {
+    started_at: Instant,
     processes: Vec<(Measure, u32, u64)>,
 }
 
-impl Shares {
-    pub(crate) fn begin(processes: impl IntoIterator<Item = (Measure, Option<Identity>)>) -> Self {
-        let begun = |(measure, identity): (Measure, Option<Identity>)| {
+impl CpuUtilization {
+    pub(crate) fn start(processes: impl IntoIterator<Item = (Measure, Option<Identity>)>) -> Self {
+        let sample = |(measure, identity): (Measure, Option<Identity>)| {
             let pid = identity?.pid;
-            Some((measure, pid, micros_of_tree(pid)))
+            Some((measure, pid, tree_cpu_micros(pid)))
         };
-        Self { begun: Instant::now(), processes: processes.into_iter().filter_map(begun).collect() }
+        Self { started_at: Instant::now(), processes: processes.into_iter().filter_map(sample).collect() }
     }
 
     /// Returns each utilization as a percentage of one core.
     // The durations are far below 2^53 microseconds, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
-    pub(crate) fn end(self) -> Figures {
-        let took = self.begun.elapsed().as_micros() as f64;
-        let share = |(measure, pid, since)| (measure, micros_of_tree(pid).saturating_sub(since) as f64 / took * 100.0);
+    pub(crate) fn stop(self) -> Figures {
+        let elapsed = self.started_at.elapsed().as_micros() as f64;
+        let share =
+            |(measure, pid, since)| (measure, tree_cpu_micros(pid).saturating_sub(since) as f64 / elapsed * 100.0);
         self.processes.into_iter().map(share).collect()
     }
 }

@@ -13,17 +13,17 @@ use tokio::time::{interval, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::Outcome;
-use crate::backlog::{Backlog, must_be_empty};
-use crate::brokers::Place;
+use crate::backlog::{Backlog, check_empty};
+use crate::brokers::Destination;
 use crate::brokers::rabbitmq::{Kind, Queue};
 use crate::machine::{CPU_BROKER, Meter};
-use crate::relay::{Drain, LIMIT};
+use crate::relay::{DRAIN_TIMEOUT, Drain};
 use crate::report::{Contestant, Figures, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
 /// The interval for polling progress. It is negligible compared with a run of several seconds.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 const ABOUT: &str = "\
 One, two and four relays share one route into a durable RabbitMQ classic queue; buckets are assigned before
@@ -42,18 +42,18 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let url = servers.postgres()?;
     let backlog = Backlog { events: settings.events(50_000), aggregates: 10_000, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let relays: usize = name.trim_start_matches("relays_").parse()?;
-        let queue = Queue::make(servers.rabbitmq()?, Kind::Classic).await?;
-        let figures = share(relays, &queue, &drain, &url).await?;
-        queue.end(backlog.events).await?;
+        let queue = Queue::create(servers.rabbitmq()?, Kind::Classic).await?;
+        let figures = measure_relays(relays, &queue, &drain, &url).await?;
+        queue.finish(backlog.events).await?;
         Ok(figures)
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 
-async fn share(relays: usize, queue: &Queue, drain: &Drain<'_>, url: &str) -> Outcome<Figures> {
+async fn measure_relays(relays: usize, queue: &Queue, drain: &Drain<'_>, url: &str) -> Outcome<Figures> {
     let mut connection = Backlog { events: 0, ..drain.backlog }.write(url).await?;
     let (shutdown, mut running, mut health) = (CancellationToken::new(), JoinSet::new(), Vec::new());
     for number in 1..=relays {
@@ -63,13 +63,13 @@ async fn share(relays: usize, queue: &Queue, drain: &Drain<'_>, url: &str) -> Ou
         health.extend(relay.health().routes().iter().cloned());
         running.spawn(relay.run(shutdown.clone().cancelled_owned()));
     }
-    let published = timeout(LIMIT, publish(&health, &mut connection, queue, drain)).await;
-    let figures = published.map_err(|_| format!("{relays} relays did not finish in {LIMIT:?}"))??;
+    let published = timeout(DRAIN_TIMEOUT, publish(&health, &mut connection, queue, drain)).await;
+    let figures = published.map_err(|_| format!("{relays} relays did not finish in {DRAIN_TIMEOUT:?}"))??;
     shutdown.cancel();
     while let Some(ended) = running.join_next().await {
         ended??;
     }
-    must_be_empty(&mut connection).await?;
+    check_empty(&mut connection).await?;
     Ok(figures)
 }
 
@@ -88,9 +88,9 @@ async fn publish(
     drain.backlog.insert(connection, "outbox.events").await?;
     let meter = Meter::start([drain.servers.postgres_process(), (CPU_BROKER, queue.broker())]);
     let published = |route: &RouteHealth| i64::try_from(route.counters().published.load(Relaxed)).unwrap_or(i64::MAX);
-    let mut look = interval(LOOK_EVERY);
+    let mut poll = interval(POLL_INTERVAL);
     while health.iter().map(published).sum::<i64>() < events {
-        look.tick().await;
+        poll.tick().await;
     }
     Ok(meter.stop(events))
 }

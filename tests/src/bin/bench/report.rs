@@ -92,31 +92,32 @@ impl Report {
     }
 
     /// Records a setting or a server version.
-    pub(crate) fn note(&mut self, name: &'static str, value: impl Into<Value>) {
+    pub(crate) fn record_setting(&mut self, name: &'static str, value: impl Into<Value>) {
         self.settings.push((name, value.into()));
     }
 
     /// Runs every contestant once per round, so that a period of high machine load affects all of them.
     ///
     /// The closure receives the contestant's name and performs one run, including its setup.
-    pub(crate) async fn take_turns(
+    pub(crate) async fn run_rounds(
         &mut self,
         settings: &Settings,
         contestants: Vec<Contestant>,
-        mut turn: impl AsyncFnMut(&'static str) -> Outcome<Figures>,
+        mut run_one: impl AsyncFnMut(&'static str) -> Outcome<Figures>,
     ) -> Outcome {
-        self.take_turns_by_case(settings, contestants, async |contestant: Contestant| turn(contestant.name).await).await
+        self.run_rounds_by_case(settings, contestants, async |contestant: Contestant| run_one(contestant.name).await)
+            .await
     }
 
-    /// Like [`Self::take_turns`], but passes the whole contestant, including its case.
-    pub(crate) async fn take_turns_by_case(
+    /// Like [`Self::run_rounds`], but passes the whole contestant, including its case.
+    pub(crate) async fn run_rounds_by_case(
         &mut self,
         settings: &Settings,
         contestants: Vec<Contestant>,
-        mut turn: impl AsyncFnMut(Contestant) -> Outcome<Figures>,
+        mut run_one: impl AsyncFnMut(Contestant) -> Outcome<Figures>,
     ) -> Outcome {
         let rounds = settings.rounds();
-        self.note("rounds", rounds);
+        self.record_setting("rounds", rounds);
         let wanted = |contestant: &Contestant| contestant.is_selected(settings);
         let names = distinct(contestants.iter().flat_map(Contestant::selectors));
         self.results = contestants.into_iter().filter(wanted).map(|contestant| (contestant, Vec::new())).collect();
@@ -124,13 +125,13 @@ impl Report {
             return Err(format!("--only must be one of {names:?}").into());
         }
         for round in 1..=rounds {
-            for (contestant, turns) in &mut self.results {
+            for (contestant, runs) in &mut self.results {
                 let name = contestant.selectors().collect::<Vec<_>>().join(" ");
-                let figures = turn(contestant.clone()).await.map_err(|error| format!("{name}: {error}"))?;
+                let figures = run_one(contestant.clone()).await.map_err(|error| format!("{name}: {error}"))?;
                 let shown: Vec<_> =
                     figures.iter().map(|(measure, value)| format!("{} {}", number(*value), measure.heading)).collect();
                 eprintln!("round {round}: {name}: {}", shown.join(", "));
-                turns.push(figures);
+                runs.push(figures);
             }
         }
         Ok(())
@@ -138,7 +139,7 @@ impl Report {
 
     /// Returns all measures in the order of their first appearance.
     pub(crate) fn measures(&self) -> Vec<Measure> {
-        distinct(self.results.iter().flat_map(|(_, turns)| turns.iter().flatten()).map(|(measure, _)| *measure))
+        distinct(self.results.iter().flat_map(|(_, runs)| runs.iter().flatten()).map(|(measure, _)| *measure))
     }
 
     /// Returns the cases in the order in which they ran.
@@ -149,9 +150,9 @@ impl Report {
     /// Divides a contestant's median by that of a baseline in the same case. Returns `None` if either is missing.
     pub(crate) fn ratio(&self, contestant: &Contestant, baseline: &str, measure: Measure) -> Option<f64> {
         let median = |name: &str| {
-            let (_, turns) =
+            let (_, runs) =
                 self.results.iter().find(|(other, _)| other.name == name && other.case == contestant.case)?;
-            Some(Spread::of(turns, measure)?.median)
+            Some(Spread::of(runs, measure)?.median)
         };
         Some(median(contestant.name)? / median(baseline)?)
     }
@@ -173,9 +174,9 @@ impl Report {
 
     /// Returns the settings and all results as JSON.
     pub(crate) fn json(&self) -> Value {
-        let results = self.results.iter().map(|(contestant, turns)| {
+        let results = self.results.iter().map(|(contestant, runs)| {
             let medians = self.measures().into_iter().filter_map(|measure| {
-                let spread = Spread::of(turns, measure)?;
+                let spread = Spread::of(runs, measure)?;
                 Some((measure.key.to_owned(), json!(spread.median)))
             });
             let each = |figures: &Figures| -> Value {
@@ -187,7 +188,7 @@ impl Report {
                 "name": contestant.name,
                 "median": medians.collect::<Value>(),
                 "ratio_to": ratios,
-                "rounds": turns.iter().map(each).collect::<Vec<_>>(),
+                "rounds": runs.iter().map(each).collect::<Vec<_>>(),
             });
             if let Some(case) = contestant.case {
                 result["case"] = json!(case.name);
@@ -210,9 +211,9 @@ pub(crate) struct Spread {
 
 impl Spread {
     /// Returns `None` if no run has this measure.
-    pub(crate) fn of(turns: &[Figures], measure: Measure) -> Option<Self> {
-        let of_turn = |figures: &Figures| figures.iter().find(|(other, _)| *other == measure).map(|(_, value)| *value);
-        let mut values: Vec<f64> = turns.iter().filter_map(of_turn).collect();
+    pub(crate) fn of(runs: &[Figures], measure: Measure) -> Option<Self> {
+        let of_run = |figures: &Figures| figures.iter().find(|(other, _)| *other == measure).map(|(_, value)| *value);
+        let mut values: Vec<f64> = runs.iter().filter_map(of_run).collect();
         values.sort_by(f64::total_cmp);
         let middle = values.len() / 2;
         let (upper, lower) = (*values.get(middle)?, *values.get((values.len() - 1) / 2)?);
@@ -241,8 +242,8 @@ pub(crate) fn number(value: f64) -> String {
     let text = format!("{value:.decimals$}");
     let (whole, fraction) = text.split_once('.').map_or((text.as_str(), ""), |(whole, fraction)| (whole, fraction));
     let mut grouped = String::new();
-    for (place, digit) in whole.chars().enumerate() {
-        if place > 0 && (whole.len() - place).is_multiple_of(3) {
+    for (position, digit) in whole.chars().enumerate() {
+        if position > 0 && (whole.len() - position).is_multiple_of(3) {
             grouped.push(',');
         }
         grouped.push(digit);
@@ -264,11 +265,11 @@ mod tests {
 
     #[test]
     fn ratios_compare_medians_and_skip_missing_baselines() {
-        let turns = |rates: &[f64]| rates.iter().map(|rate| vec![(EVENTS_PER_SECOND, *rate)]).collect();
+        let runs = |rates: &[f64]| rates.iter().map(|rate| vec![(EVENTS_PER_SECOND, *rate)]).collect();
         let mut report = Report::new("title", "about");
         report.results = vec![
-            (Contestant::new("ours", "").against(&["bare", "absent"]), turns(&[10.0, 90.0, 30.0])),
-            (Contestant::new("bare", ""), turns(&[40.0, 80.0])),
+            (Contestant::new("ours", "").against(&["bare", "absent"]), runs(&[10.0, 90.0, 30.0])),
+            (Contestant::new("bare", ""), runs(&[40.0, 80.0])),
         ];
         assert_eq!(report.ratios(&report.results[0].0), [("bare", 0.5)]);
         assert_eq!(report.json()["results"][0]["median"]["events_per_second"], 30.0);

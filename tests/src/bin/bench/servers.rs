@@ -47,7 +47,7 @@ impl Servers {
             }
             Postgres::start(options)
         };
-        Ok(started(&self.postgres, start)?.url())
+        Ok(get_or_start(&self.postgres, start)?.url())
     }
 
     /// Returns the PostgreSQL process to measure, which is `None` for an external server.
@@ -56,14 +56,14 @@ impl Servers {
     }
 
     pub(crate) fn rabbitmq(&self) -> Outcome<&RabbitMq> {
-        started(&self.rabbitmq, || {
+        get_or_start(&self.rabbitmq, || {
             install::rabbitmq(&progress)?;
             RabbitMq::start()
         })
     }
 
     pub(crate) fn nats(&self) -> Outcome<&Nats> {
-        started(&self.nats, || {
+        get_or_start(&self.nats, || {
             if Binary::find(Version::New).is_err() {
                 nats::download(Version::New, &progress)?;
             }
@@ -72,14 +72,14 @@ impl Servers {
     }
 
     pub(crate) fn kafka(&self) -> Outcome<&Kafka> {
-        started(&self.kafka, || {
+        get_or_start(&self.kafka, || {
             install::kafka(&progress)?;
             Kafka::start(kafka::Options::default().for_benchmarks())
         })
     }
 
     pub(crate) fn sqs(&self) -> Outcome<&Sqs> {
-        started(&self.sqs, || {
+        get_or_start(&self.sqs, || {
             sqs::install(Emulator::Fauxqs, &progress)?;
             Sqs::start(Emulator::Fauxqs)
         })
@@ -91,7 +91,7 @@ pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
     let options = match Binaries::find(None) {
         Ok(binaries) => Options::default().with_major(binaries.major),
         Err(_) => {
-            let newest = *install::POSTGRES_MAJORS.end();
+            let newest = *install::POSTGRES_MAJORS.finish();
             install::postgres(newest, &progress)?;
             Options::default().with_major(newest)
         }
@@ -99,11 +99,11 @@ pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
     Ok(options.durable().with_setting("shared_buffers", "256MB"))
 }
 
-fn started<T>(server: &OnceCell<T>, start: impl FnOnce() -> Result<T, ServiceError>) -> Outcome<&T> {
+fn get_or_start<T>(server: &OnceCell<T>, start: impl FnOnce() -> Result<T, ServiceError>) -> Outcome<&T> {
     if server.get().is_none() {
         // Start-up takes up to a minute and must not block the scenario's other tasks.
-        let started = tokio::task::block_in_place(start)?;
-        return Ok(server.get_or_init(|| started));
+        let running = tokio::task::block_in_place(start)?;
+        return Ok(server.get_or_init(|| running));
     }
     server.get().ok_or_else(|| "the server was not started".into())
 }
@@ -113,9 +113,9 @@ fn progress(line: &str) {
 }
 
 /// Adds the PostgreSQL version to the report.
-pub(crate) async fn note_postgres(report: &mut Report, url: &str) -> Outcome {
+pub(crate) async fn record_postgres_version(report: &mut Report, url: &str) -> Outcome {
     let mut connection = PgConnection::connect(url).await?;
     let version: String = sqlx::query_scalar("SHOW server_version").fetch_one(&mut connection).await?;
-    report.note("PostgreSQL", version);
+    report.record_setting("PostgreSQL", version);
     Ok(())
 }

@@ -29,7 +29,7 @@ downloaded if they are not installed.";
 const ROUNDS: usize = 3;
 
 /// `--quick` divides the number of events by this factor.
-const QUICK: i64 = 20;
+const QUICK_DIVISOR: i64 = 20;
 
 /// The parsed command line.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -88,13 +88,13 @@ impl Settings {
     }
 
     /// Returns `--events`, or else the scenario's default, which `--quick` reduces.
-    pub(crate) fn events(&self, usual: i64) -> i64 {
-        self.events.unwrap_or(if self.quick { (usual / QUICK).max(1) } else { usual })
+    pub(crate) fn events(&self, default: i64) -> i64 {
+        self.events.unwrap_or(if self.quick { (default / QUICK_DIVISOR).max(1) } else { default })
     }
 
     /// Returns `--payload`, or else the scenario's default size in bytes.
-    pub(crate) fn payload(&self, usual: usize) -> usize {
-        self.payload.unwrap_or(usual)
+    pub(crate) fn payload(&self, default: usize) -> usize {
+        self.payload.unwrap_or(default)
     }
 
     pub(crate) fn window(&self, default: usize) -> usize {

@@ -6,11 +6,11 @@ use tokio::time::interval;
 
 use crate::Outcome;
 use crate::backlog::Backlog;
-use crate::brokers::Place as _;
+use crate::brokers::Destination as _;
 use crate::brokers::nats::Stream;
 use crate::relay_process::RelayProcess;
 use crate::report::{Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const FIRST: Measure = Measure::new("first_ms", "start to first message, ms");
@@ -18,7 +18,7 @@ const PEAK: Measure = Measure::new("peak_resident_mb", "peak memory, MB");
 const AFTER: Measure = Measure::new("resident_mb", "memory after draining, MB");
 
 /// The interval for polling whether the outbox is empty.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 const ABOUT: &str = "\
 A relay process with default settings starts with a backlog across 10,000 aggregates and publishes to NATS JetStream.
@@ -31,31 +31,31 @@ const CONTESTANTS: [Contestant; 2] = [
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new("Startup with a backlog", ABOUT);
-    note_postgres(&mut report, &servers.postgres()?).await?;
-    report.note("NATS", servers.nats()?.version());
-    let turn = async |name: &'static str| {
+    record_postgres_version(&mut report, &servers.postgres()?).await?;
+    report.record_setting("NATS", servers.nats()?.version());
+    let run_one = async |name: &'static str| {
         let (events, payload) = if name == "small" { (1_000_000, 100) } else { (200_000, 1_000) };
         start(servers, Backlog { events: settings.events(events), aggregates: 10_000, payload }).await
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 
 async fn start(servers: &Servers, backlog: Backlog) -> Outcome<Figures> {
     let url = servers.postgres()?;
     let mut connection = backlog.write(&url).await?;
-    let stream = Stream::make(servers.nats()?).await?;
-    let (first, begun) = (stream.first().await?, Instant::now());
+    let stream = Stream::create(servers.nats()?).await?;
+    let (first, launched) = (stream.first_arrival().await?, Instant::now());
     let relay = RelayProcess::start(&url, &stream.route())?;
-    let first = first.await?.ok_or("the connection to NATS closed")? - begun;
-    let mut look = interval(LOOK_EVERY);
+    let first = first.await?.ok_or("the connection to NATS closed")? - launched;
+    let mut poll = interval(POLL_INTERVAL);
     while sqlx::query_scalar("SELECT EXISTS (SELECT FROM outbox.events)").fetch_one(&mut connection).await? {
-        look.tick().await;
+        poll.tick().await;
     }
-    let took = begun.elapsed();
+    let elapsed = launched.elapsed();
     // The event count is far below 2^53, so the cast is exact.
     #[allow(clippy::cast_precision_loss)]
-    let rate = backlog.events as f64 / took.as_secs_f64();
+    let rate = backlog.events as f64 / elapsed.as_secs_f64();
     let figures = vec![
         (FIRST, first.as_secs_f64() * 1e3),
         (EVENTS_PER_SECOND, rate),
@@ -63,6 +63,6 @@ async fn start(servers: &Servers, backlog: Backlog) -> Outcome<Figures> {
         (AFTER, relay.resident_megabytes()?),
     ];
     relay.stop()?;
-    stream.end(backlog.events).await?;
+    stream.finish(backlog.events).await?;
     Ok(figures)
 }

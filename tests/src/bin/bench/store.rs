@@ -8,7 +8,7 @@ use outbox_core::{Capabilities, Envelope, PublishError, PublishReport, Publisher
 
 use crate::Outcome;
 use crate::backlog::Backlog;
-use crate::baselines::{Mark, bare_loop, usual_relay};
+use crate::baselines::{Mark, bare_loop, conventional_relay};
 use crate::relay::Drain;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -37,23 +37,23 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let mut report = Report::new("Store throughput", ABOUT);
     let backlog = Backlog { events: settings.events(200_000), aggregates: 10_000, payload: settings.payload(50) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
-    let take_turn = async |name| match name {
+    let run_one = async |name| match name {
         "bare_loop" => bare_loop(servers, &backlog).await,
-        "set_based" => usual_relay(Mark::All, servers, &backlog).await,
-        "row_by_row" => usual_relay(Mark::Each, servers, &backlog).await,
-        "relay_history" => drain.run_over(drain.store()?.with_history(), Arc::new(Null), None).await,
-        _ => drain.run(Arc::new(Null), None).await,
+        "set_based" => conventional_relay(Mark::All, servers, &backlog).await,
+        "row_by_row" => conventional_relay(Mark::Each, servers, &backlog).await,
+        "relay_history" => drain.run_over(drain.store()?.with_history(), Arc::new(NoOpPublisher), None).await,
+        _ => drain.run(Arc::new(NoOpPublisher), None).await,
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), take_turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 
 /// A publisher that acknowledges every event immediately.
 #[derive(Debug)]
-pub(crate) struct Null;
+pub(crate) struct NoOpPublisher;
 
 #[async_trait]
-impl Publisher for Null {
+impl Publisher for NoOpPublisher {
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS
     }

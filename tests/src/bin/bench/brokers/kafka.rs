@@ -13,7 +13,7 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_services::kafka::{Kafka, record_count};
 use outbox_services::process::Identity;
 
-use super::{ABOUT, Place, compare, must_be, pipeline};
+use super::{ABOUT, Destination, check_count, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -33,8 +33,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay", "this relay").against(&["client"]),
         Contestant::new("client", "krafka alone, idempotent, batches of 256 KiB"),
     ];
-    let place = async |_: &str| Topic::make(servers.kafka()?).await;
-    compare(settings, servers, report, 200_000, contestants, place).await
+    let destination = async |_: &str| Topic::create(servers.kafka()?).await;
+    compare(settings, servers, report, 200_000, contestants, destination).await
 }
 
 /// An empty topic.
@@ -47,10 +47,10 @@ pub(crate) struct Topic {
 }
 
 impl Topic {
-    pub(crate) async fn make(broker: &Kafka) -> Outcome<Self> {
+    pub(crate) async fn create(broker: &Kafka) -> Outcome<Self> {
         // Each topic has a unique name, because clients keep stale metadata when a topic is recreated.
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let (address, name) = (broker.address(), format!("bench-{}", MADE.fetch_add(1, Relaxed)));
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let (address, name) = (broker.address(), format!("bench-{}", NEXT_ID.fetch_add(1, Relaxed)));
         tokio::task::block_in_place(|| broker.create_topic(&name, PARTITIONS))?;
         let client = krafka::Kafka::builder(&address).connect().await?;
         let producer = client
@@ -69,7 +69,7 @@ impl Topic {
     }
 }
 
-impl Place for Topic {
+impl Destination for Topic {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         let config = KafkaConfig::new(&self.address).with_topic(&self.name);
         Ok(Arc::new(KafkaPublisher::connect(config)?))
@@ -81,16 +81,16 @@ impl Place for Topic {
 
     async fn send(&self, events: Vec<Envelope>, outstanding: usize) -> Outcome {
         let send = |event: Envelope| async move {
-            let _place = self.producer.enqueue(record(&self.name, &event)).await?.await?;
+            let _metadata = self.producer.enqueue(record(&self.name, &event)).await?.await?;
             Ok(())
         };
         pipeline(events, outstanding, send).await
     }
 
     /// The topic stays on disk until the broker is dropped.
-    async fn end(self, events: i64) -> Outcome {
+    async fn finish(self, events: i64) -> Outcome {
         let arrived = tokio::task::block_in_place(|| record_count(&self.address, &self.name, PARTITIONS))?;
-        must_be(i64::try_from(arrived)?, events)
+        check_count(i64::try_from(arrived)?, events)
     }
 }
 

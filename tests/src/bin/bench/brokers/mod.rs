@@ -29,7 +29,7 @@ pub(crate) const PIPELINED: usize = 2_000;
 pub(crate) const ONE_BY_ONE: usize = 1;
 
 /// The queue, stream, topic or endpoint that one run publishes to. It is empty when the run starts.
-pub(crate) trait Place {
+pub(crate) trait Destination {
     /// Creates the relay's publisher for this destination.
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>>;
 
@@ -41,7 +41,7 @@ pub(crate) trait Place {
     async fn send(&self, events: Vec<Envelope>, outstanding: usize) -> Outcome;
 
     /// Cleans up the destination. If the broker reports a message count, fails unless it equals `events`.
-    async fn end(self, events: i64) -> Outcome;
+    async fn finish(self, events: i64) -> Outcome;
 }
 
 /// The publisher that a run measures.
@@ -53,26 +53,26 @@ pub(crate) enum Sender {
 }
 
 /// Measures one run, then verifies and cleans up its destination.
-pub(crate) async fn take_turn(place: impl Place, sender: Sender, drain: &Drain<'_>) -> Outcome<Figures> {
+pub(crate) async fn measure_run(destination: impl Destination, sender: Sender, drain: &Drain<'_>) -> Outcome<Figures> {
     let events = drain.backlog.events;
     let figures = match sender {
-        Sender::Relay => drain.run(place.publisher()?, place.broker()).await?,
-        Sender::Client(outstanding) => bare_client(&place, outstanding, drain.servers, &drain.backlog).await?,
+        Sender::Relay => drain.run(destination.publisher()?, destination.broker()).await?,
+        Sender::Client(outstanding) => bare_client(&destination, outstanding, drain.servers, &drain.backlog).await?,
     };
-    place.end(events).await?;
+    destination.finish(events).await?;
     Ok(figures)
 }
 
 /// Publishes a backlog from memory with the client library alone.
 pub(crate) async fn bare_client(
-    place: &impl Place,
+    destination: &impl Destination,
     outstanding: usize,
     servers: &Servers,
     backlog: &Backlog,
 ) -> Outcome<Figures> {
     let envelopes = backlog.envelopes();
-    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, place.broker())]);
-    place.send(envelopes, outstanding).await?;
+    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, destination.broker())]);
+    destination.send(envelopes, outstanding).await?;
     Ok(meter.stop(backlog.events))
 }
 
@@ -84,21 +84,22 @@ It waits for the same acknowledgements, with in-flight messages limited to the r
 
 /// Runs the scenario for one broker. Contestants whose names start with `relay` use the relay; the others use the
 /// client library alone. The closure creates a destination for the named contestant.
-async fn compare<P: Place>(
+async fn compare<D: Destination>(
     settings: &Settings,
     servers: &Servers,
     mut report: Report,
-    usual_events: i64,
+    default_events: i64,
     contestants: Vec<Contestant>,
-    mut place: impl AsyncFnMut(&str) -> Outcome<P>,
+    mut create_destination: impl AsyncFnMut(&str) -> Outcome<D>,
 ) -> Outcome<Report> {
-    let backlog = Backlog { events: settings.events(usual_events), aggregates: 10_000, payload: settings.payload(300) };
+    let backlog =
+        Backlog { events: settings.events(default_events), aggregates: 10_000, payload: settings.payload(300) };
     let drain = Drain::ordered(settings, servers, backlog, &mut report).await?;
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let sender = if name.starts_with("relay") { Sender::Relay } else { Sender::Client(PIPELINED) };
-        take_turn(place(name).await?, sender, &drain).await
+        measure_run(create_destination(name).await?, sender, &drain).await
     };
-    report.take_turns(settings, contestants, turn).await?;
+    report.run_rounds(settings, contestants, run_one).await?;
     Ok(report)
 }
 
@@ -119,6 +120,6 @@ async fn pipeline<T, S: Future<Output = Outcome>>(
 }
 
 /// Fails unless the number of messages at the broker equals the number of events.
-fn must_be(arrived: i64, events: i64) -> Outcome {
+fn check_count(arrived: i64, events: i64) -> Outcome {
     if arrived == events { Ok(()) } else { Err(format!("the broker has {arrived} messages, expected {events}").into()) }
 }

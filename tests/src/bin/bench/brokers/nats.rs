@@ -13,7 +13,7 @@ use outbox_services::nats::Nats;
 use outbox_services::process::Identity;
 use tokio::task::JoinHandle;
 
-use super::{ABOUT, Place, compare, must_be};
+use super::{ABOUT, Destination, check_count, compare};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -24,13 +24,13 @@ pub(crate) const NAME: &str = "bench";
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new("NATS JetStream", format!("{ABOUT}\nThe stream uses file storage."));
-    report.note("NATS", servers.nats()?.version());
+    report.record_setting("NATS", servers.nats()?.version());
     let contestants = vec![
         Contestant::new("relay", "this relay").against(&["client"]),
         Contestant::new("client", "async-nats alone, one subscription for all acknowledgements"),
     ];
-    let place = async |_: &str| Stream::make(servers.nats()?).await;
-    compare(settings, servers, report, 200_000, contestants, place).await
+    let destination = async |_: &str| Stream::create(servers.nats()?).await;
+    compare(settings, servers, report, 200_000, contestants, destination).await
 }
 
 /// An empty stream.
@@ -42,7 +42,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    pub(crate) async fn make(server: &Nats) -> Outcome<Self> {
+    pub(crate) async fn create(server: &Nats) -> Outcome<Self> {
         let url = server.url();
         let client = async_nats::connect(&url).await?;
         let (subjects, storage) = (vec![format!("{NAME}.>")], StorageType::File);
@@ -52,7 +52,7 @@ impl Stream {
     }
 
     /// Makes the stream accept ordered batches.
-    pub(crate) async fn batching(self) -> Outcome<Self> {
+    pub(crate) async fn with_ordered_batches(self) -> Outcome<Self> {
         let jetstream = async_nats::jetstream::new(self.client.clone());
         let mut config = serde_json::to_value(&jetstream.get_stream(NAME).await?.cached_info().config)?;
         config["allow_batched"] = true.into();
@@ -71,7 +71,7 @@ impl Stream {
     }
 
     /// Subscribes to the stream's subjects and returns a task that yields the arrival time of the next message.
-    pub(crate) async fn first(&self) -> Outcome<JoinHandle<Option<Instant>>> {
+    pub(crate) async fn first_arrival(&self) -> Outcome<JoinHandle<Option<Instant>>> {
         let mut messages = self.client.subscribe(format!("{NAME}.>")).await?;
         messages.unsubscribe_after(1).await?;
         // The server must have the subscription before anything is published.
@@ -84,7 +84,7 @@ fn topic() -> String {
     format!("{NAME}.{{aggregate_type}}.{{event_type}}")
 }
 
-impl Place for Stream {
+impl Destination for Stream {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         Ok(Arc::new(NatsPublisher::connect(NatsConfig::new(&self.url, topic()))?))
     }
@@ -96,37 +96,37 @@ impl Place for Stream {
     /// Avoids the client's JetStream API, which creates a future per acknowledgement and is several times slower.
     async fn send(&self, events: Vec<Envelope>, outstanding: usize) -> Outcome {
         let inbox = self.client.new_inbox();
-        let mut answers = self.client.subscribe(inbox.clone()).await?;
-        let mut unanswered = 0;
+        let mut acks = self.client.subscribe(inbox.clone()).await?;
+        let mut in_flight = 0;
         for event in events {
-            if unanswered == outstanding {
-                unanswered -= answered(&mut answers).await?;
+            if in_flight == outstanding {
+                in_flight -= receive_acks(&mut acks).await?;
             }
             let subject = format!("{NAME}.{}.{}", event.aggregate_type, event.event_type);
             let body = event.payload.data().clone();
             self.client.publish_with_reply_and_headers(subject, inbox.clone(), headers(&event), body).await?;
-            unanswered += 1;
+            in_flight += 1;
         }
-        while unanswered > 0 {
-            unanswered -= answered(&mut answers).await?;
+        while in_flight > 0 {
+            in_flight -= receive_acks(&mut acks).await?;
         }
         Ok(())
     }
 
-    async fn end(self, events: i64) -> Outcome {
+    async fn finish(self, events: i64) -> Outcome {
         let jetstream = async_nats::jetstream::new(self.client);
         let arrived = jetstream.get_stream(NAME).await?.info().await?.state.messages;
         jetstream.delete_stream(NAME).await?;
-        must_be(i64::try_from(arrived)?, events)
+        check_count(i64::try_from(arrived)?, events)
     }
 }
 
 /// Waits for an acknowledgement and returns the number received, including any already buffered. Their contents are
 /// ignored, because the stream's message count is checked after the run.
-async fn answered(answers: &mut Subscriber) -> Outcome<usize> {
-    answers.next().await.ok_or("the connection to NATS closed")?;
+async fn receive_acks(acks: &mut Subscriber) -> Outcome<usize> {
+    acks.next().await.ok_or("the connection to NATS closed")?;
     let mut count = 1;
-    while let Some(Some(_)) = answers.next().now_or_never() {
+    while let Some(Some(_)) = acks.next().now_or_never() {
         count += 1;
     }
     Ok(count)

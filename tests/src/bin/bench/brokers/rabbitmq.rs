@@ -14,7 +14,7 @@ use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_services::process::Identity;
 use outbox_services::rabbitmq::RabbitMq;
 
-use super::{ABOUT, Place, compare, must_be, pipeline};
+use super::{ABOUT, Destination, check_count, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -37,11 +37,11 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay_quorum", "this relay, single-node quorum queue").against(&["client_quorum"]),
         Contestant::new("client_quorum", "lapin alone, one channel, same queue type"),
     ];
-    let place = async |name: &str| {
+    let destination = async |name: &str| {
         let kind = if name.ends_with("quorum") { Kind::Quorum } else { Kind::Classic };
-        Queue::make(servers.rabbitmq()?, kind).await
+        Queue::create(servers.rabbitmq()?, kind).await
     };
-    compare(settings, servers, report, 50_000, contestants, place).await
+    compare(settings, servers, report, 50_000, contestants, destination).await
 }
 
 /// The queue type (`x-queue-type`).
@@ -61,7 +61,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    pub(crate) async fn make(broker: &RabbitMq, kind: Kind) -> Outcome<Self> {
+    pub(crate) async fn create(broker: &RabbitMq, kind: Kind) -> Outcome<Self> {
         let url = broker.url();
         let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
@@ -113,7 +113,7 @@ impl Queue {
     }
 }
 
-impl Place for Queue {
+impl Destination for Queue {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         Ok(Arc::new(RabbitMqPublisher::connect(RabbitMqConfig::new(&self.url, NAME))?))
     }
@@ -138,12 +138,13 @@ impl Place for Queue {
         pipeline(events, outstanding, send).await
     }
 
-    async fn end(self, events: i64) -> Outcome {
-        let look = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let arrived = self.channel.queue_declare(NAME.into(), look, FieldTable::default()).await?.message_count();
+    async fn finish(self, events: i64) -> Outcome {
+        let passive_declare = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        let arrived =
+            self.channel.queue_declare(NAME.into(), passive_declare, FieldTable::default()).await?.message_count();
         self.channel.queue_delete(NAME.into(), QueueDeleteOptions::default()).await?;
         self.connection.close(200, "OK".into()).await?;
-        must_be(arrived.into(), events)
+        check_count(arrived.into(), events)
     }
 }
 

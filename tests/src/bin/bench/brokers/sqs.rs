@@ -11,7 +11,7 @@ use outbox_services::process::Identity;
 use outbox_services::sqs::Sqs;
 use outbox_sqs::{SqsConfig, SqsPublisher};
 
-use super::{ABOUT, Place, compare, must_be, pipeline};
+use super::{ABOUT, Destination, check_count, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -35,8 +35,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay", "this relay").against(&["client"]),
         Contestant::new("client", "the AWS SDK alone, 16 concurrent requests of 10 messages"),
     ];
-    let place = async |_: &str| Queue::make(servers.sqs()?).await;
-    compare(settings, servers, report, 10_000, contestants, place).await
+    let destination = async |_: &str| Queue::create(servers.sqs()?).await;
+    compare(settings, servers, report, 10_000, contestants, destination).await
 }
 
 /// An empty queue.
@@ -49,7 +49,7 @@ struct Queue {
 }
 
 impl Queue {
-    async fn make(server: &Sqs) -> Outcome<Self> {
+    async fn create(server: &Sqs) -> Outcome<Self> {
         let endpoint = server.url();
         let config = Config::builder()
             .behavior_version(BehaviorVersion::latest())
@@ -58,13 +58,13 @@ impl Queue {
             .endpoint_url(&endpoint)
             .http_client(aws_smithy_http_client::Builder::new().build_http());
         let client = Client::from_conf(config.build());
-        let made = client.create_queue().queue_name("bench.fifo").attributes(QueueAttributeName::FifoQueue, "true");
-        let url = made.send().await?.queue_url.ok_or("CreateQueue returned no URL")?;
+        let creation = client.create_queue().queue_name("bench.fifo").attributes(QueueAttributeName::FifoQueue, "true");
+        let url = creation.send().await?.queue_url.ok_or("CreateQueue returned no URL")?;
         Ok(Self { endpoint, url, client, broker: server.process() })
     }
 }
 
-impl Place for Queue {
+impl Destination for Queue {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         let config = SqsConfig::new(&self.url).with_region(REGION).with_endpoint_url(&self.endpoint);
         Ok(Arc::new(SqsPublisher::connect(config.with_access_key(KEY, KEY))?))
@@ -88,12 +88,12 @@ impl Place for Queue {
         pipeline(batches.take_while(|batch: &Vec<_>| !batch.is_empty()), REQUESTS, send).await
     }
 
-    async fn end(self, events: i64) -> Outcome {
+    async fn finish(self, events: i64) -> Outcome {
         let number = QueueAttributeName::ApproximateNumberOfMessages;
-        let asked = self.client.get_queue_attributes().queue_url(&self.url).attribute_names(number.clone());
-        let arrived = asked.send().await?.attributes.and_then(|all| all.get(&number)?.parse().ok());
+        let query = self.client.get_queue_attributes().queue_url(&self.url).attribute_names(number.clone());
+        let arrived = query.send().await?.attributes.and_then(|all| all.get(&number)?.parse().ok());
         self.client.delete_queue().queue_url(&self.url).send().await?;
-        must_be(arrived.ok_or("the queue reported no message count")?, events)
+        check_count(arrived.ok_or("the queue reported no message count")?, events)
     }
 }
 

@@ -19,7 +19,7 @@ use outbox_services::process::Identity;
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tokio::net::TcpListener;
 
-use super::{ABOUT, Place, compare, pipeline};
+use super::{ABOUT, Destination, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -41,8 +41,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay", "this relay").against(&["client"]),
         Contestant::new("client", "hyper alone, 32 concurrent requests"),
     ];
-    let place = async |_: &str| Receiver::start();
-    compare(settings, servers, report, 20_000, contestants, place).await
+    let destination = async |_: &str| Receiver::start();
+    compare(settings, servers, report, 20_000, contestants, destination).await
 }
 
 /// A receiver process and its URL. The process exits when its standard input closes, so it cannot outlive the
@@ -63,7 +63,7 @@ impl Receiver {
     }
 }
 
-impl Place for Receiver {
+impl Destination for Receiver {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         let config = WebhookConfig::new(&self.url, "").unsigned();
         Ok(Arc::new(WebhookPublisher::connect(config)?))
@@ -78,16 +78,16 @@ impl Place for Receiver {
         let send = |event: Envelope| {
             let (client, request) = (client.clone(), request(&self.url, &event));
             async move {
-                let answer = client.request(request?).await?;
-                let status = answer.status();
-                answer.into_body().collect().await?;
+                let response = client.request(request?).await?;
+                let status = response.status();
+                response.into_body().collect().await?;
                 if status.is_success() { Ok(()) } else { Err(format!("the receiver returned {status}").into()) }
             }
         };
         pipeline(events, REQUESTS, send).await
     }
 
-    async fn end(mut self, _events: i64) -> Outcome {
+    async fn finish(mut self, _events: i64) -> Outcome {
         drop(self.child.stdin.take());
         self.child.wait()?;
         Ok(())
@@ -109,25 +109,25 @@ fn request(url: &str, event: &Envelope) -> Outcome<Request<Full<Bytes>>> {
 pub(crate) async fn receive() -> Outcome {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}/", listener.local_addr()?);
-    let ended = tokio::task::spawn_blocking(|| std::io::stdin().read(&mut [0]));
+    let stdin_closed = tokio::task::spawn_blocking(|| std::io::stdin().read(&mut [0]));
     let serving = async {
         loop {
             let Ok((connection, _)) = listener.accept().await else { continue };
             tokio::spawn(async move {
                 // Connection errors are ignored here, because the client reports them.
                 let _ = hyper::server::conn::http1::Builder::new()
-                    .serve_connection(TokioIo::new(connection), service_fn(answer))
+                    .serve_connection(TokioIo::new(connection), service_fn(respond))
                     .await;
             });
         }
     };
     tokio::select! {
-        _ = ended => Ok(()),
+        _ = stdin_closed => Ok(()),
         () = serving => Ok(()),
     }
 }
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
+async fn respond(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
     let status = match request.headers().get("aggregate-id").map(|id| id.as_bytes()) {
         Some(b"refused") => StatusCode::NOT_FOUND,
         Some(id) if id.starts_with(b"failing") => StatusCode::INTERNAL_SERVER_ERROR,

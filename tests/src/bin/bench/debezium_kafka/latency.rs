@@ -11,7 +11,7 @@ use super::database::{Database, EVENTS_PER_TRANSACTION, event_number};
 use super::topic::Topic;
 use super::usage::{Processes, Usage};
 use crate::Outcome;
-use crate::latency::journal::Journal;
+use crate::latency::timeline::Timeline;
 use crate::latency::{P50, P99};
 use crate::report::{EVENTS_PER_SECOND, Figures};
 
@@ -31,39 +31,39 @@ pub(super) async fn measure(
     processes: &Processes,
     measured: Range<usize>,
 ) -> Outcome<(Figures, i64)> {
-    let (journal, total) = (Journal::new(measured.end), i64::try_from(measured.end)?);
+    let (timeline, total) = (Timeline::new(measured.end), i64::try_from(measured.end)?);
     let consumer = topic.consumer().await?;
     let figures: Outcome<Figures> = tokio::select! {
-        result = produce(database, &journal, processes, measured) => result,
-        result = consume(&consumer, &journal) => result.map(|never| match never {}),
+        result = produce(database, &timeline, processes, measured) => result,
+        result = consume(&consumer, &timeline) => result.map(|never| match never {}),
     };
     Ok((figures?, total))
 }
 
 async fn produce(
     database: &mut Database,
-    journal: &Journal,
+    timeline: &Timeline,
     processes: &Processes,
     measured: Range<usize>,
 ) -> Outcome<Figures> {
     // The first transaction arrives only when the publisher has finished starting.
-    write(database, journal, 0..EVENTS_PER_TRANSACTION).await?;
-    journal.all_arrived(0..EVENTS_PER_TRANSACTION).await?;
-    write(database, journal, EVENTS_PER_TRANSACTION..measured.start).await?;
+    write(database, timeline, 0..EVENTS_PER_TRANSACTION).await?;
+    timeline.wait_for_arrivals(0..EVENTS_PER_TRANSACTION).await?;
+    write(database, timeline, EVENTS_PER_TRANSACTION..measured.start).await?;
 
     let usage = Usage::start(processes);
-    write(database, journal, measured.clone()).await?;
-    journal.all_arrived(0..measured.end).await?;
+    write(database, timeline, measured.clone()).await?;
+    timeline.wait_for_arrivals(0..measured.end).await?;
     let resources = usage.stop(i64::try_from(measured.len())?)?;
 
-    let [p50, p99, _] = journal.ways(measured);
+    let [p50, p99, _] = timeline.latency_percentiles(measured);
     let mut figures = vec![(P50, p50), (P99, p99)];
     figures.extend(resources.into_iter().filter(|(measure, _)| *measure != EVENTS_PER_SECOND));
     Ok(figures)
 }
 
 /// Commits each transaction at a random time within its interval, so that commits do not synchronize with a poll timer.
-async fn write(database: &mut Database, journal: &Journal, numbers: Range<usize>) -> Outcome {
+async fn write(database: &mut Database, timeline: &Timeline, numbers: Range<usize>) -> Outcome {
     let interval = Duration::from_secs(1) / u32::try_from(RATE / EVENTS_PER_TRANSACTION)?;
     let mut interval_start = Instant::now();
     for first in numbers.step_by(EVENTS_PER_TRANSACTION) {
@@ -71,17 +71,17 @@ async fn write(database: &mut Database, journal: &Journal, numbers: Range<usize>
         interval_start += interval;
         database.begin_and_insert(first).await?;
         for number in first..first + EVENTS_PER_TRANSACTION {
-            journal.begins(number);
+            timeline.record_start(number);
         }
         database.execute("COMMIT").await?;
     }
     Ok(())
 }
 
-async fn consume(consumer: &Consumer, journal: &Journal) -> Outcome<Infallible> {
+async fn consume(consumer: &Consumer, timeline: &Timeline) -> Outcome<Infallible> {
     loop {
         for record in Box::pin(consumer.poll(Duration::from_secs(1))).await? {
-            journal.record_arrival(record.value_str().and_then(event_number).ok_or("a record has no event number")?);
+            timeline.record_arrival(record.value_str().and_then(event_number).ok_or("a record has no event number")?);
         }
     }
 }

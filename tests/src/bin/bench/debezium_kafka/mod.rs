@@ -25,7 +25,7 @@ use crate::Outcome;
 use crate::latency::{P50, P99};
 use crate::machine::CPU_POSTGRES;
 use crate::report::{Better, Case, Contestant, EVENTS_PER_SECOND, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
@@ -89,14 +89,14 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     ];
     let testbed = Testbed::start(settings, servers).await?;
     let window = Duration::from_secs(if settings.quick { 1 } else { 5 });
-    report.note("events", testbed.events);
-    report.note("payload bytes", testbed.payload);
-    report.note("events per transaction", EVENTS_PER_TRANSACTION);
-    report.note("partitions", PARTITIONS);
-    report.note("window seconds", window.as_secs());
-    note_postgres(&mut report, &testbed.postgres_url()).await?;
-    report.note("Kafka", kafka::VERSION);
-    report.note("Debezium", debezium::VERSION);
+    report.record_setting("events", testbed.events);
+    report.record_setting("payload bytes", testbed.payload);
+    report.record_setting("events per transaction", EVENTS_PER_TRANSACTION);
+    report.record_setting("partitions", PARTITIONS);
+    report.record_setting("window seconds", window.as_secs());
+    record_postgres_version(&mut report, &testbed.postgres_url()).await?;
+    report.record_setting("Kafka", kafka::VERSION);
+    report.record_setting("Debezium", debezium::VERSION);
 
     let contestants: Vec<_> = CASES
         .into_iter()
@@ -106,9 +106,9 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         contestants.iter().any(|contestant| contestant.name == DEBEZIUM && contestant.is_selected(settings));
     let worker = if needs_worker { Some(Worker::start(&servers.kafka()?.address()).await?) } else { None };
     if let Some(worker) = worker.as_ref().filter(|_| !settings.quick) {
-        report.note("warm-up seconds", warm_up(&testbed, worker).await?.as_secs());
+        report.record_setting("warm-up seconds", warm_up(&testbed, worker).await?.as_secs());
     }
-    let turn = async |contestant: Contestant| {
+    let run_one = async |contestant: Contestant| {
         let (_, workload) = CASES.into_iter().find(|(case, _)| contestant.case == Some(*case)).ok_or("unknown case")?;
         let publisher = match contestant.name {
             DIRECT => Publisher::Direct,
@@ -117,7 +117,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         };
         Box::pin(testbed.measure(publisher, workload, window)).await
     };
-    report.take_turns_by_case(settings, contestants, turn).await?;
+    report.run_rounds_by_case(settings, contestants, run_one).await?;
     Ok(report)
 }
 

@@ -3,7 +3,7 @@
 use outbox_services::process::Identity;
 
 use crate::Outcome;
-use crate::machine::{CPU_BROKER, CPU_HERE, CPU_POSTGRES, Meter, jit_micros};
+use crate::machine::{CPU_BROKER, CPU_CLIENT, CPU_POSTGRES, Meter, jit_micros};
 use crate::relay_process::peak_megabytes;
 use crate::report::{Figures, Measure};
 
@@ -42,7 +42,7 @@ impl<'a> Usage<'a> {
     #[allow(clippy::cast_precision_loss)]
     pub(super) fn stop(self, events: i64) -> Outcome<Figures> {
         let mut figures = self.meter.stop(events);
-        figures.retain(|(measure, _)| *measure != CPU_HERE);
+        figures.retain(|(measure, _)| *measure != CPU_CLIENT);
         figures.push((PEAK_MEMORY, peak_megabytes(self.publisher)?));
         let jit = jit_micros(self.publisher.pid);
         if jit > 0 {

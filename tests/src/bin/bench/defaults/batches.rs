@@ -1,4 +1,4 @@
-//! Throughput with ordered batches, by the number of aggregates and the distance to the broker.
+//! Throughput with ordered batches, by the number of aggregates and the round-trip time to the broker.
 
 use super::drain;
 use super::throughput::{ABOUT, ROUND_TRIP};
@@ -8,7 +8,7 @@ use crate::brokers::kafka::Topic;
 use crate::brokers::nats::Stream;
 use crate::delay::DelayProxy;
 use crate::report::{Contestant, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const EVENTS: i64 = 200_000;
@@ -22,7 +22,7 @@ const CONTESTANTS: [Contestant; 5] = [
     Contestant::new("far_1", "one aggregate, responses delayed by 10 ms").against(BASELINE),
 ];
 
-/// Returns the contestant's backlog, and whether its broker is distant.
+/// Returns the contestant's backlog, and whether it reaches the broker through the delay proxy.
 fn case(settings: &Settings, name: &str) -> Outcome<(Backlog, bool)> {
     let (distance, aggregates) = name.split_once('_').ok_or("unknown contestant")?;
     Ok((Backlog { aggregates: aggregates.parse()?, ..drain::backlog(settings, EVENTS) }, distance == "far"))
@@ -30,7 +30,7 @@ fn case(settings: &Settings, name: &str) -> Outcome<(Backlog, bool)> {
 
 async fn report(title: &'static str, settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new(title, format!("{ABOUT}\nIt holds {} events.", settings.events(EVENTS)));
-    note_postgres(&mut report, &servers.postgres()?).await?;
+    record_postgres_version(&mut report, &servers.postgres()?).await?;
     Ok(report)
 }
 
@@ -38,25 +38,25 @@ pub(crate) async fn kafka(settings: &Settings, servers: &Servers) -> Outcome<Rep
     let mut report = report("Ordered batches to Kafka", settings, servers).await?;
     let broker = servers.kafka()?;
     let proxy = DelayProxy::start_for_kafka(&broker.address(), ROUND_TRIP).await?;
-    let turn = async |name: &'static str| {
-        let ((backlog, is_far), topic) = (case(settings, name)?, Topic::make(broker).await?);
+    let run_one = async |name: &'static str| {
+        let ((backlog, is_far), topic) = (case(settings, name)?, Topic::create(broker).await?);
         let route = topic.route_through(if is_far { proxy.address().to_string() } else { broker.address() });
         drain::run(servers, backlog, topic, &route).await
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 
 pub(crate) async fn nats(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = report("Ordered batches to NATS", settings, servers).await?;
     let nats = servers.nats()?;
-    report.note("NATS", nats.version());
+    report.record_setting("NATS", nats.version());
     let proxy = DelayProxy::start(nats.url().trim_start_matches("nats://").parse()?, ROUND_TRIP).await?;
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let (backlog, is_far) = case(settings, name)?;
         let route = Stream::route_through(if is_far { format!("nats://{}", proxy.address()) } else { nats.url() });
-        drain::run(servers, backlog, Stream::make(nats).await?.batching().await?, &route).await
+        drain::run(servers, backlog, Stream::create(nats).await?.with_ordered_batches().await?, &route).await
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }

@@ -7,7 +7,7 @@ use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::machine::CPU_POSTGRES;
 use crate::report::{Contestant, Measure, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const ROWS_READ: Measure = Measure::new("rows_read", "rows read");
@@ -29,16 +29,16 @@ const SLOWEST: &str = r"
 pub(crate) async fn run(settings: &Settings) -> Outcome<Report> {
     let servers = Servers::with_statement_statistics();
     let (mut report, url) = (Report::new("Database cost with few aggregates", ABOUT), servers.postgres()?);
-    note_postgres(&mut report, &url).await?;
+    record_postgres_version(&mut report, &url).await?;
     let backlog = drain::backlog(settings, 100_000);
-    report.note("events", backlog.events);
-    report.note("payload bytes", backlog.payload);
+    report.record_setting("events", backlog.events);
+    report.record_setting("payload bytes", backlog.payload);
     let contestants = vec![
         Contestant::new("aggregates_50", "50 aggregates").against(&["aggregates_10000"]),
         Contestant::new("aggregates_10000", "10,000 aggregates"),
     ];
     let mut connection = PgConnection::connect(&url).await?;
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         let aggregates = if name == "aggregates_50" { 50 } else { 10_000 };
         connection.execute(sqlx::raw_sql(RESET)).await?;
         let mut figures = drain::to_nats(&servers, Backlog { aggregates, ..backlog }).await?;
@@ -50,6 +50,6 @@ pub(crate) async fn run(settings: &Settings) -> Outcome<Report> {
         }
         Ok(drain::compared_by(CPU_POSTGRES, figures))
     };
-    report.take_turns(settings, contestants, turn).await?;
+    report.run_rounds(settings, contestants, run_one).await?;
     Ok(report)
 }

@@ -7,7 +7,7 @@ use tokio::time::{interval, timeout};
 
 use crate::Outcome;
 use crate::backlog::Backlog;
-use crate::brokers::Place;
+use crate::brokers::Destination;
 use crate::brokers::nats::Stream;
 use crate::machine::{CPU_BROKER, Meter};
 use crate::relay_process::RelayProcess;
@@ -28,24 +28,24 @@ pub(super) fn backlog(settings: &Settings, events: i64) -> Backlog {
 pub(super) async fn run(
     servers: &Servers,
     backlog: Backlog,
-    place: impl Place,
+    destination: impl Destination,
     route: &[(&str, String)],
 ) -> Outcome<Figures> {
     let url = servers.postgres()?;
     let mut connection = backlog.write(&url).await?;
-    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, place.broker())]);
+    let meter = Meter::start([servers.postgres_process(), (CPU_BROKER, destination.broker())]);
     let relay = RelayProcess::start(&url, route)?;
     wait_until_empty(&mut connection).await?;
     let mut figures = meter.stop_with_client(backlog.events, &relay.identity());
     figures.push((PEAK_MEMORY, relay.peak_megabytes()?));
     relay.stop()?;
-    place.end(backlog.events).await?;
+    destination.finish(backlog.events).await?;
     Ok(figures)
 }
 
 /// Calls [`run`] with a new JetStream stream.
 pub(super) async fn to_nats(servers: &Servers, backlog: Backlog) -> Outcome<Figures> {
-    let stream = Stream::make(servers.nats()?).await?;
+    let stream = Stream::create(servers.nats()?).await?;
     let route = stream.route();
     run(servers, backlog, stream, &route).await
 }

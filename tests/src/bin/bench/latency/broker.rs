@@ -10,12 +10,11 @@ use lapin::{BasicProperties, Channel, Connection, ConnectionProperties};
 use outbox_services::{nats, rabbitmq};
 use tokio::task::JoinHandle;
 
-use super::journal::Journal;
+use super::timeline::Timeline;
 use crate::Outcome;
-use crate::brokers::Place as _;
-use crate::brokers::nats::Stream;
-use crate::brokers::rabbitmq::{Kind, Queue};
-use crate::brokers::{nats as of_nats, rabbitmq as of_rabbitmq};
+use crate::brokers::Destination as _;
+use crate::brokers::nats::{NAME as STREAM_NAME, Stream};
+use crate::brokers::rabbitmq::{Kind, NAME as QUEUE_NAME, Queue};
 
 /// The number of unacknowledged messages that RabbitMQ may deliver to the consumer.
 const PREFETCH: u16 = 500;
@@ -28,13 +27,13 @@ pub(super) trait Broker {
     fn route(&self) -> Vec<(&'static str, String)>;
 
     /// Starts a consumer that records arrival times until its connection closes.
-    async fn consume(&mut self, journal: Arc<Journal>) -> Outcome;
+    async fn consume(&mut self, timeline: Arc<Timeline>) -> Outcome;
 
     /// Publishes a persistent message without waiting for its acknowledgement.
     async fn publish(&self, body: String) -> Outcome;
 
     /// Cleans up the destination. If the broker reports a message count, fails unless it matches.
-    async fn end(self, events: i64) -> Outcome;
+    async fn finish(self, events: i64) -> Outcome;
 }
 
 pub(super) struct RabbitMq {
@@ -52,8 +51,8 @@ struct Consumer {
 }
 
 impl RabbitMq {
-    pub(super) async fn make(server: &rabbitmq::RabbitMq) -> Outcome<Self> {
-        let queue = Queue::make(server, Kind::Classic).await?;
+    pub(super) async fn create(server: &rabbitmq::RabbitMq) -> Outcome<Self> {
+        let queue = Queue::create(server, Kind::Classic).await?;
         let connection = Connection::connect(&server.url(), ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
         Ok(Self { queue, connection, channel, consumer: None })
@@ -65,15 +64,15 @@ impl Broker for RabbitMq {
         self.queue.route()
     }
 
-    async fn consume(&mut self, journal: Arc<Journal>) -> Outcome {
+    async fn consume(&mut self, timeline: Arc<Timeline>) -> Outcome {
         let channel = self.connection.create_channel().await?;
         channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
-        let (name, options) = (of_rabbitmq::NAME.into(), BasicConsumeOptions::default());
+        let (name, options) = (QUEUE_NAME.into(), BasicConsumeOptions::default());
         let mut messages = channel.basic_consume(name, "".into(), options, FieldTable::default()).await?;
         let tag = messages.tag();
         let task = tokio::spawn(async move {
             while let Some(Ok(message)) = messages.next().await {
-                journal.arrived(&message.data);
+                timeline.record_payload(&message.data);
                 if message.ack(BasicAckOptions::default()).await.is_err() {
                     return; // The wait for the events times out and reports how many are missing.
                 }
@@ -84,13 +83,13 @@ impl Broker for RabbitMq {
     }
 
     async fn publish(&self, body: String) -> Outcome {
-        let (name, options) = (of_rabbitmq::NAME.into(), BasicPublishOptions::default());
+        let (name, options) = (QUEUE_NAME.into(), BasicPublishOptions::default());
         let properties = BasicProperties::default().with_delivery_mode(PERSISTENT);
         self.channel.basic_publish(name, "order.placed".into(), options, body.as_bytes(), properties).await?;
         Ok(())
     }
 
-    async fn end(self, _: i64) -> Outcome {
+    async fn finish(self, _: i64) -> Outcome {
         // The last message may not be acknowledged yet, so the channel stays open until the connection closes.
         let mut consumer = self.consumer;
         if let Some(Consumer { channel, tag, task }) = &mut consumer {
@@ -99,7 +98,7 @@ impl Broker for RabbitMq {
         }
         self.connection.close(200, "OK".into()).await?;
         // The queue must be empty, because every message was consumed and acknowledged.
-        self.queue.end(0).await
+        self.queue.finish(0).await
     }
 }
 
@@ -109,8 +108,8 @@ pub(super) struct Nats {
 }
 
 impl Nats {
-    pub(super) async fn make(server: &nats::Nats) -> Outcome<Self> {
-        let stream = Stream::make(server).await?;
+    pub(super) async fn create(server: &nats::Nats) -> Outcome<Self> {
+        let stream = Stream::create(server).await?;
         let jetstream = jetstream::new(async_nats::connect(server.url()).await?);
         Ok(Self { stream, jetstream })
     }
@@ -121,12 +120,12 @@ impl Broker for Nats {
         self.stream.route()
     }
 
-    async fn consume(&mut self, journal: Arc<Journal>) -> Outcome {
-        let stream = self.jetstream.get_stream(of_nats::NAME).await?;
+    async fn consume(&mut self, timeline: Arc<Timeline>) -> Outcome {
+        let stream = self.jetstream.get_stream(STREAM_NAME).await?;
         let mut messages = stream.create_consumer(pull::Config::default()).await?.messages().await?;
         tokio::spawn(async move {
             while let Some(Ok(message)) = messages.next().await {
-                journal.arrived(&message.payload);
+                timeline.record_payload(&message.payload);
                 if message.ack().await.is_err() {
                     return; // The wait for the events times out and reports how many are missing.
                 }
@@ -136,11 +135,11 @@ impl Broker for Nats {
     }
 
     async fn publish(&self, body: String) -> Outcome {
-        self.jetstream.publish(format!("{}.order.placed", of_nats::NAME), body.into()).await?;
+        self.jetstream.publish(format!("{STREAM_NAME}.order.placed"), body.into()).await?;
         Ok(())
     }
 
-    async fn end(self, events: i64) -> Outcome {
-        self.stream.end(events).await
+    async fn finish(self, events: i64) -> Outcome {
+        self.stream.finish(events).await
     }
 }

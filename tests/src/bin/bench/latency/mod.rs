@@ -1,7 +1,7 @@
 //! End-to-end latency from producer to consumer through the relay binary, and the relay's CPU and memory use.
 
 mod broker;
-pub(crate) mod journal;
+pub(crate) mod timeline;
 mod writers;
 
 use std::sync::Arc;
@@ -9,13 +9,13 @@ use std::sync::Arc;
 use outbox_pg::{SchemaName, migrate};
 
 use self::broker::{Broker, Nats, RabbitMq};
-use self::journal::Journal;
+use self::timeline::Timeline;
 use self::writers::Writers;
 use crate::Outcome;
-use crate::backlog::{clean, must_be_empty};
-use crate::relay_process::{RelayProcess, Shares};
+use crate::backlog::{check_empty, reset_database};
+use crate::relay_process::{CpuUtilization, RelayProcess};
 use crate::report::{Contestant, Figures, Measure, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 pub(crate) const P50: Measure = Measure::new("p50_ms", "p50, ms");
@@ -54,23 +54,24 @@ const CONTESTANTS: [Contestant; 8] = [
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let mut report = Report::new("End-to-end latency", ABOUT);
     let url = servers.postgres()?;
-    report.note("seconds", SECONDS);
-    note_postgres(&mut report, &url).await?;
-    let turn = async |name: &'static str| {
+    report.record_setting("seconds", SECONDS);
+    record_postgres_version(&mut report, &url).await?;
+    let run_one = async |name: &'static str| {
         let rate: i64 = name.rsplit('_').next().unwrap_or_default().parse()?;
-        let turn = Turn { servers, rate, events: usize::try_from(settings.events(rate * SECONDS))?, url: &url };
+        let measurement =
+            Measurement { servers, rate, events: usize::try_from(settings.events(rate * SECONDS))?, url: &url };
         let is_direct = name.contains("_direct_");
         if name.starts_with("rabbitmq") {
-            turn.take(RabbitMq::make(servers.rabbitmq()?).await?, is_direct).await
+            measurement.run(RabbitMq::create(servers.rabbitmq()?).await?, is_direct).await
         } else {
-            turn.take(Nats::make(servers.nats()?).await?, is_direct).await
+            measurement.run(Nats::create(servers.nats()?).await?, is_direct).await
         }
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 
-struct Turn<'a> {
+struct Measurement<'a> {
     servers: &'a Servers,
     url: &'a str,
     /// In events per second.
@@ -78,36 +79,36 @@ struct Turn<'a> {
     events: usize,
 }
 
-impl Turn<'_> {
-    async fn take(&self, mut broker: impl Broker, is_direct: bool) -> Outcome<Figures> {
-        let mut connection = clean(self.url).await?;
+impl Measurement<'_> {
+    async fn run(&self, mut broker: impl Broker, is_direct: bool) -> Outcome<Figures> {
+        let mut connection = reset_database(self.url).await?;
         migrate::up(&mut connection, &SchemaName::default()).await?;
-        let journal = Arc::new(Journal::new(WARM_UP + self.events));
-        broker.consume(Arc::clone(&journal)).await?;
+        let timeline = Arc::new(Timeline::new(WARM_UP + self.events));
+        broker.consume(Arc::clone(&timeline)).await?;
         let relay = if is_direct { None } else { Some(RelayProcess::start(self.url, &broker.route())?) };
         let direct = is_direct.then_some(&broker);
-        let mut writers = Writers::connect(self.url, &journal, direct).await?;
+        let mut writers = Writers::connect(self.url, &timeline, direct).await?;
         writers.write(0..WARM_UP, self.rate).await?;
-        journal.all_arrived(0..WARM_UP).await?;
+        timeline.wait_for_arrivals(0..WARM_UP).await?;
 
         let postgres = self.servers.postgres_process().1;
         let processes = [(CPU_RELAY, relay.as_ref().map(RelayProcess::identity)), (CPU_POSTGRES, postgres)];
-        let shares = Shares::begin(processes);
+        let cpu = CpuUtilization::start(processes);
         let measured = WARM_UP..WARM_UP + self.events;
         writers.write(measured.clone(), self.rate).await?;
-        journal.all_arrived(measured.clone()).await?;
-        let shares = shares.end();
+        timeline.wait_for_arrivals(measured.clone()).await?;
+        let cpu = cpu.stop();
 
-        let [p50, p99, max] = journal.ways(measured.clone());
-        let [commit, ..] = journal.transactions(measured);
+        let [p50, p99, max] = timeline.latency_percentiles(measured.clone());
+        let [commit, ..] = timeline.transaction_percentiles(measured);
         let mut figures = vec![(P50, p50), (P99, p99), (MAX, max), (COMMIT, commit)];
-        figures.extend(shares);
+        figures.extend(cpu);
         if let Some(relay) = relay {
             figures.push((MEMORY, relay.resident_megabytes()?));
             relay.stop()?;
-            must_be_empty(&mut connection).await?;
+            check_empty(&mut connection).await?;
         }
-        broker.end(i64::try_from(journal.len())?).await?;
+        broker.finish(i64::try_from(timeline.len())?).await?;
         Ok(figures)
     }
 }

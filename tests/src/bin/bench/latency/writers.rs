@@ -8,7 +8,7 @@ use sqlx::{Connection as _, PgConnection};
 use tokio::time::{Instant, sleep_until};
 
 use super::broker::Broker;
-use super::journal::{Journal, payload};
+use super::timeline::{Timeline, payload};
 use crate::Outcome;
 
 /// The size of a typical service's connection pool.
@@ -19,32 +19,32 @@ const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, e
 
 pub(super) struct Writers<'a, B> {
     connections: Vec<PgConnection>,
-    journal: &'a Journal,
+    timeline: &'a Timeline,
     /// Set for the baseline, in which the producer publishes directly after each commit.
     direct: Option<&'a B>,
 }
 
 impl<'a, B: Broker> Writers<'a, B> {
-    pub(super) async fn connect(url: &str, journal: &'a Journal, direct: Option<&'a B>) -> Outcome<Self> {
+    pub(super) async fn connect(url: &str, timeline: &'a Timeline, direct: Option<&'a B>) -> Outcome<Self> {
         let connections = try_join_all((0..CONNECTIONS).map(|_| PgConnection::connect(url))).await?;
-        Ok(Self { connections, journal, direct })
+        Ok(Self { connections, timeline, direct })
     }
 
     /// Commits the events with the given numbers at `rate` events per second.
     pub(super) async fn write(&mut self, numbers: Range<usize>, rate: i64) -> Outcome {
-        let (journal, direct, begun) = (self.journal, self.direct, Instant::now());
+        let (timeline, direct, started) = (self.timeline, self.direct, Instant::now());
         let writers = self.connections.iter_mut().enumerate().map(|(writer, connection)| {
             let numbers = numbers.clone();
             async move {
-                for place in (writer..numbers.len()).step_by(CONNECTIONS) {
-                    sleep_until(due(begun, place, rate)).await;
-                    let number = numbers.start + place;
-                    journal.begins(number);
+                for index in (writer..numbers.len()).step_by(CONNECTIONS) {
+                    sleep_until(due(started, index, rate)).await;
+                    let number = numbers.start + index;
+                    timeline.record_start(number);
                     let mut transaction = connection.begin().await?;
                     let insert = sqlx::query(INSERT).bind(number.to_string()).bind(payload(number));
                     insert.execute(&mut *transaction).await?;
                     transaction.commit().await?;
-                    journal.committed(number);
+                    timeline.record_commit(number);
                     if let Some(broker) = direct {
                         broker.publish(payload(number)).await?;
                     }
@@ -58,9 +58,9 @@ impl<'a, B: Broker> Writers<'a, B> {
 }
 
 /// Schedules an event at a random time within its interval, so that commits do not synchronize with any timer.
-fn due(begun: Instant, place: usize, rate: i64) -> Instant {
+fn due(started: Instant, index: usize, rate: i64) -> Instant {
     // Both values are far below 2^53, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
-    let (place, rate) = (place as f64, rate as f64);
-    begun + Duration::from_secs_f64((place + fastrand::f64()) / rate)
+    let (index, rate) = (index as f64, rate as f64);
+    started + Duration::from_secs_f64((index + fastrand::f64()) / rate)
 }

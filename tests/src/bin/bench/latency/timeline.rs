@@ -10,28 +10,28 @@ use tokio::time::timeout;
 use crate::Outcome;
 
 /// The time to wait for events, far above any measured latency.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The timestamps of one event, in microseconds since recording began. 0 means not yet recorded.
 #[derive(Debug, Default)]
-struct Moments {
-    begun: AtomicU64,
+struct Timestamps {
+    started: AtomicU64,
     committed: AtomicU64,
     arrived: AtomicU64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Journal {
-    since: Instant,
-    events: Vec<Moments>,
+pub(crate) struct Timeline {
+    origin: Instant,
+    events: Vec<Timestamps>,
     arrival: Notify,
 }
 
-impl Journal {
+impl Timeline {
     /// Allocates timestamps for the event numbers `0..total`.
     pub(crate) fn new(total: usize) -> Self {
-        let events = (0..total).map(|_| Moments::default()).collect();
-        Self { since: Instant::now(), events, arrival: Notify::new() }
+        let events = (0..total).map(|_| Timestamps::default()).collect();
+        Self { origin: Instant::now(), events, arrival: Notify::new() }
     }
 
     pub(crate) fn len(&self) -> usize {
@@ -39,19 +39,19 @@ impl Journal {
     }
 
     fn now(&self) -> u64 {
-        u64::try_from(self.since.elapsed().as_micros()).unwrap_or(u64::MAX).max(1)
+        u64::try_from(self.origin.elapsed().as_micros()).unwrap_or(u64::MAX).max(1)
     }
 
-    pub(crate) fn begins(&self, number: usize) {
-        self.events[number].begun.store(self.now(), Relaxed);
+    pub(crate) fn record_start(&self, number: usize) {
+        self.events[number].started.store(self.now(), Relaxed);
     }
 
-    pub(crate) fn committed(&self, number: usize) {
+    pub(crate) fn record_commit(&self, number: usize) {
         self.events[number].committed.store(self.now(), Relaxed);
     }
 
     /// Records the arrival of the event whose number is in `payload`.
-    pub(crate) fn arrived(&self, payload: &[u8]) {
+    pub(crate) fn record_payload(&self, payload: &[u8]) {
         if let Some(number) = number(payload) {
             self.record_arrival(number);
         }
@@ -66,32 +66,32 @@ impl Journal {
     }
 
     /// Waits until the consumer has received all of the given events.
-    pub(crate) async fn all_arrived(&self, numbers: Range<usize>) -> Outcome {
+    pub(crate) async fn wait_for_arrivals(&self, numbers: Range<usize>) -> Outcome {
         let missing =
-            |among: Range<usize>| self.events[among].iter().filter(|event| event.arrived.load(Relaxed) == 0).count();
+            |range: Range<usize>| self.events[range].iter().filter(|event| event.arrived.load(Relaxed) == 0).count();
         let all = async {
             // Check the last event first, to avoid scanning the whole range after every arrival.
             while missing(numbers.end - 1..numbers.end) > 0 || missing(numbers.clone()) > 0 {
                 self.arrival.notified().await;
             }
         };
-        let late = |_| format!("{} events did not arrive within {PATIENCE:?}", missing(numbers.clone())).into();
-        timeout(PATIENCE, all).await.map_err(late)
+        let timed_out = |_| format!("{} events did not arrive within {TIMEOUT:?}", missing(numbers.clone())).into();
+        timeout(TIMEOUT, all).await.map_err(timed_out)
     }
 
     /// Returns the median, 99th percentile and maximum time from an event's start to its arrival, in milliseconds.
-    pub(crate) fn ways(&self, numbers: Range<usize>) -> [f64; 3] {
-        self.between(numbers, |event| &event.arrived)
+    pub(crate) fn latency_percentiles(&self, numbers: Range<usize>) -> [f64; 3] {
+        self.percentiles_until(numbers, |event| &event.arrived)
     }
 
     /// Returns the median, 99th percentile and maximum transaction duration, in milliseconds.
-    pub(crate) fn transactions(&self, numbers: Range<usize>) -> [f64; 3] {
-        self.between(numbers, |event| &event.committed)
+    pub(crate) fn transaction_percentiles(&self, numbers: Range<usize>) -> [f64; 3] {
+        self.percentiles_until(numbers, |event| &event.committed)
     }
 
-    fn between(&self, numbers: Range<usize>, end: impl Fn(&Moments) -> &AtomicU64) -> [f64; 3] {
-        let took = |event: &Moments| end(event).load(Relaxed).saturating_sub(event.begun.load(Relaxed));
-        percentiles(self.events[numbers].iter().map(took).collect())
+    fn percentiles_until(&self, numbers: Range<usize>, end: impl Fn(&Timestamps) -> &AtomicU64) -> [f64; 3] {
+        let elapsed = |event: &Timestamps| end(event).load(Relaxed).saturating_sub(event.started.load(Relaxed));
+        percentiles(self.events[numbers].iter().map(elapsed).collect())
     }
 }
 
