@@ -1,31 +1,28 @@
-//! A scenario's first figure as bars, with a line from the lowest round to the highest.
+//! An SVG bar chart of a scenario's first measure. Bars show medians, and lines show the range across rounds.
 
 use std::fmt::Write as _;
 
 use crate::report::{Report, Spread, number};
 
-const WIDTH: f64 = 760.0;
+pub(crate) const WIDTH: f64 = 760.0;
 const ROW: f64 = 34.0;
 const TOP: f64 = 46.0;
-/// Names stand left of the bars, figures right of them.
+/// The widths reserved for names to the left of the bars and for values to the right.
 const NAMES: f64 = 200.0;
 const FIGURES: f64 = 90.0;
 
-/// Who is compared with a baseline is drawn in colour, baselines in grey. The ground belongs to the picture, so that it can
-/// be read wherever it stands, on light pages and on dark ones.
+/// Baselines are grey and other contestants are blue. The chart has its own background, so it is legible on both light
+/// and dark pages.
 const STYLE: &str = "\
 .ground{fill:#fff}text{fill:#1f2328}path{stroke:#1f2328;stroke-width:1.5}.ours{fill:#4c8fc4}.baseline{fill:#b3b8bd}
 @media(prefers-color-scheme:dark){\
 .ground{fill:#15191e}text{fill:#e6edf3}path{stroke:#e6edf3}.ours{fill:#3f7fb3}.baseline{fill:#5c636b}}";
 
-/// The SVG.
+/// Renders the chart as an SVG document.
 pub(crate) fn draw(report: &Report) -> String {
     let Some(measure) = report.measures().first().copied() else { return String::new() };
-    let rows: Vec<_> = report
-        .results
-        .iter()
-        .filter_map(|(contestant, turns)| Some((contestant, Spread::of(turns, measure)?)))
-        .collect();
+    let rows: Vec<_> =
+        report.results.iter().filter_map(|(contestant, runs)| Some((contestant, Spread::of(runs, measure)?))).collect();
     let longest = rows.iter().map(|(_, spread)| spread.highest).fold(f64::MIN_POSITIVE, f64::max);
     let length = |value: f64| value / longest * (WIDTH - NAMES - FIGURES);
     let (mut y, mut bars) = (TOP, String::new());
@@ -48,10 +45,14 @@ pub(crate) fn draw(report: &Report) -> String {
         );
         y += ROW;
     }
+    document(&format!("{}: {}", report.title, measure.heading), y, &bars)
+}
+
+/// Wraps SVG elements in a document with a style sheet, a background and a title.
+pub(crate) fn document(title: &str, height: f64, elements: &str) -> String {
     format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {y}\" font-family=\"sans-serif\" \
+        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {WIDTH} {height}\" font-family=\"sans-serif\" \
          font-size=\"13\">\n<style>{STYLE}</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n\
-         <text x=\"12\" y=\"26\" font-size=\"15\">{}: {}</text>\n{bars}</svg>\n",
-        report.title, measure.heading,
+         <text x=\"12\" y=\"26\" font-size=\"15\">{title}</text>\n{elements}</svg>\n"
     )
 }

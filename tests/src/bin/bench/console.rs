@@ -9,11 +9,11 @@ use tokio::time::{sleep, timeout};
 
 use crate::Outcome;
 use crate::backlog::Backlog;
-use crate::brokers::Place as _;
+use crate::brokers::Destination as _;
 use crate::brokers::nats::Stream;
 use crate::relay_process::RelayProcess;
 use crate::report::{Contestant, EVENTS_PER_SECOND, Figures, Measure, Report};
-use crate::servers::{Servers, note_postgres};
+use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
@@ -26,7 +26,7 @@ const CONTESTANTS: [Contestant; 2] = [
     Contestant::new("five-open", "five consoles are open, one on each section").against(&["closed"]),
 ];
 
-/// The first five are the sections that stay open.
+/// The pages to time. The first five are the sections that the open consoles reload.
 const PAGES: [(Measure, &str); 8] = [
     (Measure::new("overview_ms", "overview, ms"), "/ui/"),
     (Measure::new("events_ms", "events, ms"), "/ui/events?state=pending"),
@@ -38,7 +38,7 @@ const PAGES: [(Measure, &str); 8] = [
     (Measure::new("search_ms", "search, ms"), "/ui/events?aggregate_id=absent"),
 ];
 
-/// Each has its own aggregate, so that a timeline must scan the backlog.
+/// Each dead letter has its own aggregate, so that building its timeline must scan the backlog.
 const DEAD_LETTERS: &str = "
     INSERT INTO outbox.dead_letters
     SELECT n, lpad(to_hex(n), 32, '0')::uuid, 'order', 'dead-' || n, 'order.placed', to_json(repeat('x', 98)), NULL, NULL,
@@ -47,19 +47,19 @@ const DEAD_LETTERS: &str = "
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
     let (mut report, url) = (Report::new("Console", ABOUT), servers.postgres()?);
-    note_postgres(&mut report, &url).await?;
-    // The margin is delivered while the pages are timed.
+    record_postgres_version(&mut report, &url).await?;
+    // The 200,000 events beyond 2,000,000 are delivered while the pages are being timed.
     let backlog = Backlog { events: settings.events(2_200_000), aggregates: 10_000, payload: 100 };
     let dead_letters = (backlog.events / 22).max(1);
-    backlog.note(&mut report);
-    report.note("dead letters", dead_letters);
+    backlog.record_settings(&mut report);
+    report.record_setting("dead letters", dead_letters);
     let mut connection = backlog.write(&url).await?;
     sqlx::query(DEAD_LETTERS).bind(dead_letters).execute(&mut connection).await?;
     sqlx::raw_sql("VACUUM ANALYZE outbox.dead_letters").execute(&mut connection).await?;
     let (window, mut delivered) = (Duration::from_secs(if settings.quick { 1 } else { 8 }), 0);
-    let turn = async |name: &'static str| {
+    let run_one = async |name: &'static str| {
         Backlog { events: delivered, ..backlog }.fill(&mut connection, "outbox.events").await?;
-        let stream = Stream::make(servers.nats()?).await?;
+        let stream = Stream::create(servers.nats()?).await?;
         let relay = RelayProcess::start(&url, &stream.route())?;
         let figures = measure(relay.port, if name == "closed" { 0 } else { 5 }, window).await?;
         relay.stop()?;
@@ -68,10 +68,10 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
             return Err("the backlog ran out during the measurement; raise --events".into());
         }
         delivered = backlog.events - left;
-        stream.end(delivered).await?;
+        stream.finish(delivered).await?;
         Ok(figures)
     };
-    report.take_turns(settings, CONTESTANTS.to_vec(), turn).await?;
+    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
 
@@ -91,7 +91,7 @@ async fn measure(port: u16, consoles: usize, window: Duration) -> Outcome<Figure
     Ok(figures)
 }
 
-/// Returns only on failure.
+/// Reloads a page at its refresh interval. Returns only on failure.
 async fn keep_open(port: u16, path: &str) -> Outcome {
     loop {
         let page = get(port, path).await?;

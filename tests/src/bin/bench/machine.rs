@@ -1,4 +1,4 @@
-//! The machine that figures come from, and the processor time that a turn takes of it.
+//! A description of the benchmark machine, and measurement of CPU time through `/proc`.
 
 use std::collections::HashMap;
 use std::fs;
@@ -11,28 +11,29 @@ use serde_json::{Value, json};
 use crate::Outcome;
 use crate::report::{EVENTS_PER_SECOND, Figures, Measure};
 
-pub(crate) const CPU_HERE: Measure = Measure::new("cpu_us_per_event", "client CPU, µs/event");
+pub(crate) const CPU_CLIENT: Measure = Measure::new("cpu_us_per_event", "client CPU, µs/event");
 pub(crate) const CPU_POSTGRES: Measure = Measure::new("postgres_cpu_us_per_event", "PostgreSQL CPU, µs/event");
 pub(crate) const CPU_BROKER: Measure = Measure::new("broker_cpu_us_per_event", "broker CPU, µs/event");
 
-/// Linux tells processor time in hundredths of a second on every machine that matters here.
+/// Linux reports CPU time in ticks of 10 ms (`USER_HZ` is 100) on all supported architectures.
 const MICROS_PER_TICK: u64 = 10_000;
 
-/// What must be known about the machine to read a figure.
+/// The hardware, load, date and commit that are recorded with each report.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Machine {
     pub(crate) cores: usize,
     pub(crate) model: String,
-    /// Processes at work in the last minute, before the scenario began.
+    /// The one-minute load average before the scenario started.
     pub(crate) load: f64,
     pub(crate) day: String,
     pub(crate) commit: String,
 }
 
 impl Machine {
-    pub(crate) fn look() -> Outcome<Self> {
+    pub(crate) fn detect() -> Outcome<Self> {
         let cpu = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-        let model = cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, it)| it));
+        let model =
+            cpu.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": ").map(|(_, value)| value));
         let load = fs::read_to_string("/proc/loadavg").unwrap_or_default();
         let now = outbox_core::rfc3339_micros(SystemTime::now());
         let describe = ["describe", "--always", "--dirty", "--exclude=*"];
@@ -57,28 +58,28 @@ pub(crate) fn build() -> &'static str {
     if cfg!(debug_assertions) { "debug build" } else { "optimized build" }
 }
 
-/// Time and processor time since it was started.
+/// Measures elapsed time and CPU time.
 #[derive(Debug)]
 pub(crate) struct Meter {
-    begun: Instant,
-    here: u64,
+    started_at: Instant,
+    own_micros: u64,
     servers: Vec<(Measure, u32, u64)>,
 }
 
 impl Meter {
-    /// Begins to measure, with the processor time of these servers and their children.
+    /// Starts measuring this process and the given servers, including their descendants.
     pub(crate) fn start(servers: impl IntoIterator<Item = (Measure, Option<Identity>)>) -> Self {
-        let started = |(measure, process): (Measure, Option<Identity>)| {
+        let sample = |(measure, process): (Measure, Option<Identity>)| {
             let pid = process?.pid;
-            Some((measure, pid, micros_of_tree(pid)))
+            Some((measure, pid, tree_cpu_micros(pid)))
         };
-        let servers = servers.into_iter().filter_map(started).collect();
-        Self { servers, here: micros_here(), begun: Instant::now() }
+        let servers = servers.into_iter().filter_map(sample).collect();
+        Self { servers, own_micros: own_cpu_micros(), started_at: Instant::now() }
     }
 
-    /// What so many events took.
+    /// Returns the throughput and the CPU time per event.
     pub(crate) fn stop(self, events: i64) -> Figures {
-        self.figures(events, micros_here().saturating_sub(self.here))
+        self.figures(events, own_cpu_micros().saturating_sub(self.own_micros))
     }
 
     /// Like [`Self::stop`], for a client that is a separate process started after the meter.
@@ -86,28 +87,30 @@ impl Meter {
         self.figures(events, read(&client.pid.to_string()).map_or(0, |process| process.micros))
     }
 
-    // Numbers of events and microseconds are far below 2^53, so exact.
+    // Event counts and microseconds are far below 2^53, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
     fn figures(&self, events: i64, client_micros: u64) -> Figures {
-        let took = self.begun.elapsed().as_secs_f64();
-        let each = |since: u64, now: u64| now.saturating_sub(since) as f64 / events as f64;
-        let mut figures = vec![(EVENTS_PER_SECOND, events as f64 / took), (CPU_HERE, each(0, client_micros))];
-        figures.extend(self.servers.iter().map(|(measure, pid, since)| (*measure, each(*since, micros_of_tree(*pid)))));
+        let elapsed = self.started_at.elapsed().as_secs_f64();
+        let per_event = |since: u64, now: u64| now.saturating_sub(since) as f64 / events as f64;
+        let mut figures = vec![(EVENTS_PER_SECOND, events as f64 / elapsed), (CPU_CLIENT, per_event(0, client_micros))];
+        figures.extend(
+            self.servers.iter().map(|(measure, pid, since)| (*measure, per_event(*since, tree_cpu_micros(*pid)))),
+        );
         figures
     }
 }
 
-/// A process as `/proc/PID/stat` has it.
+/// The parent and CPU time of a process, from `/proc/PID/stat`.
 struct Process {
     parent: u32,
     micros: u64,
-    /// Of children that have ended.
+    /// The CPU time of children that have exited and been reaped.
     children_micros: u64,
 }
 
 fn read(pid: &str) -> Option<Process> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The command's name is in parentheses and may hold blanks; after it comes the state.
+    // The command name is in parentheses and may contain spaces. The first field after it is the state.
     let fields: Vec<_> = stat.rsplit_once(')')?.1.split_whitespace().collect();
     let ticks = |first: usize| -> Option<u64> {
         Some(fields.get(first)?.parse::<u64>().ok()? + fields.get(first + 1)?.parse::<u64>().ok()?)
@@ -119,19 +122,30 @@ fn read(pid: &str) -> Option<Process> {
     })
 }
 
-fn micros_here() -> u64 {
+fn own_cpu_micros() -> u64 {
     read("self").map_or(0, |process| process.micros)
 }
 
-/// The processor time of a server with everything that it has started.
-pub(crate) fn micros_of_tree(root: u32) -> u64 {
+/// Returns the CPU time of a JVM's JIT compiler threads in microseconds, or 0 for any other process.
+pub(crate) fn jit_micros(pid: u32) -> u64 {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    // Linux truncates thread names such as `C2 CompilerThread0` to 15 bytes.
+    threads
+        .filter(|thread| fs::read_to_string(thread.path().join("comm")).is_ok_and(|name| name.contains("CompilerThre")))
+        .filter_map(|thread| read(&format!("{pid}/task/{}", thread.file_name().to_string_lossy())))
+        .map(|thread| thread.micros)
+        .sum()
+}
+
+/// Returns the CPU time of a process and all its descendants, in microseconds.
+pub(crate) fn tree_cpu_micros(root: u32) -> u64 {
     let names =
         fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().into_string().ok());
     let processes: HashMap<u32, Process> = names.filter_map(|name| Some((name.parse().ok()?, read(&name)?))).collect();
-    let (mut sum, mut open) = (0, vec![root]);
-    while let Some(pid) = open.pop() {
+    let (mut sum, mut pending) = (0, vec![root]);
+    while let Some(pid) = pending.pop() {
         sum += processes.get(&pid).map_or(0, |process| process.micros + process.children_micros);
-        open.extend(processes.iter().filter(|(_, process)| process.parent == pid).map(|(pid, _)| *pid));
+        pending.extend(processes.iter().filter(|(_, process)| process.parent == pid).map(|(pid, _)| *pid));
     }
     sum
 }

@@ -1,4 +1,4 @@
-//! The relay's process, and what Linux tells of it and of others.
+//! Runs the relay binary as a child process, and reads the memory and CPU use of processes from `/proc`.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -9,39 +9,39 @@ use outbox_services::process::{Guard, Identity, free_port, private_dir, run, wai
 use tokio::task::block_in_place;
 
 use crate::Outcome;
-use crate::machine::micros_of_tree;
+use crate::machine::tree_cpu_micros;
 use crate::report::{Figures, Measure};
 
-/// A start or a stop takes far less, also on a busy machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The timeout for starting or stopping the relay, with ample margin for a busy machine.
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What the relay logs once a commit wakes it.
-const LISTENS: &str = "listening for commit notifications";
+/// The log message that shows that the relay is ready to be woken by commits.
+const READY_MESSAGE: &str = "listening for commit notifications";
 
 #[derive(Debug)]
 pub(crate) struct RelayProcess {
     child: Child,
     identity: Identity,
-    /// The loopback port of its admin listener.
+    /// The loopback port of the relay's admin listener.
     pub(crate) port: u16,
     log: PathBuf,
-    // Ends the process when we end in any way, and removes its directory.
+    // Kills the relay and removes its directory, even if the benchmark itself is killed.
     _guard: Guard,
 }
 
 impl RelayProcess {
-    /// Starts the binary beside this one with its default settings, but for the port of its probes, and waits until it
-    /// listens for commits.
+    /// Starts the `outbox-relay` binary from the benchmark's directory and waits until it listens for commit
+    /// notifications. All settings are defaults except the route and the admin port.
     pub(crate) fn start(database: &str, route: &[(&str, String)]) -> Outcome<Self> {
         let relay = Self::spawn(database, "", |command| {
             command
                 .envs(route.iter().map(|(key, value)| (format!("OUTBOX__ROUTE__0__{key}"), value)))
                 .stdout(Stdio::null())
         })?;
-        let listens = || relay.log().contains(LISTENS);
-        block_in_place(|| wait_until(PATIENCE, || listens() || !relay.identity.is_alive()));
-        if !listens() {
-            return Err(format!("the relay does not listen for commits:\n{}", relay.log()).into());
+        let is_ready = || relay.log().contains(READY_MESSAGE);
+        block_in_place(|| wait_until(TIMEOUT, || is_ready() || !relay.identity.is_alive()));
+        if !is_ready() {
+            return Err(format!("the relay did not start listening for commits:\n{}", relay.log()).into());
         }
         Ok(relay)
     }
@@ -53,6 +53,11 @@ impl RelayProcess {
         Ok((relay, output))
     }
 
+    /// Starts the binary with a TOML configuration, without waiting for it.
+    pub(crate) fn start_with_config(database: &str, config: &str) -> Outcome<Self> {
+        Self::spawn(database, config, |command| command.stdout(Stdio::null()))
+    }
+
     fn spawn(database: &str, config: &str, adjust: impl FnOnce(&mut Command) -> &mut Command) -> Outcome<Self> {
         let dir = private_dir("outbox-bench")?;
         let mut guard = Guard::new(&dir)?;
@@ -61,7 +66,7 @@ impl RelayProcess {
         command.env("OUTBOX__ADMIN__LISTEN", format!("127.0.0.1:{port}"));
         adjust(&mut command).arg("run").stderr(File::create(&log)?);
         let child = command.spawn().map_err(|error| format!("{}: {error}", command.get_program().display()))?;
-        let identity = Identity::of(child.id()).ok_or("the relay ended at once")?;
+        let identity = Identity::of(child.id()).ok_or("the relay exited during start-up")?;
         guard.watch(&identity)?;
         Ok(Self { child, identity, port, log, _guard: guard })
     }
@@ -74,17 +79,18 @@ impl RelayProcess {
         self.identity.clone()
     }
 
-    /// The memory that it holds.
+    /// Returns the current resident set size.
     pub(crate) fn resident_megabytes(&self) -> Outcome<f64> {
         megabytes(&self.identity, "VmRSS:")
     }
 
-    /// The same without the pages of files, its own binary's above all: the system takes those back as it likes.
+    /// Returns the resident anonymous memory. This excludes file-backed pages, mainly the executable, which the kernel
+    /// can reclaim at any time.
     pub(crate) fn private_megabytes(&self) -> Outcome<f64> {
         megabytes(&self.identity, "RssAnon:")
     }
 
-    /// The most memory that it has held.
+    /// Returns the peak resident set size.
     pub(crate) fn peak_megabytes(&self) -> Outcome<f64> {
         peak_megabytes(&self.identity)
     }
@@ -96,20 +102,20 @@ impl RelayProcess {
         Ok(())
     }
 
-    /// Asks it to stop in order, and waits for that.
+    /// Sends SIGTERM and waits for a successful exit.
     pub(crate) fn stop(mut self) -> Outcome {
         self.identity.signal("TERM")?;
-        let mut ended = None;
+        let mut exit_status = None;
         block_in_place(|| {
-            wait_until(PATIENCE, || {
-                ended = self.child.try_wait().ok().flatten();
-                ended.is_some()
+            wait_until(TIMEOUT, || {
+                exit_status = self.child.try_wait().ok().flatten();
+                exit_status.is_some()
             })
         });
-        match ended {
+        match exit_status {
             Some(status) if status.success() => Ok(()),
-            Some(status) => Err(format!("the relay ended with {status}").into()),
-            None => Err(format!("the relay did not end within {PATIENCE:?}").into()),
+            Some(status) => Err(format!("the relay exited with {status}").into()),
+            None => Err(format!("the relay did not exit within {TIMEOUT:?}").into()),
         }
     }
 }
@@ -136,32 +142,33 @@ pub(crate) fn peak_megabytes(process: &Identity) -> Outcome<f64> {
 fn megabytes(process: &Identity, name: &str) -> Outcome<f64> {
     let status = fs::read_to_string(PathBuf::from(format!("/proc/{}/status", process.pid)))?;
     let value = status.lines().find_map(|line| line.strip_prefix(name)?.trim().strip_suffix(" kB"));
-    let kilobytes: f64 = value.ok_or("the process has ended")?.parse()?;
+    let kilobytes: f64 = value.ok_or("the process has exited")?.parse()?;
     Ok(kilobytes * 1024.0 / 1e6)
 }
 
-/// Processor time of several processes with their children, as shares of one core.
+/// Measures the CPU utilization of several processes, including their descendants.
 #[derive(Debug)]
-pub(crate) struct Shares {
-    begun: Instant,
+pub(crate) struct CpuUtilization {
+    started_at: Instant,
     processes: Vec<(Measure, u32, u64)>,
 }
 
-impl Shares {
-    pub(crate) fn begin(processes: impl IntoIterator<Item = (Measure, Option<Identity>)>) -> Self {
-        let begun = |(measure, identity): (Measure, Option<Identity>)| {
+impl CpuUtilization {
+    pub(crate) fn start(processes: impl IntoIterator<Item = (Measure, Option<Identity>)>) -> Self {
+        let sample = |(measure, identity): (Measure, Option<Identity>)| {
             let pid = identity?.pid;
-            Some((measure, pid, micros_of_tree(pid)))
+            Some((measure, pid, tree_cpu_micros(pid)))
         };
-        Self { begun: Instant::now(), processes: processes.into_iter().filter_map(begun).collect() }
+        Self { started_at: Instant::now(), processes: processes.into_iter().filter_map(sample).collect() }
     }
 
-    /// In percent.
-    // Microseconds are far below 2^53, so exact.
+    /// Returns each utilization as a percentage of one core.
+    // The durations are far below 2^53 microseconds, so the casts are exact.
     #[allow(clippy::cast_precision_loss)]
-    pub(crate) fn end(self) -> Figures {
-        let took = self.begun.elapsed().as_micros() as f64;
-        let share = |(measure, pid, since)| (measure, micros_of_tree(pid).saturating_sub(since) as f64 / took * 100.0);
+    pub(crate) fn stop(self) -> Figures {
+        let elapsed = self.started_at.elapsed().as_micros() as f64;
+        let share =
+            |(measure, pid, since)| (measure, tree_cpu_micros(pid).saturating_sub(since) as f64 / elapsed * 100.0);
         self.processes.into_iter().map(share).collect()
     }
 }

@@ -1,11 +1,11 @@
-//! What a scenario measures: contestants that take turns, and the medians of their figures.
+//! Runs a scenario's contestants in rounds, and computes the medians and ratios of their results.
 
 use serde_json::{Value, json};
 
 use crate::Outcome;
 use crate::settings::Settings;
 
-/// Something that is measured in a turn, with its key in the JSON and its heading in the table.
+/// A measured quantity, with its JSON key and its table heading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Measure {
     pub(crate) key: &'static str,
@@ -20,109 +20,163 @@ impl Measure {
 
 pub(crate) const EVENTS_PER_SECOND: Measure = Measure::new("events_per_second", "events/s");
 
-/// What one turn gave. The first one is what is compared and drawn; each turn of a scenario begins with the same.
+/// The results of one run. The first measure is the one that is compared and charted, so all runs of a scenario, or of
+/// a case, must start with the same measure.
 pub(crate) type Figures = Vec<(Measure, f64)>;
 
-/// One design that takes part.
+/// The direction in which a measure improves.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Better {
+    Higher,
+    Lower,
+}
+
+/// A workload in a scenario that runs the same contestants on several workloads.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Case {
+    pub(crate) name: &'static str,
+    /// A short label for headings and charts.
+    pub(crate) about: &'static str,
+}
+
+/// A design under test: a configuration of the relay, or a baseline.
 #[derive(Debug, Clone)]
 pub(crate) struct Contestant {
     pub(crate) name: &'static str,
-    /// A sentence for the page, without its stop.
+    /// The description in the report, without a final period.
     pub(crate) about: &'static str,
-    /// The contestants that it is compared with.
+    /// The names of this contestant's baselines.
     pub(crate) against: &'static [&'static str],
+    /// If set, the contestant is compared only with baselines of the same case.
+    pub(crate) case: Option<Case>,
 }
 
 impl Contestant {
     pub(crate) const fn new(name: &'static str, about: &'static str) -> Self {
-        Self { name, about, against: &[] }
+        Self { name, about, against: &[], case: None }
     }
 
-    /// Names its baselines: ratios to them are reported.
+    /// Sets the baselines. The report includes the ratio to each.
     pub(crate) const fn against(mut self, baselines: &'static [&'static str]) -> Self {
         self.against = baselines;
         self
     }
+
+    /// Whether `--only` is absent or names this contestant or its case.
+    pub(crate) fn is_selected(&self, settings: &Settings) -> bool {
+        settings.only.as_deref().is_none_or(|only| self.selectors().any(|name| name == only))
+    }
+
+    /// The values of `--only` that select this contestant.
+    fn selectors(&self) -> impl Iterator<Item = &'static str> {
+        self.case.map(|case| case.name).into_iter().chain([self.name])
+    }
 }
 
-/// A scenario's result: all that its page says.
+/// The description, settings and results of a scenario.
 #[derive(Debug)]
 pub(crate) struct Report {
     pub(crate) title: &'static str,
     /// Markdown between the title and the table.
     pub(crate) about: String,
-    /// What was chosen, and the versions of what took part.
+    /// The settings and the server versions.
     pub(crate) settings: Vec<(&'static str, Value)>,
     pub(crate) results: Vec<(Contestant, Vec<Figures>)>,
+    /// If not empty, the chart shows these measures as ratios per case, instead of the first measure's values.
+    pub(crate) charted_ratios: Vec<(Measure, Better)>,
 }
 
 impl Report {
     pub(crate) fn new(title: &'static str, about: impl Into<String>) -> Self {
-        Self { title, about: about.into(), settings: Vec::new(), results: Vec::new() }
+        Self { title, about: about.into(), settings: Vec::new(), results: Vec::new(), charted_ratios: Vec::new() }
     }
 
-    /// Notes a setting, or the version of a service.
-    pub(crate) fn note(&mut self, name: &'static str, value: impl Into<Value>) {
+    /// Records a setting or a server version.
+    pub(crate) fn record_setting(&mut self, name: &'static str, value: impl Into<Value>) {
         self.settings.push((name, value.into()));
     }
 
-    /// Lets each contestant have its turn, round after round, so that a busy minute of the machine meets all.
+    /// Runs every contestant once per round, so that a period of high machine load affects all of them.
     ///
-    /// `turn` gets the contestant's name and prepares what it needs itself; what it measures is its own business.
-    pub(crate) async fn take_turns(
+    /// The closure receives the contestant's name and performs one run, including its setup.
+    pub(crate) async fn run_rounds(
         &mut self,
         settings: &Settings,
         contestants: Vec<Contestant>,
-        mut turn: impl AsyncFnMut(&'static str) -> Outcome<Figures>,
+        mut run_one: impl AsyncFnMut(&'static str) -> Outcome<Figures>,
+    ) -> Outcome {
+        self.run_rounds_by_case(settings, contestants, async |contestant: Contestant| run_one(contestant.name).await)
+            .await
+    }
+
+    /// Like [`Self::run_rounds`], but passes the whole contestant, including its case.
+    pub(crate) async fn run_rounds_by_case(
+        &mut self,
+        settings: &Settings,
+        contestants: Vec<Contestant>,
+        mut run_one: impl AsyncFnMut(Contestant) -> Outcome<Figures>,
     ) -> Outcome {
         let rounds = settings.rounds();
-        self.note("rounds", rounds);
-        let wanted = |contestant: &Contestant| settings.only.as_ref().is_none_or(|only| only == contestant.name);
-        let names: Vec<_> = contestants.iter().map(|contestant| contestant.name).collect();
+        self.record_setting("rounds", rounds);
+        let wanted = |contestant: &Contestant| contestant.is_selected(settings);
+        let names = distinct(contestants.iter().flat_map(Contestant::selectors));
         self.results = contestants.into_iter().filter(wanted).map(|contestant| (contestant, Vec::new())).collect();
         if self.results.is_empty() {
             return Err(format!("--only must be one of {names:?}").into());
         }
         for round in 1..=rounds {
-            for (contestant, turns) in &mut self.results {
-                let name = contestant.name;
-                let figures = turn(name).await.map_err(|error| format!("{name}: {error}"))?;
+            for (contestant, runs) in &mut self.results {
+                let name = contestant.selectors().collect::<Vec<_>>().join(" ");
+                let figures = run_one(contestant.clone()).await.map_err(|error| format!("{name}: {error}"))?;
                 let shown: Vec<_> =
                     figures.iter().map(|(measure, value)| format!("{} {}", number(*value), measure.heading)).collect();
                 eprintln!("round {round}: {name}: {}", shown.join(", "));
-                turns.push(figures);
+                runs.push(figures);
             }
         }
         Ok(())
     }
 
-    /// Everything that was measured, in the order of its first appearance.
+    /// Returns all measures in the order of their first appearance.
     pub(crate) fn measures(&self) -> Vec<Measure> {
-        let mut measures = Vec::new();
-        for (measure, _) in self.results.iter().flat_map(|(_, turns)| turns.iter().flatten()) {
-            if !measures.contains(measure) {
-                measures.push(*measure);
-            }
-        }
-        measures
+        distinct(self.results.iter().flat_map(|(_, runs)| runs.iter().flatten()).map(|(measure, _)| *measure))
     }
 
-    /// The ratios of a contestant's first figure to those of its baselines.
+    /// Returns the cases in the order in which they ran.
+    pub(crate) fn cases(&self) -> Vec<Case> {
+        distinct(self.results.iter().filter_map(|(contestant, _)| contestant.case))
+    }
+
+    /// Divides a contestant's median by that of a baseline in the same case. Returns `None` if either is missing.
+    pub(crate) fn ratio(&self, contestant: &Contestant, baseline: &str, measure: Measure) -> Option<f64> {
+        let median = |name: &str| {
+            let (_, runs) =
+                self.results.iter().find(|(other, _)| other.name == name && other.case == contestant.case)?;
+            Some(Spread::of(runs, measure)?.median)
+        };
+        Some(median(contestant.name)? / median(baseline)?)
+    }
+
+    /// Returns a contestant's ratio to each of its baselines, for the report's first measure.
     pub(crate) fn ratios(&self, contestant: &Contestant) -> Vec<(&'static str, f64)> {
         let Some(measure) = self.measures().first().copied() else { return Vec::new() };
-        let median = |name: &str| {
-            let (_, turns) = self.results.iter().find(|(contestant, _)| contestant.name == name)?;
-            Some(Spread::of(turns, measure)?.median)
-        };
-        let Some(own) = median(contestant.name) else { return Vec::new() };
-        contestant.against.iter().filter_map(|name| Some((*name, own / median(name)?))).collect()
+        contestant.against.iter().filter_map(|name| Some((*name, self.ratio(contestant, name, measure)?))).collect()
     }
 
-    /// Everything, for programs.
+    /// Returns a contestant's ratios as a JSON object, by baseline and then by measure.
+    fn ratios_by_measure(&self, contestant: &Contestant) -> Value {
+        let ratios_to = |baseline: &str| -> Value {
+            let entry = |measure: Measure| Some((measure.key, self.ratio(contestant, baseline, measure)?));
+            self.measures().into_iter().filter_map(entry).map(|(key, ratio)| (key.to_owned(), json!(ratio))).collect()
+        };
+        contestant.against.iter().map(|baseline| ((*baseline).to_owned(), ratios_to(baseline))).collect()
+    }
+
+    /// Returns the settings and all results as JSON.
     pub(crate) fn json(&self) -> Value {
-        let results = self.results.iter().map(|(contestant, turns)| {
+        let results = self.results.iter().map(|(contestant, runs)| {
             let medians = self.measures().into_iter().filter_map(|measure| {
-                let spread = Spread::of(turns, measure)?;
+                let spread = Spread::of(runs, measure)?;
                 Some((measure.key.to_owned(), json!(spread.median)))
             });
             let each = |figures: &Figures| -> Value {
@@ -130,19 +184,24 @@ impl Report {
             };
             let ratios: Value =
                 self.ratios(contestant).into_iter().map(|(name, ratio)| (name.to_owned(), json!(ratio))).collect();
-            json!({
+            let mut result = json!({
                 "name": contestant.name,
                 "median": medians.collect::<Value>(),
                 "ratio_to": ratios,
-                "rounds": turns.iter().map(each).collect::<Vec<_>>(),
-            })
+                "rounds": runs.iter().map(each).collect::<Vec<_>>(),
+            });
+            if let Some(case) = contestant.case {
+                result["case"] = json!(case.name);
+                result["ratios_by_measure"] = self.ratios_by_measure(contestant);
+            }
+            result
         });
         let settings: Value = self.settings.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         json!({ "settings": settings, "results": results.collect::<Vec<_>>() })
     }
 }
 
-/// The lowest, the middle and the highest of several rounds.
+/// The minimum, median and maximum of a measure across rounds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct Spread {
     pub(crate) lowest: f64,
@@ -151,15 +210,26 @@ pub(crate) struct Spread {
 }
 
 impl Spread {
-    /// `None` when it was not measured.
-    pub(crate) fn of(turns: &[Figures], measure: Measure) -> Option<Self> {
-        let of_turn = |figures: &Figures| figures.iter().find(|(other, _)| *other == measure).map(|(_, value)| *value);
-        let mut values: Vec<f64> = turns.iter().filter_map(of_turn).collect();
+    /// Returns `None` if no run has this measure.
+    pub(crate) fn of(runs: &[Figures], measure: Measure) -> Option<Self> {
+        let of_run = |figures: &Figures| figures.iter().find(|(other, _)| *other == measure).map(|(_, value)| *value);
+        let mut values: Vec<f64> = runs.iter().filter_map(of_run).collect();
         values.sort_by(f64::total_cmp);
         let middle = values.len() / 2;
         let (upper, lower) = (*values.get(middle)?, *values.get((values.len() - 1) / 2)?);
         Some(Self { lowest: *values.first()?, median: f64::midpoint(lower, upper), highest: *values.last()? })
     }
+}
+
+/// Collects items in the order of their first appearance, without duplicates.
+pub(crate) fn distinct<T: PartialEq>(items: impl IntoIterator<Item = T>) -> Vec<T> {
+    let mut unique = Vec::new();
+    for item in items {
+        if !unique.contains(&item) {
+            unique.push(item);
+        }
+    }
+    unique
 }
 
 /// Formats a value with three significant digits and thousands separators.
@@ -172,8 +242,8 @@ pub(crate) fn number(value: f64) -> String {
     let text = format!("{value:.decimals$}");
     let (whole, fraction) = text.split_once('.').map_or((text.as_str(), ""), |(whole, fraction)| (whole, fraction));
     let mut grouped = String::new();
-    for (place, digit) in whole.chars().enumerate() {
-        if place > 0 && (whole.len() - place).is_multiple_of(3) {
+    for (position, digit) in whole.chars().enumerate() {
+        if position > 0 && (whole.len() - position).is_multiple_of(3) {
             grouped.push(',');
         }
         grouped.push(digit);
@@ -194,12 +264,12 @@ mod tests {
     }
 
     #[test]
-    fn ratios_are_those_of_medians() {
-        let turns = |rates: &[f64]| rates.iter().map(|rate| vec![(EVENTS_PER_SECOND, *rate)]).collect();
+    fn ratios_compare_medians_and_skip_missing_baselines() {
+        let runs = |rates: &[f64]| rates.iter().map(|rate| vec![(EVENTS_PER_SECOND, *rate)]).collect();
         let mut report = Report::new("title", "about");
         report.results = vec![
-            (Contestant::new("ours", "").against(&["bare", "absent"]), turns(&[10.0, 90.0, 30.0])),
-            (Contestant::new("bare", ""), turns(&[40.0, 80.0])),
+            (Contestant::new("ours", "").against(&["bare", "absent"]), runs(&[10.0, 90.0, 30.0])),
+            (Contestant::new("bare", ""), runs(&[40.0, 80.0])),
         ];
         assert_eq!(report.ratios(&report.results[0].0), [("bare", 0.5)]);
         assert_eq!(report.json()["results"][0]["median"]["events_per_second"], 30.0);

@@ -1,4 +1,4 @@
-//! The servers of a run: each is started when a scenario first asks for it, and ends with the run.
+//! The servers shared by scenarios. Each starts on first use and stops when the benchmark exits.
 
 use std::cell::OnceCell;
 
@@ -15,10 +15,10 @@ use crate::Outcome;
 use crate::machine::CPU_POSTGRES;
 use crate::report::{Measure, Report};
 
-/// An own server may be measured elsewhere: its settings are its owner's then.
+/// The environment variable that selects an existing PostgreSQL server. The benchmark does not configure that server.
 const POSTGRES_URL: &str = "OUTBOX_BENCH_PG_URL";
 
-/// Starts nothing by itself.
+/// Lazily started servers.
 #[derive(Debug, Default)]
 pub(crate) struct Servers {
     statement_statistics: bool,
@@ -35,7 +35,7 @@ impl Servers {
         Self { statement_statistics: true, ..Self::default() }
     }
 
-    /// The address of a PostgreSQL that loses nothing when the power fails.
+    /// Returns the URL of the external PostgreSQL server, or else starts one with durable settings.
     pub(crate) fn postgres(&self) -> Outcome<String> {
         if let Ok(url) = std::env::var(POSTGRES_URL) {
             return Ok(url);
@@ -47,23 +47,23 @@ impl Servers {
             }
             Postgres::start(options)
         };
-        Ok(started(&self.postgres, start)?.url())
+        Ok(get_or_start(&self.postgres, start)?.url())
     }
 
-    /// Its process, for the meter; `None` where an address was given.
+    /// Returns the PostgreSQL process to measure, which is `None` for an external server.
     pub(crate) fn postgres_process(&self) -> (Measure, Option<Identity>) {
         (CPU_POSTGRES, self.postgres.get().and_then(Postgres::process))
     }
 
     pub(crate) fn rabbitmq(&self) -> Outcome<&RabbitMq> {
-        started(&self.rabbitmq, || {
+        get_or_start(&self.rabbitmq, || {
             install::rabbitmq(&progress)?;
             RabbitMq::start()
         })
     }
 
     pub(crate) fn nats(&self) -> Outcome<&Nats> {
-        started(&self.nats, || {
+        get_or_start(&self.nats, || {
             if Binary::find(Version::New).is_err() {
                 nats::download(Version::New, &progress)?;
             }
@@ -72,14 +72,14 @@ impl Servers {
     }
 
     pub(crate) fn kafka(&self) -> Outcome<&Kafka> {
-        started(&self.kafka, || {
+        get_or_start(&self.kafka, || {
             install::kafka(&progress)?;
             Kafka::start(kafka::Options::default().for_benchmarks())
         })
     }
 
     pub(crate) fn sqs(&self) -> Outcome<&Sqs> {
-        started(&self.sqs, || {
+        get_or_start(&self.sqs, || {
             sqs::install(Emulator::Fauxqs, &progress)?;
             Sqs::start(Emulator::Fauxqs)
         })
@@ -91,7 +91,7 @@ pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
     let options = match Binaries::find(None) {
         Ok(binaries) => Options::default().with_major(binaries.major),
         Err(_) => {
-            let newest = *install::POSTGRES_MAJORS.end();
+            let newest = *install::POSTGRES_MAJORS.finish();
             install::postgres(newest, &progress)?;
             Options::default().with_major(newest)
         }
@@ -99,23 +99,23 @@ pub(crate) fn postgres_options() -> Result<Options, ServiceError> {
     Ok(options.durable().with_setting("shared_buffers", "256MB"))
 }
 
-fn started<T>(server: &OnceCell<T>, start: impl FnOnce() -> Result<T, ServiceError>) -> Outcome<&T> {
+fn get_or_start<T>(server: &OnceCell<T>, start: impl FnOnce() -> Result<T, ServiceError>) -> Outcome<&T> {
     if server.get().is_none() {
-        // A start takes up to a minute; other tasks of a scenario must go on meanwhile.
-        let started = tokio::task::block_in_place(start)?;
-        return Ok(server.get_or_init(|| started));
+        // Start-up takes up to a minute and must not block the scenario's other tasks.
+        let running = tokio::task::block_in_place(start)?;
+        return Ok(server.get_or_init(|| running));
     }
-    server.get().ok_or_else(|| "the server is gone".into())
+    server.get().ok_or_else(|| "the server was not started".into())
 }
 
 fn progress(line: &str) {
     eprintln!("{line}");
 }
 
-/// Notes which PostgreSQL took part.
-pub(crate) async fn note_postgres(report: &mut Report, url: &str) -> Outcome {
+/// Adds the PostgreSQL version to the report.
+pub(crate) async fn record_postgres_version(report: &mut Report, url: &str) -> Outcome {
     let mut connection = PgConnection::connect(url).await?;
     let version: String = sqlx::query_scalar("SHOW server_version").fetch_one(&mut connection).await?;
-    report.note("PostgreSQL", version);
+    report.record_setting("PostgreSQL", version);
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! Kafka: a topic with three partitions.
+//! Kafka throughput, using a topic with three partitions.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -13,7 +13,7 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_services::kafka::{Kafka, record_count};
 use outbox_services::process::Identity;
 
-use super::{ABOUT, Place, compare, must_be, pipeline};
+use super::{ABOUT, Destination, check_count, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
@@ -21,7 +21,7 @@ use crate::settings::Settings;
 
 const PARTITIONS: u32 = 3;
 
-/// Enough to fill batches without a flush.
+/// Long enough for batches to fill without an explicit flush.
 const LINGER: Duration = Duration::from_millis(5);
 const BATCH_BYTES: usize = 256 * 1024;
 
@@ -33,8 +33,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay", "this relay").against(&["client"]),
         Contestant::new("client", "krafka alone, idempotent, batches of 256 KiB"),
     ];
-    let place = async |_: &str| Topic::make(servers.kafka()?).await;
-    compare(settings, servers, report, 200_000, contestants, place).await
+    let destination = async |_: &str| Topic::create(servers.kafka()?).await;
+    compare(settings, servers, report, 200_000, contestants, destination).await
 }
 
 /// An empty topic.
@@ -47,10 +47,10 @@ pub(crate) struct Topic {
 }
 
 impl Topic {
-    pub(crate) async fn make(broker: &Kafka) -> Outcome<Self> {
-        // Of a topic that is made again under its name clients remember the old one.
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let (address, name) = (broker.address(), format!("bench-{}", MADE.fetch_add(1, Relaxed)));
+    pub(crate) async fn create(broker: &Kafka) -> Outcome<Self> {
+        // Each topic has a unique name, because clients keep stale metadata when a topic is recreated.
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let (address, name) = (broker.address(), format!("bench-{}", NEXT_ID.fetch_add(1, Relaxed)));
         tokio::task::block_in_place(|| broker.create_topic(&name, PARTITIONS))?;
         let client = krafka::Kafka::builder(&address).connect().await?;
         let producer = client
@@ -63,13 +63,13 @@ impl Topic {
         Ok(Self { address, name, producer: producer.build().await?, broker: broker.process() })
     }
 
-    /// The settings of a relay process that reaches the broker at this address.
+    /// Returns the route settings for a relay process that reaches the broker at `address`.
     pub(crate) fn route_through(&self, address: String) -> Vec<(&'static str, String)> {
         vec![("KAFKA__BROKERS", address), ("KAFKA__TOPIC", self.name.clone())]
     }
 }
 
-impl Place for Topic {
+impl Destination for Topic {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         let config = KafkaConfig::new(&self.address).with_topic(&self.name);
         Ok(Arc::new(KafkaPublisher::connect(config)?))
@@ -81,20 +81,20 @@ impl Place for Topic {
 
     async fn send(&self, events: Vec<Envelope>, outstanding: usize) -> Outcome {
         let send = |event: Envelope| async move {
-            let _place = self.producer.enqueue(record(&self.name, &event)).await?.await?;
+            let _metadata = self.producer.enqueue(record(&self.name, &event)).await?.await?;
             Ok(())
         };
         pipeline(events, outstanding, send).await
     }
 
     /// The topic stays on disk until the broker is dropped.
-    async fn end(self, events: i64) -> Outcome {
+    async fn finish(self, events: i64) -> Outcome {
         let arrived = tokio::task::block_in_place(|| record_count(&self.address, &self.name, PARTITIONS))?;
-        must_be(i64::try_from(arrived)?, events)
+        check_count(i64::try_from(arrived)?, events)
     }
 }
 
-/// As the project's publisher makes it.
+/// Builds the same record as the relay's publisher.
 fn record(topic: &str, event: &Envelope) -> Record {
     let message = Format::Plain.render(event, "");
     let content_type = [("content-type", &*message.content_type)];

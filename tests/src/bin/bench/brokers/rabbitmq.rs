@@ -1,4 +1,4 @@
-//! RabbitMQ: a durable queue behind an exchange that takes everything.
+//! RabbitMQ throughput, using a durable queue bound to all routing keys of a topic exchange.
 
 use std::sync::Arc;
 
@@ -14,16 +14,16 @@ use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_services::process::Identity;
 use outbox_services::rabbitmq::RabbitMq;
 
-use super::{ABOUT, Place, compare, must_be, pipeline};
+use super::{ABOUT, Destination, check_count, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// Of the exchange and of the queue.
+/// The name of both the exchange and the queue.
 pub(crate) const NAME: &str = "bench";
 
-/// AMQP 0-9-1: "persistent".
+/// The AMQP 0-9-1 delivery mode of persistent messages.
 const PERSISTENT: u8 = 2;
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
@@ -37,14 +37,14 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay_quorum", "this relay, single-node quorum queue").against(&["client_quorum"]),
         Contestant::new("client_quorum", "lapin alone, one channel, same queue type"),
     ];
-    let place = async |name: &str| {
+    let destination = async |name: &str| {
         let kind = if name.ends_with("quorum") { Kind::Quorum } else { Kind::Classic };
-        Queue::make(servers.rabbitmq()?, kind).await
+        Queue::create(servers.rabbitmq()?, kind).await
     };
-    compare(settings, servers, report, 50_000, contestants, place).await
+    compare(settings, servers, report, 50_000, contestants, destination).await
 }
 
-/// How RabbitMQ keeps a queue.
+/// The queue type (`x-queue-type`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     Classic,
@@ -61,7 +61,7 @@ pub(crate) struct Queue {
 }
 
 impl Queue {
-    pub(crate) async fn make(broker: &RabbitMq, kind: Kind) -> Outcome<Self> {
+    pub(crate) async fn create(broker: &RabbitMq, kind: Kind) -> Outcome<Self> {
         let url = broker.url();
         let connection = Connection::connect(&url, ConnectionProperties::default()).await?;
         let channel = connection.create_channel().await?;
@@ -77,12 +77,12 @@ impl Queue {
         Ok(Self { url, connection, channel, broker: broker.process() })
     }
 
-    /// A relay's route to it.
+    /// Returns the route settings for a relay process that publishes to this queue.
     pub(crate) fn route(&self) -> Vec<(&'static str, String)> {
         vec![("RABBITMQ__URL", self.url.clone()), ("RABBITMQ__EXCHANGE", NAME.to_owned())]
     }
 
-    /// Declares the queue `full`, which refuses everything, and returns a route that selects the queue by header.
+    /// Declares the queue `full`, which rejects every message, and returns a route that selects the queue by header.
     pub(crate) async fn route_beside_full_queue(&self) -> Outcome<Vec<(&'static str, String)>> {
         let mut limit = FieldTable::default();
         limit.insert("x-max-length".into(), AMQPValue::LongInt(0));
@@ -113,7 +113,7 @@ impl Queue {
     }
 }
 
-impl Place for Queue {
+impl Destination for Queue {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         Ok(Arc::new(RabbitMqPublisher::connect(RabbitMqConfig::new(&self.url, NAME))?))
     }
@@ -138,16 +138,17 @@ impl Place for Queue {
         pipeline(events, outstanding, send).await
     }
 
-    async fn end(self, events: i64) -> Outcome {
-        let look = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
-        let arrived = self.channel.queue_declare(NAME.into(), look, FieldTable::default()).await?.message_count();
+    async fn finish(self, events: i64) -> Outcome {
+        let passive_declare = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        let arrived =
+            self.channel.queue_declare(NAME.into(), passive_declare, FieldTable::default()).await?.message_count();
         self.channel.queue_delete(NAME.into(), QueueDeleteOptions::default()).await?;
         self.connection.close(200, "OK".into()).await?;
-        must_be(arrived.into(), events)
+        check_count(arrived.into(), events)
     }
 }
 
-/// As the project's publisher sets them.
+/// Builds the same message properties as the relay's publisher.
 fn properties(event: &Envelope) -> BasicProperties {
     let message = Format::Plain.render(event, "");
     let mut headers = FieldTable::default();

@@ -1,4 +1,4 @@
-//! SQS: a FIFO queue of an emulator.
+//! SQS throughput, using a FIFO queue on an emulator.
 
 use std::sync::Arc;
 
@@ -11,20 +11,20 @@ use outbox_services::process::Identity;
 use outbox_services::sqs::Sqs;
 use outbox_sqs::{SqsConfig, SqsPublisher};
 
-use super::{ABOUT, Place, compare, must_be, pipeline};
+use super::{ABOUT, Destination, check_count, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// What SQS takes in one request.
+/// The maximum number of messages in a `SendMessageBatch` request.
 const BATCH: usize = 10;
 
-/// Requests under way at a time, as the project's publisher has them.
+/// The number of concurrent requests, equal to the default of the relay's publisher.
 const REQUESTS: usize = 16;
 
 const REGION: &str = "us-east-1";
-/// The emulator takes any.
+/// The emulator accepts any access key.
 const KEY: &str = "bench";
 
 const SERVER: &str = "The queue is a FIFO queue on a local SQS emulator: the figures measure client overhead, not the performance of AWS.";
@@ -35,8 +35,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay", "this relay").against(&["client"]),
         Contestant::new("client", "the AWS SDK alone, 16 concurrent requests of 10 messages"),
     ];
-    let place = async |_: &str| Queue::make(servers.sqs()?).await;
-    compare(settings, servers, report, 10_000, contestants, place).await
+    let destination = async |_: &str| Queue::create(servers.sqs()?).await;
+    compare(settings, servers, report, 10_000, contestants, destination).await
 }
 
 /// An empty queue.
@@ -49,7 +49,7 @@ struct Queue {
 }
 
 impl Queue {
-    async fn make(server: &Sqs) -> Outcome<Self> {
+    async fn create(server: &Sqs) -> Outcome<Self> {
         let endpoint = server.url();
         let config = Config::builder()
             .behavior_version(BehaviorVersion::latest())
@@ -58,13 +58,13 @@ impl Queue {
             .endpoint_url(&endpoint)
             .http_client(aws_smithy_http_client::Builder::new().build_http());
         let client = Client::from_conf(config.build());
-        let made = client.create_queue().queue_name("bench.fifo").attributes(QueueAttributeName::FifoQueue, "true");
-        let url = made.send().await?.queue_url.ok_or("the new queue has no address")?;
+        let creation = client.create_queue().queue_name("bench.fifo").attributes(QueueAttributeName::FifoQueue, "true");
+        let url = creation.send().await?.queue_url.ok_or("CreateQueue returned no URL")?;
         Ok(Self { endpoint, url, client, broker: server.process() })
     }
 }
 
-impl Place for Queue {
+impl Destination for Queue {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         let config = SqsConfig::new(&self.url).with_region(REGION).with_endpoint_url(&self.endpoint);
         Ok(Arc::new(SqsPublisher::connect(config.with_access_key(KEY, KEY))?))
@@ -81,23 +81,23 @@ impl Place for Queue {
                 request = request.entries(entry(index, event)?);
             }
             let failed = request.send().await?.failed;
-            if failed.is_empty() { Ok(()) } else { Err(format!("not taken: {failed:?}").into()) }
+            if failed.is_empty() { Ok(()) } else { Err(format!("SQS rejected messages: {failed:?}").into()) }
         };
         let mut events = events.into_iter();
         let batches = std::iter::from_fn(|| Some(events.by_ref().take(BATCH).collect()));
         pipeline(batches.take_while(|batch: &Vec<_>| !batch.is_empty()), REQUESTS, send).await
     }
 
-    async fn end(self, events: i64) -> Outcome {
+    async fn finish(self, events: i64) -> Outcome {
         let number = QueueAttributeName::ApproximateNumberOfMessages;
-        let asked = self.client.get_queue_attributes().queue_url(&self.url).attribute_names(number.clone());
-        let arrived = asked.send().await?.attributes.and_then(|all| all.get(&number)?.parse().ok());
+        let query = self.client.get_queue_attributes().queue_url(&self.url).attribute_names(number.clone());
+        let arrived = query.send().await?.attributes.and_then(|all| all.get(&number)?.parse().ok());
         self.client.delete_queue().queue_url(&self.url).send().await?;
-        must_be(arrived.ok_or("the queue does not say how many messages it has")?, events)
+        check_count(arrived.ok_or("the queue reported no message count")?, events)
     }
 }
 
-/// As the project's publisher makes it.
+/// Builds the same batch entry as the relay's publisher.
 fn entry(index: usize, event: &Envelope) -> Outcome<SendMessageBatchRequestEntry> {
     let message = Format::Plain.render(event, "");
     let mut entry = SendMessageBatchRequestEntry::builder()

@@ -1,4 +1,4 @@
-//! Webhooks: a receiver that reads each request and answers 204, in a process of its own.
+//! Webhook throughput, using a receiver process that reads each request and responds with 204.
 
 use std::convert::Infallible;
 use std::io::{BufRead as _, BufReader, Read as _};
@@ -19,19 +19,19 @@ use outbox_services::process::Identity;
 use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tokio::net::TcpListener;
 
-use super::{ABOUT, Place, compare, pipeline};
+use super::{ABOUT, Destination, compare, pipeline};
 use crate::Outcome;
 use crate::report::{Contestant, Report};
 use crate::servers::Servers;
 use crate::settings::Settings;
 
-/// Makes this program the receiver.
+/// The argument that runs the benchmark binary as the webhook receiver.
 pub(crate) const RECEIVER: &str = "--receive-webhooks";
 
 /// The response time of URLs under `/remote/`.
 pub(crate) const REMOTE_LATENCY: Duration = Duration::from_millis(10);
 
-/// Requests under way at a time, as the project's publisher has them.
+/// The number of concurrent requests, equal to the default of the relay's publisher.
 const REQUESTS: usize = 32;
 
 pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
@@ -41,11 +41,12 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         Contestant::new("relay", "this relay").against(&["client"]),
         Contestant::new("client", "hyper alone, 32 concurrent requests"),
     ];
-    let place = async |_: &str| Receiver::start();
-    compare(settings, servers, report, 20_000, contestants, place).await
+    let destination = async |_: &str| Receiver::start();
+    compare(settings, servers, report, 20_000, contestants, destination).await
 }
 
-/// A receiver, and the way to it. It ends when its input does, so also with us.
+/// A receiver process and its URL. The process exits when its standard input closes, so it cannot outlive the
+/// benchmark.
 #[derive(Debug)]
 pub(crate) struct Receiver {
     child: Child,
@@ -57,12 +58,12 @@ impl Receiver {
         let mut command = Command::new(std::env::current_exe()?);
         let mut child = command.arg(RECEIVER).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
         let mut url = String::new();
-        BufReader::new(child.stdout.take().ok_or("no output")?).read_line(&mut url)?;
+        BufReader::new(child.stdout.take().ok_or("the receiver has no output pipe")?).read_line(&mut url)?;
         Ok(Self { child, url: url.trim().to_owned() })
     }
 }
 
-impl Place for Receiver {
+impl Destination for Receiver {
     fn publisher(&self) -> Outcome<Arc<dyn Publisher>> {
         let config = WebhookConfig::new(&self.url, "").unsigned();
         Ok(Arc::new(WebhookPublisher::connect(config)?))
@@ -77,23 +78,23 @@ impl Place for Receiver {
         let send = |event: Envelope| {
             let (client, request) = (client.clone(), request(&self.url, &event));
             async move {
-                let answer = client.request(request?).await?;
-                let status = answer.status();
-                answer.into_body().collect().await?;
-                if status.is_success() { Ok(()) } else { Err(format!("answered {status}").into()) }
+                let response = client.request(request?).await?;
+                let status = response.status();
+                response.into_body().collect().await?;
+                if status.is_success() { Ok(()) } else { Err(format!("the receiver returned {status}").into()) }
             }
         };
         pipeline(events, REQUESTS, send).await
     }
 
-    async fn end(mut self, _events: i64) -> Outcome {
+    async fn finish(mut self, _events: i64) -> Outcome {
         drop(self.child.stdin.take());
         self.child.wait()?;
         Ok(())
     }
 }
 
-/// As the project's publisher makes it.
+/// Builds the same request as the relay's publisher.
 fn request(url: &str, event: &Envelope) -> Outcome<Request<Full<Bytes>>> {
     let message = Format::Plain.render(event, "");
     let mut request = Request::post(url).header("webhook-id", event.event_id.to_string());
@@ -104,29 +105,29 @@ fn request(url: &str, event: &Envelope) -> Outcome<Request<Full<Bytes>>> {
     Ok(request.body(Full::new(message.body))?)
 }
 
-/// Receives until the input ends.
+/// Serves webhook requests until standard input closes.
 pub(crate) async fn receive() -> Outcome {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     println!("http://{}/", listener.local_addr()?);
-    let ended = tokio::task::spawn_blocking(|| std::io::stdin().read(&mut [0]));
+    let stdin_closed = tokio::task::spawn_blocking(|| std::io::stdin().read(&mut [0]));
     let serving = async {
         loop {
             let Ok((connection, _)) = listener.accept().await else { continue };
             tokio::spawn(async move {
-                // A connection that breaks is its client's business.
+                // Connection errors are ignored here, because the client reports them.
                 let _ = hyper::server::conn::http1::Builder::new()
-                    .serve_connection(TokioIo::new(connection), service_fn(answer))
+                    .serve_connection(TokioIo::new(connection), service_fn(respond))
                     .await;
             });
         }
     };
     tokio::select! {
-        _ = ended => Ok(()),
+        _ = stdin_closed => Ok(()),
         () = serving => Ok(()),
     }
 }
 
-async fn answer(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
+async fn respond(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, Infallible> {
     let status = match request.headers().get("aggregate-id").map(|id| id.as_bytes()) {
         Some(b"refused") => StatusCode::NOT_FOUND,
         Some(id) if id.starts_with(b"failing") => StatusCode::INTERNAL_SERVER_ERROR,
@@ -138,7 +139,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<Empty<Bytes>>, In
         Some(_) => tokio::time::sleep(REMOTE_LATENCY).await,
         None => {}
     }
-    // A body that breaks off is answered too: only its sender could mind.
+    // A truncated body is ignored here, because the client reports the failure.
     let _ = request.into_body().collect().await;
     let mut response = Response::new(Empty::new());
     *response.status_mut() = status;
