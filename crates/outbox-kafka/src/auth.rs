@@ -1,11 +1,10 @@
 //! Builds the client's authentication and TLS configuration.
 
-use std::path::Path;
-
 use krafka::KrafkaError;
-use krafka::auth::{AuthConfig, ClientCredentials, OAuthBearerToken, OidcTokenProvider, TlsConfig};
+use krafka::auth::{AuthConfig, ClientCredentials, OAuthBearerToken, OidcTokenProvider};
 
 use crate::config::{KafkaConfig, SaslMechanism, extensions};
+use crate::tls::tls_config;
 
 /// Builds the security settings from a validated config.
 pub(crate) fn security(config: &KafkaConfig, msk_iam: Option<&AuthConfig>) -> krafka::Result<AuthConfig> {
@@ -20,7 +19,7 @@ pub(crate) fn security(config: &KafkaConfig, msk_iam: Option<&AuthConfig>) -> kr
             msk_iam.cloned().ok_or_else(|| KrafkaError::config("no AWS credentials provider"))?
         }
     };
-    Ok(if config.tls { auth.with_tls(tls(config)) } else { auth })
+    Ok(if config.tls { auth.with_tls(tls_config(config)) } else { auth })
 }
 
 fn oauthbearer(config: &KafkaConfig) -> krafka::Result<AuthConfig> {
@@ -47,18 +46,4 @@ fn oauthbearer(config: &KafkaConfig) -> krafka::Result<AuthConfig> {
 
 fn text(value: &Option<String>) -> &str {
     value.as_deref().unwrap_or_default()
-}
-
-/// Trusts the system's CA certificates and `ca_file`. The client reads the files when it connects.
-fn tls(config: &KafkaConfig) -> TlsConfig {
-    // Paths that are not UTF-8 were refused with the config.
-    let text = |path: &Path| path.to_string_lossy().into_owned();
-    let mut tls = TlsConfig::new().with_native_roots();
-    if let Some(file) = &config.ca_file {
-        tls = tls.with_ca_cert(text(file));
-    }
-    if let (Some(cert), Some(key)) = (&config.cert_file, &config.key_file) {
-        tls = tls.with_client_cert(text(cert), text(key));
-    }
-    tls
 }

@@ -160,5 +160,13 @@ pub(crate) fn rejected(detail: String) -> PublishError {
     PublishError::new(ErrorKind::Rejected, detail)
 }
 
+pub(crate) fn unavailable(detail: impl Into<String>) -> PublishError {
+    PublishError::new(ErrorKind::Unavailable, detail)
+}
+
+pub(crate) fn closed() -> PublishError {
+    unavailable("the publisher is closed")
+}
+
 #[cfg(test)]
 mod tests;

@@ -2,16 +2,16 @@
 
 mod auth;
 mod config;
+mod connection;
 mod converter;
 mod encode;
 mod error;
-mod limits;
-mod link;
 mod ordered;
 mod pacer;
-mod producers;
+mod probe;
 mod publisher;
 mod receive;
+mod tls;
 mod topic;
 mod transmit;
 mod worker;

@@ -7,6 +7,8 @@
 //! batch is kept within the topic's limit so that this does not happen. In case the limit has just been lowered, each
 //! quarter is also kept within [`MAX_PIECE_BYTES`], so that every piece is accepted.
 
+pub(crate) mod limits;
+
 use foldhash::HashMap;
 
 /// With framing and incompressible data, a piece stays under 128 KiB.

@@ -18,9 +18,11 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use crate::config::{KafkaConfig, SaslMechanism};
+use crate::connection::Link;
 use crate::encode::encode;
-use crate::limits::{self, Limits};
-use crate::link::{Link, closed, unavailable};
+use crate::error::{closed, unavailable};
+use crate::ordered::limits::{self, Limits};
+use crate::probe::{check_cluster, probe};
 use crate::topic;
 use crate::transmit::{Item, transmit};
 use crate::worker::{self, Worker};
@@ -222,8 +224,8 @@ impl Publisher for KafkaPublisher {
         self.on_worker(|shared| async move {
             let session = shared.link.session(&shared.config).await?;
             match topic {
-                Some(topic) => session.probe(Some(&topic), &shared.config).await,
-                None => session.check_cluster(&shared.config).await,
+                Some(topic) => probe(&session, Some(&topic), &shared.config).await,
+                None => check_cluster(&session, &shared.config).await,
             }
         })
         .await?

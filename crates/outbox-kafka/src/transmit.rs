@@ -12,12 +12,12 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::KafkaConfig;
+use crate::connection::{KeyHash, Lane, QUOTA_EXCEEDED, Session, max_batch_bytes};
 use crate::encode::batch_bytes;
 use crate::error::{Stage, Verdict, classify, with_remedy};
-use crate::limits::Limits;
-use crate::link::Session;
+use crate::ordered::limits::Limits;
 use crate::ordered::{Batches, Partition};
-use crate::producers::{KeyHash, Lane, max_batch_bytes};
+use crate::probe::probe;
 
 /// The client takes 4,096 commands per turn, and may seal a batch between turns.
 const MAX_ORDERED_RECORDS: usize = 4_000;
@@ -42,7 +42,7 @@ pub(crate) async fn transmit(
     let all = |error: &PublishError| vec![Err(error.clone()); items.len()];
     // The topic is asked for below; here only whether anybody is there.
     if session.is_doubtful()
-        && let Err(error) = session.probe(None, config).await
+        && let Err(error) = probe(session, None, config).await
         && error.kind() == ErrorKind::Unavailable
     {
         return all(&error);
@@ -75,7 +75,7 @@ pub(crate) async fn transmit(
 }
 
 fn not_sent(is_throttled: bool) -> PublishError {
-    let cause = if is_throttled { crate::link::QUOTA_EXCEEDED } else { "earlier records took too long" };
+    let cause = if is_throttled { QUOTA_EXCEEDED } else { "earlier records took too long" };
     PublishError::new(ErrorKind::Throttled, format!("{cause}; nothing was sent"))
 }
 
@@ -268,7 +268,7 @@ impl Call<'_> {
             return;
         }
         // Any word of the cluster's will do, a refusal too.
-        match timeout_at(self.deadline, self.session.probe(None, self.config)).await {
+        match timeout_at(self.deadline, probe(self.session, None, self.config)).await {
             Err(_) => return,
             Ok(Err(error)) if error.kind() == ErrorKind::Unavailable => return,
             Ok(_) => {}

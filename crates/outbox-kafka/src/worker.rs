@@ -10,7 +10,7 @@ use outbox_core::PublishError;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
-use crate::link::unavailable;
+use crate::error::unavailable;
 
 /// The thread starts on first use and ends when this is dropped.
 #[derive(Debug, Default)]

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use krafka::Kafka;
 use outbox_core::{ErrorKind, Publisher};
-use outbox_kafka::KafkaConfig;
+use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::services::process::free_port;
 
-use crate::broker::{Topic, address, connect, until};
+use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listener_scheme_is_accepted() {
@@ -29,4 +30,33 @@ async fn unreachable_advertised_address_is_named() {
         error.report().contains(&format!("advertises {closed}"))
     })
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_client_that_the_user_brings_stays_the_users() {
+    let Some(address) = address() else { return };
+    let topic = Topic::created(&address).await;
+    let second = Duration::from_secs(1);
+    let client = |timeout| Kafka::builder(&address).request_timeout(timeout).connect_timeout(second).connect();
+    let options = KafkaConfig::default().with_topic(&topic.name);
+    let brought = client(Duration::from_secs(10)).await.unwrap();
+    let publisher = KafkaPublisher::from_client(brought.clone(), options.clone()).unwrap();
+    publisher.check().await.unwrap();
+    let batch = events(20);
+    assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
+    publisher.close().await;
+    assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
+    let again = KafkaPublisher::from_client(brought, options.clone()).unwrap();
+    let more = events(20);
+    assert!(publish(&again, &more).await.iter().all(Result::is_ok), "the client lives on");
+    assert_eq!(arrived_ids(&topic.arrived(40).await), ids(batch.iter().chain(&more)));
+
+    let slow = client(Duration::from_secs(60)).await.unwrap();
+    let contradicting = KafkaPublisher::from_client(slow, options.clone()).unwrap();
+    let outcome = publish(&contradicting, &batch).await.remove(0);
+    assert_eq!(error(&outcome).kind(), ErrorKind::Misconfigured);
+    assert!(error(&outcome).report().contains("request_timeout"), "{}", error(&outcome).report());
+    let brought = client(second).await.unwrap();
+    let errors = KafkaPublisher::from_client(brought, options.with_topic("a b")).unwrap_err();
+    assert_eq!(errors.iter().map(|error| &error.field).collect::<Vec<_>>(), ["topic"]);
 }

@@ -1,88 +1,88 @@
-//! Sizes and names at the edge of what Kafka takes.
+//! Compression and size limits as Apache Kafka enforces them.
 
-use outbox_core::{ErrorKind, Headers, Payload};
+use outbox_core::{Envelope, ErrorKind, Payload};
 use outbox_kafka::{Compression, KafkaConfig};
 
-use crate::broker::{Topic, address, arrived_ids, connect, error, events, ids, publish};
-use crate::contract::{Proxied, proxied};
+use crate::fixture::java_client::VerifiedTopic;
+use crate::fixture::{address, connect, error, events, publish};
 
-/// And rows 2 and 3 of what makes an event poison: one of a hundred, ninety-nine delivered.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
-    let Some(Proxied { topic, proxy, config, gateway: _gateway, .. }) = proxied(Compression::None).await else {
-        return;
-    };
-    let publisher = connect(config.with_topic(format!("{{header:prefix}}{}", &topic.name[2..])));
-    let long = |bytes: usize| "x".repeat(bytes);
-    // The client opens one connection to find the cluster, and one to each broker that it sends to.
-    let mut delivered = events(1);
-    delivered[0].headers = Headers::from([("prefix".into(), "t-".into())]);
-    assert!(publish(&publisher, &delivered).await[0].is_ok());
-    let connections = proxy.accepted();
-    let mut check = async |bad: usize, headers: Headers, payload: Option<Payload>, report: &str| {
-        let mut batch = events(100);
-        for event in &mut batch {
-            event.headers = Headers::from([("prefix".into(), "t-".into())]);
-        }
-        batch[bad].headers = headers;
-        batch[bad].payload = payload.unwrap_or_else(|| batch[bad].payload.clone());
-        let outcomes = publish(&publisher, &batch).await;
-        let failed: Vec<_> = (0..100).filter(|index| outcomes[*index].is_err()).collect();
-        assert_eq!(failed, [bad], "{report}: {outcomes:?}");
-        assert_eq!(error(&outcomes[bad]).kind(), ErrorKind::Rejected);
-        assert_eq!(error(&outcomes[bad]).report(), report);
-        batch.remove(bad);
-        delivered.extend(batch);
-    };
-    let prefix = || ("prefix".to_owned(), "t-".to_owned());
-    let too_large = Payload::bytes(long(1_047_553), "text/plain");
-    let leaves = "the payload has 1047553 bytes, max_message_bytes (1048576) leaves 1047552 for it";
-    check(17, Headers::from([prefix()]), Some(too_large), leaves).await;
-    let headers = Headers::from([prefix(), ("big".into(), long(1_100_000))]);
-    let size = "with key and headers the message has 1100292 bytes, max_message_bytes allows 1048576";
-    check(0, headers, None, size).await;
-    let many = (0..10_000).map(|number| (number.to_string(), String::new())).chain([prefix()]).collect();
-    check(99, many, None, "the event has 10007 headers, at most 10000 are allowed").await;
-    let missing = "the topic template needs header `prefix`, which the event does not have";
-    check(50, Headers::new(), None, missing).await;
-    let headers = Headers::from([("prefix".into(), long(240))]);
-    check(51, headers, None, "the topic has 272 bytes, the broker allows 249").await;
-    assert_eq!(proxy.accepted(), connections, "nothing of this may cost a connection");
+const TOPIC_LIMIT: usize = 50_000;
 
-    let arrived = topic.arrived(delivered.len()).await;
-    assert_eq!(arrived_ids(&arrived), ids(&delivered), "each once, and none of the bad ones");
+fn limited_topic(broker: &str) -> VerifiedTopic {
+    VerifiedTopic::create(broker, &[("max.message.bytes", TOPIC_LIMIT.to_string().as_str())])
 }
 
-/// Kafka carries any bytes in keys and headers: nothing is encoded, nothing starts another header.
+fn payload(bytes: usize) -> Payload {
+    Payload::bytes("x".repeat(bytes), "text/plain")
+}
+
+fn sized_events(count: i64, bytes: usize) -> Vec<Envelope> {
+    let mut batch = events(count);
+    for event in &mut batch {
+        event.payload = payload(bytes);
+    }
+    batch
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_text_in_keys_and_headers_arrives_as_it_is() {
+async fn java_client_reads_every_compression_codec() {
     let Some(address) = address() else { return };
-    let topic = Topic::created(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
-    let mut batch = events(100);
-    let ids_of_aggregates = ["ключ\r\n\0", " ", "%2F%", "😀"].map(str::to_owned);
-    let long = "k".repeat(255);
-    for (event, id) in batch.iter_mut().zip(ids_of_aggregates.into_iter().chain([long])) {
-        event.aggregate_id = id;
-    }
-    batch[7].headers = Headers::from([
-        ("a".into(), "one\r\nevent-id: other".into()),
-        ("bad name:\n".into(), "\0\u{1}\r".into()),
-        ("ключ".into(), "😀".into()),
-        ("".into(), "".into()),
-        ("n".repeat(300), "v".repeat(10_000)),
-    ]);
-    let outcomes = publish(&publisher, &batch).await;
-    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    let arrived = topic.arrived(100).await;
-    assert_eq!(arrived_ids(&arrived), ids(&batch));
-    for event in &batch {
-        let id = event.event_id.to_string();
-        let message = arrived.iter().find(|message| message.event_id == id).unwrap();
-        assert_eq!(message.headers["aggregate-id"], event.aggregate_id);
-        assert_eq!(message.headers.len(), 6 + event.headers.len());
-        for (name, value) in &event.headers {
-            assert_eq!(message.headers.get(name), Some(value), "{name}");
+    let mut topic = limited_topic(&address);
+    let zstd = cfg!(feature = "zstd").then_some(Compression::Zstd);
+    for codec in [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4].into_iter().chain(zstd) {
+        let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name).with_compression(codec));
+        let mut batch = events(20);
+        batch[0].aggregate_id = "ключ".to_owned();
+        batch[0].headers.insert("city".into(), "Zürich".into());
+        if codec != Compression::None {
+            // The topic accepts this event only if it is compressed.
+            batch[1].payload = payload(4 * TOPIC_LIMIT);
         }
+        topic.deliver(&format!("{codec:?}"), &publisher, batch).await;
     }
+    topic.verify();
+}
+
+/// The topic's limit is below the publisher's, so the broker rejects whole batches.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topic_size_limit_rejects_only_the_oversized_event() {
+    let Some(address) = address() else { return };
+    let mut topic = limited_topic(&address);
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    topic.deliver("events that fit only separately", &publisher, sized_events(8, TOPIC_LIMIT / 2)).await;
+
+    let mut batch = events(40);
+    batch[17].payload = payload(TOPIC_LIMIT);
+    let mut outcomes = publish(&publisher, &batch).await;
+    let oversized = outcomes.remove(17);
+    assert_eq!(error(&oversized).kind(), ErrorKind::Rejected, "{oversized:?}");
+    assert!(error(&oversized).report().contains("MessageTooLarge"), "{oversized:?}");
+    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    batch.remove(17);
+    topic.expected.extend(batch);
+
+    topic.deliver("after the rejection", &publisher, events(5)).await;
+    topic.verify();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn largest_default_payload_fits_the_default_broker_limit() {
+    let Some(address) = address() else { return };
+    let mut topic = VerifiedTopic::create(&address, &[]);
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    topic.deliver("largest payload", &publisher, sized_events(3, (1 << 20) - 1024)).await;
+    topic.verify();
+}
+
+/// Azure Event Hubs closes the connection on a request above 1,046,528 bytes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_stay_under_one_megabyte() {
+    let Some(proxied) = crate::conformance::proxied(Compression::None).await else { return };
+    let publisher = connect(proxied.config.clone());
+    // The window grows with the acknowledged bytes, until it holds more than one request.
+    for bytes in [450_000, 450_000, 990_000] {
+        let outcomes = publish(&publisher, &sized_events(20, bytes)).await;
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    }
+    assert!(proxied.gateway.largest_request() < 1_000_000, "{}", proxied.gateway.largest_request());
 }

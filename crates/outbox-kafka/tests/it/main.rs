@@ -2,22 +2,20 @@
 
 #![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
 
-mod answers;
-mod authentication;
-mod batches;
-mod broker;
+mod auth;
+mod bad_events;
+mod conformance;
 mod connecting;
-mod contract;
-mod health_check;
-mod java_client;
+mod fixture;
 mod limits;
-mod managed;
 mod old_broker;
 mod ordered;
-mod outage;
+mod outages;
 mod partitions;
+mod probe;
 mod relay_config;
 mod remedies;
+mod responses;
 mod security;
 mod tls;
-mod topics;
+mod topology;

@@ -5,7 +5,7 @@ use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::{Kafka, OLDEST_VERSION, Options};
 use tokio::task::block_in_place;
 
-use crate::broker::{Topic, arrived_ids, connect, error, events, ids, publish};
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "downloads another Kafka; run with `cargo xtask test --full`"]

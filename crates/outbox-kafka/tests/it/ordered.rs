@@ -9,7 +9,7 @@ use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::create_topic;
 use tokio::task::block_in_place;
 
-use crate::broker::{PARTITIONS, Topic, address, connect, error, events, publish, until};
+use crate::fixture::{PARTITIONS, Topic, address, connect, error, events, publish, until};
 
 /// Events of one aggregate, with payloads of these sizes.
 fn run(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {

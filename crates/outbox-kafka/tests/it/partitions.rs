@@ -8,7 +8,7 @@ use outbox_kafka::{KafkaConfig, Partitioner};
 use outbox_testkit::services::kafka::{create_topic, record_count};
 use tokio::task::block_in_place;
 
-use crate::broker::{PARTITIONS, Topic, address, connect, events, publish};
+use crate::fixture::{PARTITIONS, Topic, address, connect, events, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_partition_count_is_used_within_five_seconds() {
@@ -50,4 +50,26 @@ async fn crc32_partitioner_agrees_with_librdkafka() {
     records.sort_by_key(|record| record.key.clone());
     let partitions: Vec<u32> = records.iter().map(|record| record.partition.cast_unsigned()).collect();
     assert_eq!(partitions, checksums.map(|checksum| checksum % PARTITIONS.cast_unsigned()));
+}
+
+/// The broker puts each key where Java's client would have put it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_aggregate_keeps_to_the_partition_of_javas_client() {
+    let Some(address) = address() else { return };
+    let topic = Topic::created(&address).await;
+    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let mut batch = events(300);
+    batch[0].aggregate_id = "21".into();
+    batch[1].aggregate_id = "abc".into();
+    assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
+    let records = topic.records(batch.len()).await;
+    assert_eq!(records.len(), batch.len());
+    for record in &records {
+        let key = record.key.as_deref().unwrap();
+        let positive = krafka::producer::murmur2(key).cast_signed() & 0x7fff_ffff;
+        assert_eq!(record.partition, positive % PARTITIONS);
+    }
+    let partition_of = |key: &[u8]| records.iter().find(|r| r.key.as_deref() == Some(key)).unwrap().partition;
+    // Hashes of Java's own test: -973932308 and 479470107.
+    assert_eq!((partition_of(b"21"), partition_of(b"abc")), (0, 0));
 }

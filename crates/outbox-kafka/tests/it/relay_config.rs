@@ -6,7 +6,7 @@ use outbox_testkit::services::postgres::test_database_or_skip;
 use outbox_testkit::services::{ServiceError, require_or_skip};
 use tokio::task::block_in_place;
 
-use crate::managed::Managed;
+use crate::fixture::managed::Managed;
 
 const SECRET: &str = "hunter2";
 

@@ -4,7 +4,7 @@ use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_kafka::KafkaConfig;
 
-use crate::broker::{connect, events, publish};
+use crate::fixture::{connect, events, publish};
 
 async fn report(api: ApiKey, code: ErrorCode) -> String {
     let broker = FakeBroker::start().await.unwrap();

@@ -12,8 +12,8 @@ use outbox_testkit::services::kafka::{Kafka, Options, Security};
 use outbox_testkit::services::require_or_skip;
 use tempfile::TempDir;
 
-use crate::broker::{connect, error, events, publish, until};
-use crate::java_client::VerifiedTopic;
+use crate::fixture::java_client::VerifiedTopic;
+use crate::fixture::{connect, error, events, publish, until};
 
 const USER: &str = "relay";
 const PASSWORD: &str = "hunter2";

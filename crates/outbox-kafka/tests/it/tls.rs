@@ -1,7 +1,6 @@
 //! Certificate validation in both directions. Each test puts its own TLS terminator in front of the shared broker.
 
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
@@ -13,14 +12,9 @@ use tempfile::TempDir;
 use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
-use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::ring;
-use tokio_rustls::rustls::pki_types::pem::PemObject;
-use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use tokio_rustls::rustls::server::WebPkiClientVerifier;
-use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
-use crate::broker::{Topic, arrived_ids, connect, error, events, ids, publish, until};
+use crate::fixture::tls::acceptor;
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, until};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -40,7 +34,7 @@ impl Secured {
         let acceptor = acceptor(identity, clients);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
-        let broker = crate::broker::address()?;
+        let broker = crate::fixture::address()?;
         let gateway = Gateway::start(&broker, &address).await.unwrap();
         let upstream = gateway.address.clone();
         let topic = Topic::created(&broker).await;
@@ -111,23 +105,6 @@ impl Drop for Secured {
     fn drop(&mut self) {
         self.accepting.abort();
     }
-}
-
-pub(crate) fn acceptor(identity: &Identity, clients: Option<&Authority>) -> TlsAcceptor {
-    let provider = Arc::new(ring::default_provider());
-    let builder = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_safe_default_protocol_versions();
-    let builder = match clients {
-        None => builder.unwrap().with_no_client_auth(),
-        Some(authority) => {
-            let mut roots = RootCertStore::empty();
-            roots.add(CertificateDer::from_pem_slice(authority.pem().as_bytes()).unwrap()).unwrap();
-            let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build().unwrap();
-            builder.unwrap().with_client_cert_verifier(verifier)
-        }
-    };
-    let chain = vec![CertificateDer::from_pem_slice(identity.cert_pem.as_bytes()).unwrap()];
-    let key = PrivateKeyDer::from_pem_slice(identity.key_pem.as_bytes()).unwrap();
-    TlsAcceptor::from(Arc::new(builder.with_single_cert(chain, key).unwrap()))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,7 +187,7 @@ async fn a_missing_file_is_named_and_used_once_it_is_there() {
 /// Nobody talks TLS at the other end.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_broker_without_tls_is_unavailable_soon() {
-    let Some(address) = crate::broker::address() else { return };
+    let Some(address) = crate::fixture::address() else { return };
     let publisher = connect(KafkaConfig::new(&address).with_tls().with_confirm_timeout(HOUR));
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());

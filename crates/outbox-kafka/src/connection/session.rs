@@ -1,29 +1,22 @@
-//! The way to the cluster: one session at a time, opened on demand and again when it is spent.
+//! A connected client with its producers, its topic cache and its health.
 
 use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex as StdMutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use krafka::admin::{AdminClient, DescribeClusterOptions, DescribeTopicsOptions, ListTopicsOptions, TopicDescription};
-use krafka::auth::AuthConfig;
-use krafka::error::ErrorCode;
+use krafka::admin::{AdminClient, DescribeTopicsOptions, ListTopicsOptions, TopicDescription};
 use krafka::producer::Producer;
 use krafka::{Kafka, KrafkaError};
 use outbox_core::{ErrorKind, PublishError};
-use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use crate::auth::security;
-use crate::config::{KafkaConfig, split_scheme};
-use crate::error::{Stage, classify, with_remedy};
+use super::producers::{Lane, Producers};
+use crate::config::KafkaConfig;
+use crate::error::{Stage, classify, unavailable, with_remedy};
 use crate::pacer::Pacer;
-use crate::producers::{Lane, Producers};
 
-/// How often certificates and authorities are read again. A broker's refusal of an old one looks like a lost connection, so
-/// the session would never end by it.
-const TLS_RELOAD: Duration = Duration::from_secs(60);
 /// A topic's partition count is read again at this age, so that no record is partitioned by one older than 5 s.
 const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
 
@@ -32,10 +25,7 @@ pub(crate) const QUOTA_EXCEEDED: &str =
 /// Topics known to exist, remembered so that a batch costs no question. Beyond it all are asked for again.
 const MAX_KNOWN_TOPICS: usize = 10_000;
 
-const NO_CONNECTION: &str = "no connection to kafka";
-
-/// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
-const PROBE_TOPIC: &str = "outbox-health-check";
+pub(super) const NO_CONNECTION: &str = "no connection to kafka";
 
 /// A producer with its identity at the cluster, and what is known by way of it.
 pub(crate) struct Session {
@@ -44,7 +34,7 @@ pub(crate) struct Session {
     producers: Producers,
     pub(crate) pacer: Pacer,
     /// When each usable topic was last described.
-    known: StdMutex<HashMap<String, Instant>>,
+    known: Mutex<HashMap<String, Instant>>,
     /// Something went unanswered: a sign of life is needed before the next events are queued. Otherwise they would
     /// wait in the client for a broker that is away, and nobody could tell whether they were sent.
     doubtful: AtomicBool,
@@ -53,7 +43,7 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    async fn begin(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
+    pub(super) async fn begin(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
         let producers = Producers::new(kafka.clone());
         // The producer ID is the first request to an advertised address.
         if let Err(error) = bounded(producers.get(Lane::Batched, config), limit, NO_CONNECTION).await {
@@ -64,7 +54,7 @@ impl Session {
             kafka,
             producers,
             pacer: Pacer::new(),
-            known: StdMutex::default(),
+            known: Mutex::default(),
             doubtful: AtomicBool::new(false),
             spent: AtomicBool::new(false),
         })
@@ -144,7 +134,7 @@ impl Session {
     }
 
     /// Returns the partition count of each topic, bypassing the cache.
-    async fn ask(
+    pub(crate) async fn ask(
         &self,
         topics: &HashSet<&str>,
         config: &KafkaConfig,
@@ -181,54 +171,20 @@ impl Session {
         if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 
-    /// Asks the cluster for a sign of life, and for a topic if one is named.
-    pub(crate) async fn probe(&self, topic: Option<&str>, config: &KafkaConfig) -> Result<(), PublishError> {
-        let answer = match topic {
-            Some(topic) => {
-                let found = self.ask(&HashSet::from([topic]), config).await;
-                found.and_then(|found| found.into_iter().try_for_each(|(_, found)| found.map(drop)))
-            }
-            None => {
-                let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
-                let asked = async {
-                    match self.admin.describe_cluster(options).await {
-                        // Publishing does not need this permission, and the denial is a response.
-                        Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),
-                        Err(error) => {
-                            self.note(&error);
-                            Err(error)
-                        }
-                    }
-                };
-                bounded(asked, config.connect_timeout, "the cluster health check failed").await
-            }
-        };
-        match &answer {
-            Err(error) if error.kind() == ErrorKind::Unavailable => self.doubt(),
-            _ => self.doubtful.store(false, Ordering::Relaxed),
-        }
-        answer
-    }
-
-    /// Checks that the cluster responds, without requiring any permission or topic.
-    pub(crate) async fn check_cluster(&self, config: &KafkaConfig) -> Result<(), PublishError> {
-        match self.probe(None, config).await {
-            // The client detects an unsupported API without a round trip, so this error does not prove liveness.
-            Err(error) if error.kind() == ErrorKind::Misconfigured => match self.probe(Some(PROBE_TOPIC), config).await
-            {
-                Err(error) if error.topic().is_some() => Ok(()),
-                result => result,
-            },
-            result => result,
-        }
-    }
-
     pub(crate) fn is_doubtful(&self) -> bool {
         self.doubtful.load(Ordering::Relaxed)
     }
 
     pub(crate) fn doubt(&self) {
         self.doubtful.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn mark_responsive(&self) {
+        self.doubtful.store(false, Ordering::Relaxed);
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.spent.load(Ordering::Relaxed)
     }
 
     /// Draws conclusions from an error: a fenced producer or a refused login ends the session, so that the next one
@@ -251,11 +207,11 @@ impl Session {
         known.insert(topic, described);
     }
 
-    fn known(&self) -> std::sync::MutexGuard<'_, HashMap<String, Instant>> {
+    fn known(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn close(&self, limit: Duration) {
+    pub(super) async fn close(&self, limit: Duration) {
         self.producers.close(limit).await;
     }
 }
@@ -286,7 +242,7 @@ async fn with_advertised(error: PublishError, kafka: &Kafka) -> PublishError {
 }
 
 /// Bounds a question to the cluster.
-async fn bounded<T>(
+pub(crate) async fn bounded<T>(
     asked: impl Future<Output = krafka::Result<T>>,
     limit: Duration,
     what: &str,
@@ -299,127 +255,4 @@ async fn bounded<T>(
         }
         Err(_) => Err(unavailable(format!("{what} within {limit:?}"))),
     }
-}
-
-/// How to get a session, and the one there is.
-pub(crate) struct Link {
-    /// Present when the user brought a client: its connections are used, and only its producers are ours.
-    client: Option<Kafka>,
-    /// Holds the caller's AWS credentials provider.
-    msk_iam: Option<AuthConfig>,
-    state: Mutex<State>,
-}
-
-#[derive(Default)]
-struct State {
-    session: Option<Arc<Session>>,
-    /// When the last attempt failed, and how: for those who waited for it meanwhile.
-    failed: Option<(Instant, PublishError)>,
-    closed: bool,
-}
-
-impl Link {
-    pub(crate) fn new(client: Option<Kafka>, msk_iam: Option<AuthConfig>) -> Self {
-        Self { client, msk_iam, state: Mutex::default() }
-    }
-
-    /// The live session, or a new one. Never two attempts at once; who waits for a failing one shares its failure.
-    pub(crate) async fn session(&self, config: &KafkaConfig) -> Result<Arc<Session>, PublishError> {
-        let asked = Instant::now();
-        let mut state = self.state.lock().await;
-        if state.closed {
-            return Err(closed());
-        }
-        match state.session.take() {
-            Some(session) if !session.spent.load(Ordering::Relaxed) => {
-                state.session = Some(Arc::clone(&session));
-                return Ok(session);
-            }
-            Some(spent) => retire(spent, config.confirm_timeout),
-            None => {}
-        }
-        if let Some((at, error)) = &state.failed
-            && *at >= asked
-        {
-            return Err(error.clone());
-        }
-        match self.open(config).await {
-            Ok(session) => {
-                let session = Arc::new(session);
-                state.session = Some(Arc::clone(&session));
-                state.failed = None;
-                tracing::info!(brokers = %config.brokers.join(","), "connected to kafka");
-                Ok(session)
-            }
-            Err(error) => {
-                state.failed = Some((Instant::now(), error.clone()));
-                Err(error)
-            }
-        }
-    }
-
-    async fn open(&self, config: &KafkaConfig) -> Result<Session, PublishError> {
-        let (limit, started) = (config.connect_timeout * 2, Instant::now());
-        let kafka =
-            bounded(self.client(config), limit, NO_CONNECTION).await.map_err(|error| explained(error, config))?;
-        let left = limit.saturating_sub(started.elapsed());
-        // Ends before the relay's probe timeout, which equals `limit` by default and would hide the cause.
-        Session::begin(kafka, config, left.min(limit * 3 / 4)).await
-    }
-
-    async fn client(&self, config: &KafkaConfig) -> krafka::Result<Kafka> {
-        if let Some(client) = &self.client {
-            return Ok(client.clone());
-        }
-        let brokers: Vec<&str> = config.brokers.iter().map(|broker| split_scheme(broker).1).collect();
-        Kafka::builder(brokers.join(","))
-            .client_id(&config.client_id)
-            .security(security(config, self.msk_iam.as_ref())?)
-            .connect_timeout(config.connect_timeout)
-            .request_timeout(config.confirm_timeout)
-            .tls_reload_interval(config.tls.then_some(TLS_RELOAD))
-            .connect()
-            .await
-    }
-
-    /// Ends the session for good.
-    pub(crate) async fn close(&self, config: &KafkaConfig) {
-        let session = {
-            let mut state = self.state.lock().await;
-            state.closed = true;
-            state.session.take()
-        };
-        if let Some(session) = session {
-            session.close(config.connect_timeout).await;
-        }
-    }
-}
-
-impl fmt::Debug for Link {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").field("own_client", &self.client.is_some()).finish_non_exhaustive()
-    }
-}
-
-/// Under TLS 1.3 a broker refuses a client certificate only after the handshake. Its alert then meets the client's first
-/// request, and the client library may report no more than a closed connection.
-fn explained(error: PublishError, config: &KafkaConfig) -> PublishError {
-    if config.tls && error.report().ends_with("connection closed") {
-        let detail = "no connection to kafka: closed right after the TLS handshake; the client certificate may be missing or rejected";
-        return unavailable(detail).with_source(error);
-    }
-    error
-}
-
-/// Lets a spent session answer what it still holds, beside whoever replaces it.
-fn retire(session: Arc<Session>, limit: Duration) {
-    tokio::spawn(async move { session.close(limit).await });
-}
-
-pub(crate) fn unavailable(detail: impl Into<String>) -> PublishError {
-    PublishError::new(ErrorKind::Unavailable, detail)
-}
-
-pub(crate) fn closed() -> PublishError {
-    unavailable("the publisher is closed")
 }

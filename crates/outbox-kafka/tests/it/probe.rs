@@ -5,8 +5,8 @@ use std::time::Duration;
 use krafka::testing::{ApiKey, Control};
 use outbox_core::{ErrorKind, Publisher};
 
-use crate::broker::{connect, until};
-use crate::managed::Managed;
+use crate::fixture::managed::Managed;
+use crate::fixture::{connect, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn denied_probe_proves_the_broker_is_up() {

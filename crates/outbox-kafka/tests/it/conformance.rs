@@ -13,7 +13,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::OnceCell;
 
-use crate::broker::{Topic, address, connect};
+use crate::fixture::{Topic, address, connect};
 
 mod uncompressed {
     outbox_testkit::publisher_suite!(super::none);

@@ -1,5 +1,9 @@
 //! A topic under a name of its own, and what came into it.
 
+pub(crate) mod java_client;
+pub(crate) mod managed;
+pub(crate) mod tls;
+
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 

@@ -10,7 +10,7 @@ use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::{Kafka, Options};
 use outbox_testkit::services::require_or_skip;
 
-use crate::broker::{Topic, connect, events, publish, until};
+use crate::fixture::{Topic, connect, events, publish, until};
 
 const AGGREGATES: i64 = 500;
 const ROUNDS: i64 = 40;

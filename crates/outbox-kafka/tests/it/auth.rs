@@ -4,8 +4,8 @@ use krafka::auth::AwsMskIamCredentials;
 use outbox_core::{ConfigError, ErrorKind};
 use outbox_kafka::{KafkaConfig, KafkaPublisher, SaslMechanism};
 
-use crate::broker::{connect, events, publish};
-use crate::managed::Managed;
+use crate::fixture::managed::Managed;
+use crate::fixture::{connect, events, publish};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn oauthbearer_sends_the_token_and_extensions() {

@@ -8,7 +8,7 @@ use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Envelope, ErrorKind, Headers, Payload, Publisher};
 use outbox_kafka::{KafkaConfig, KafkaPublisher, SaslMechanism};
 
-use crate::broker::{connect, error, events, publish, until};
+use crate::fixture::{connect, error, events, publish, until};
 
 const TOPIC: &str = "orders";
 /// For what is to fail. A busy machine may be slower: what is to succeed takes longer, or is tried again.

@@ -1,0 +1,56 @@
+//! The health check: verifies that the cluster responds and, optionally, that a topic is usable.
+
+use std::collections::HashSet;
+
+use krafka::KrafkaError;
+use krafka::admin::DescribeClusterOptions;
+use krafka::error::ErrorCode;
+use outbox_core::{ErrorKind, PublishError};
+
+use crate::config::KafkaConfig;
+use crate::connection::{Session, bounded};
+
+/// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
+const PROBE_TOPIC: &str = "outbox-health-check";
+
+/// Asks the cluster for a sign of life, and for a topic if one is named.
+pub(crate) async fn probe(session: &Session, topic: Option<&str>, config: &KafkaConfig) -> Result<(), PublishError> {
+    let answer = match topic {
+        Some(topic) => {
+            let found = session.ask(&HashSet::from([topic]), config).await;
+            found.and_then(|found| found.into_iter().try_for_each(|(_, found)| found.map(drop)))
+        }
+        None => {
+            let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
+            let asked = async {
+                match session.admin.describe_cluster(options).await {
+                    // Publishing does not need this permission, and the denial is a response.
+                    Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),
+                    Err(error) => {
+                        session.note(&error);
+                        Err(error)
+                    }
+                }
+            };
+            bounded(asked, config.connect_timeout, "the cluster health check failed").await
+        }
+    };
+    match &answer {
+        Err(error) if error.kind() == ErrorKind::Unavailable => session.doubt(),
+        _ => session.mark_responsive(),
+    }
+    answer
+}
+
+/// Checks that the cluster responds, without requiring any permission or topic.
+pub(crate) async fn check_cluster(session: &Session, config: &KafkaConfig) -> Result<(), PublishError> {
+    match probe(session, None, config).await {
+        // The client detects an unsupported API without a round trip, so this error does not prove liveness.
+        Err(error) if error.kind() == ErrorKind::Misconfigured => match probe(session, Some(PROBE_TOPIC), config).await
+        {
+            Err(error) if error.topic().is_some() => Ok(()),
+            result => result,
+        },
+        result => result,
+    }
+}

@@ -1,0 +1,38 @@
+//! Builds the client's TLS configuration and explains connections that close right after the handshake.
+
+use std::path::Path;
+use std::time::Duration;
+
+use krafka::auth::TlsConfig;
+use outbox_core::PublishError;
+
+use crate::config::KafkaConfig;
+use crate::error::unavailable;
+
+/// How often certificates and authorities are read again. A broker's refusal of an old one looks like a lost connection, so
+/// the session would never end by it.
+pub(crate) const TLS_RELOAD: Duration = Duration::from_secs(60);
+
+/// Trusts the system's CA certificates and `ca_file`. The client reads the files when it connects.
+pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
+    // Paths that are not UTF-8 were refused with the config.
+    let text = |path: &Path| path.to_string_lossy().into_owned();
+    let mut tls = TlsConfig::new().with_native_roots();
+    if let Some(file) = &config.ca_file {
+        tls = tls.with_ca_cert(text(file));
+    }
+    if let (Some(cert), Some(key)) = (&config.cert_file, &config.key_file) {
+        tls = tls.with_client_cert(text(cert), text(key));
+    }
+    tls
+}
+
+/// Under TLS 1.3 a broker refuses a client certificate only after the handshake. Its alert then meets the client's first
+/// request, and the client library may report no more than a closed connection.
+pub(crate) fn explained(error: PublishError, config: &KafkaConfig) -> PublishError {
+    if config.tls && error.report().ends_with("connection closed") {
+        let detail = "no connection to kafka: closed right after the TLS handshake; the client certificate may be missing or rejected";
+        return unavailable(detail).with_source(error);
+    }
+    error
+}
