@@ -4,7 +4,7 @@
 
 use serde::Deserialize;
 
-use crate::answer::{NO_RESPONDERS, Refusal};
+use crate::response::{NO_RESPONDERS, Refusal};
 
 /// Ends every reply subject of a batch.
 pub(crate) const SUFFIX: &str = "$FI";

@@ -1,5 +1,7 @@
 //! What can be set about the publisher, with the reason for each default.
 
+mod address;
+
 use std::fmt;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -8,8 +10,8 @@ use outbox_core::wire::Format;
 use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
-use crate::address::{self, Servers};
-use crate::login::Login;
+use self::address::Servers;
+use crate::auth::Login;
 
 /// The standard port on localhost.
 pub const DEFAULT_URL: &str = "nats://localhost:4222";

@@ -4,6 +4,10 @@
 //! it ends, and the next call opens a new one: so credentials and certificates are read again, the cause of a failure
 //! is known, and nothing that was handed to a dead connection is sent hours later.
 
+mod monitor;
+mod pending;
+mod session;
+
 use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -14,9 +18,12 @@ use outbox_core::PublishError;
 use tokio::sync::Mutex;
 use tokio::time::{interval, timeout};
 
+use self::monitor::Watch;
+pub(crate) use self::pending::{Awaits, Reply};
+use self::session::LOOK_AGAIN;
+pub(crate) use self::session::Session;
 use crate::config::{Access, NatsConfig};
-use crate::error::{Fault, classify};
-use crate::session::{LOOK_AGAIN, Session, Watch};
+use crate::error::unreachable;
 
 /// What the server shows for this connection.
 const CONNECTION_NAME: &str = "outbox";
@@ -176,10 +183,6 @@ async fn over(client: Client, config: &NatsConfig) -> Result<Session, PublishErr
             Err(unreachable(&format!("the supplied client has had no connection for {waited:?} (connect_timeout)")))
         }
     }
-}
-
-pub(crate) fn unreachable(detail: &str) -> PublishError {
-    PublishError::new(classify(Fault::Unreachable).kind, detail)
 }
 
 /// Reloads the TLS files. CA certificates are optional, because the server decides whether `nats://` uses TLS.

@@ -3,9 +3,10 @@
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use outbox_core::wire::{Format, encode_header, is_plain_in_http, percent_encode};
-use outbox_core::{Envelope, ErrorKind, PublishError, TopicTemplate};
+use outbox_core::{Envelope, PublishError, TopicTemplate};
 
 use crate::config::NatsConfig;
+use crate::error::rejected;
 
 /// CloudEvents' binding for NATS: <https://github.com/cloudevents/spec/blob/main/cloudevents/bindings/nats-protocol-binding.md>.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "ce-";
@@ -165,10 +166,6 @@ fn shown(text: &str) -> String {
     let cut: String = text.chars().take(SHOWN_CHARACTERS).collect();
     let more = if cut.len() < text.len() { "..." } else { "" };
     format!("`{}{more}`", cut.escape_debug())
-}
-
-pub(crate) fn rejected(detail: String) -> PublishError {
-    PublishError::new(ErrorKind::Rejected, detail)
 }
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
 //! Who is to blame: from what the server or the client library said to the kind that the relay acts on.
 
-use outbox_core::ErrorKind;
+use outbox_core::{ErrorKind, PublishError};
 
-use crate::answer::Refusal;
+use crate::response::Refusal;
 
 /// What happened instead of a confirm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -93,6 +93,18 @@ pub(crate) fn denial(words: &str) -> Option<Denial<'_>> {
         "subscription" => Some(Denial::Subscription(subject)),
         _ => None,
     }
+}
+
+pub(crate) fn rejected(detail: String) -> PublishError {
+    PublishError::new(ErrorKind::Rejected, detail)
+}
+
+pub(crate) fn unreachable(detail: &str) -> PublishError {
+    PublishError::new(classify(Fault::Unreachable).kind, detail)
+}
+
+pub(crate) fn closed() -> PublishError {
+    unreachable("the publisher is closed")
 }
 
 #[cfg(test)]

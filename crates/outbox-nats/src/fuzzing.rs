@@ -1,8 +1,8 @@
 //! A door for `fuzz/`: what a server says. Only there with the feature `fuzzing`.
 
-use crate::answer::{Answer, read};
 use crate::batch::{self, Progress};
 use crate::error::{Fault, classify, denial};
+use crate::response::{Answer, read};
 
 /// Reads an answer of JetStream, and the same text as a server's error line.
 ///

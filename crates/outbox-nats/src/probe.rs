@@ -6,13 +6,11 @@ use serde::Deserialize;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use crate::answer::Refusal;
 use crate::config::NatsConfig;
-use crate::connection::unreachable;
-use crate::error::{Fault, classify};
-use crate::session::Session;
-use crate::subject_filter::subject_filter;
-use crate::waiting::{Awaits, Reply};
+use crate::connection::{Awaits, Reply, Session};
+use crate::error::{Fault, classify, unreachable};
+use crate::response::Refusal;
+use crate::topic::subject_filter;
 
 /// Which streams take a subject.
 const STREAM_NAMES: &str = "$JS.API.STREAM.NAMES";

@@ -1,58 +1,29 @@
 //! The publisher: encode, keep the window, send, wait, report.
 
-mod ordered;
-
 use std::borrow::Cow;
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use async_nats::Client;
 use async_trait::async_trait;
-use futures_util::stream::{FuturesUnordered, StreamExt};
-use outbox_core::{
-    Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher, Receipt,
-};
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, timeout, timeout_at};
+use outbox_core::{Capabilities, ConfigError, Envelope, Errors, PublishError, PublishReport, Publisher};
+use tokio::time::Instant;
 
-use self::ordered::OrderedCall;
-use crate::answer::Answer;
-use crate::batch_streams::{BatchStreams, Known};
 use crate::config::NatsConfig;
-use crate::connection::{Link, unreachable};
-use crate::encode::{Encoder, Message, rejected};
-use crate::error::{Fault, classify};
-use crate::fresh::Fresh;
-use crate::probe::{self, Silence, no_stream};
-use crate::session::Session;
-use crate::waiting::{Awaits, Reply};
-
-/// Timeout for the stream lookup that diagnoses missing acknowledgements. It adds to the duration of a publish with
-/// unacknowledged events. A healthy server responds within milliseconds.
-pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many subjects of one publish are asked about. The events of others are sent again, in the end each one alone.
-const MAX_QUESTIONS: usize = 32;
+use crate::connection::{Link, Session};
+use crate::encode::Encoder;
+use crate::error::closed;
+use crate::ordered::{BatchState, OrderedCall};
+use crate::probe;
+use crate::transmit::Transmitter;
 
 /// Publishes to NATS JetStream. See the [crate's documentation](crate) for its guarantees.
 pub struct NatsPublisher {
-    config: NatsConfig,
+    config: Arc<NatsConfig>,
     encoder: Encoder,
     link: Link,
-    /// One permit for each event that may wait for an answer.
-    window: Semaphore,
-    batch_streams: BatchStreams,
-    fresh: Fresh,
-    closed: AtomicBool,
-}
-
-/// How an event's sending ended.
-enum Ended {
-    Known(Outcome),
-    /// It was sent, the connection is well, and no answer came in time.
-    Silent(Message),
+    transmitter: Transmitter,
+    batch_state: BatchState,
 }
 
 impl NatsPublisher {
@@ -86,16 +57,9 @@ impl NatsPublisher {
     }
 
     fn new(encoder: Encoder, config: NatsConfig, link: Link) -> Self {
-        let window = Semaphore::new(config.max_in_flight);
-        Self {
-            config,
-            encoder,
-            link,
-            window,
-            batch_streams: BatchStreams::default(),
-            fresh: Fresh::default(),
-            closed: AtomicBool::new(false),
-        }
+        let config = Arc::new(config);
+        let transmitter = Transmitter::new(Arc::clone(&config));
+        Self { config, encoder, link, transmitter, batch_state: BatchState::default() }
     }
 
     /// Names the streams that may receive this publisher's events and would acknowledge them without storing them, because they
@@ -128,160 +92,7 @@ impl NatsPublisher {
     }
 
     async fn session(&self) -> Result<Arc<Session>, PublishError> {
-        if self.is_closed() { Err(closed()) } else { self.link.session(&self.config).await }
-    }
-
-    fn is_closed(&self) -> bool {
-        self.closed.load(Ordering::Relaxed)
-    }
-
-    /// The longest that an event takes once there is a connection: its turn, then its answer.
-    fn patience(&self) -> Duration {
-        self.config.confirm_timeout.saturating_mul(2)
-    }
-
-    /// Sends ordinary messages, in order.
-    async fn publish_each(
-        &self,
-        session: &Session,
-        messages: Vec<(usize, Message)>,
-        turn_by: Instant,
-    ) -> Vec<(usize, Ended)> {
-        let send = |(index, message)| async move { (index, self.publish_one(session, message, turn_by).await) };
-        messages.into_iter().map(send).collect::<FuturesUnordered<_>>().collect().await
-    }
-
-    async fn settle(
-        &self,
-        session: &Session,
-        events: &[Envelope],
-        ended: Vec<(usize, Ended)>,
-        report: &mut PublishReport,
-    ) {
-        if !self.batch_streams.are_unsupported() {
-            let events_where = |is_new: bool| {
-                let matching = ended.iter().filter(move |(_, ended)| {
-                    matches!(ended, Ended::Known(Ok(Receipt { duplicate: false, .. }))) == is_new
-                });
-                matching.map(|(index, _)| &events[*index])
-            };
-            self.fresh.insert(events_where(true));
-            self.fresh.remove(events_where(false));
-        }
-        let mut silent = Vec::new();
-        for (index, ended) in ended {
-            match ended {
-                Ended::Known(outcome) => report.set(index, outcome),
-                Ended::Silent(message) => silent.push((index, message)),
-            }
-        }
-        if !silent.is_empty() {
-            self.explain_silence(session, silent, report).await;
-        }
-    }
-
-    /// Sends one event when the window has room, and waits for its answer.
-    async fn publish_one(&self, session: &Session, mut message: Message, turn_by: Instant) -> Ended {
-        let max_payload = session.max_payload();
-        if message.bytes() > max_payload {
-            return Ended::Known(Err(too_large(&message, max_payload)));
-        }
-        let _permit = match timeout_at(turn_by, self.window.acquire()).await {
-            Ok(Ok(permit)) if !self.is_closed() => permit,
-            Ok(_) => return Ended::Known(Err(closed())),
-            Err(_) => return self.ended(Fault::WindowFull, &message, session),
-        };
-        let answer_by = Instant::now() + self.config.confirm_timeout;
-        let mut wait = session.wait(&message.subject, Awaits::Confirm);
-        match timeout_at(answer_by, session.send(&mut message, &wait)).await {
-            Ok(Ok(())) => {}
-            Ok(Err(fault)) => return self.ended(fault, &message, session),
-            Err(_) => return self.ended(Fault::Stuck, &message, session),
-        }
-        let reply = match timeout_at(answer_by, wait.reply()).await {
-            Ok(Some(reply)) => reply,
-            Ok(None) => return self.ended(Fault::Lost, &message, session),
-            Err(_) => return Ended::Silent(message),
-        };
-        let outcome = match reply {
-            Reply::Event(Answer::Stored { duplicate: true }) => Ok(Receipt::duplicate()),
-            Reply::Event(Answer::Stored { duplicate: false }) => Ok(Receipt::confirmed()),
-            Reply::Event(Answer::NoStream) => Err(self.explain(Fault::NoStream, &message, session)),
-            Reply::Event(Answer::Refused(refusal)) => Err(self.explain(Fault::Refused(&refusal), &message, session)),
-            Reply::PublishDenied(words) => {
-                let detail = format!("no permission to publish on `{}`: {words}", message.subject);
-                Err(verdict(Fault::PublishDenied, &message, detail))
-            }
-            Reply::AnswersDenied(_) => Err(self.explain(Fault::AnswersDenied, &message, session)),
-            // These are never sent to a wait for a single event.
-            Reply::Question { .. } | Reply::Batch(_) => Err(self.explain(Fault::TimedOut, &message, session)),
-        };
-        Ended::Known(outcome)
-    }
-
-    /// Finds out why events were not answered. A subject that only an ordinary subscriber listens on is silent for
-    /// ever, and looks like a lost answer: without a stream it waits for one, and no event is to blame.
-    async fn explain_silence(&self, session: &Session, silent: Vec<(usize, Message)>, report: &mut PublishReport) {
-        let by = Instant::now() + QUESTION_TIMEOUT;
-        let mut subjects: Vec<_> = silent.iter().map(|(_, message)| message.subject.clone()).collect();
-        subjects.sort_unstable();
-        subjects.dedup();
-        subjects.truncate(MAX_QUESTIONS);
-        let ask = |subject: String| async move {
-            let silence = probe::explain_silence(session, &subject, by, &self.config).await;
-            (subject, silence)
-        };
-        let answers: HashMap<_, _> = subjects.into_iter().map(ask).collect::<FuturesUnordered<_>>().collect().await;
-        // JetStream answers: what holds for those subjects that it was asked about is likely for the others.
-        let any = answers.values().find(|silence| matches!(silence, Silence::OfStream(_)));
-        for (index, message) in silent {
-            let mut error = self.explain(Fault::TimedOut, &message, session);
-            match answers.get(&message.subject).or(any) {
-                Some(Silence::NoStream(problem)) => {
-                    let detail = format!("{}: {problem}", error.report());
-                    error = verdict(Fault::NoStream, &message, detail);
-                }
-                // No event's fault, and no reason to keep what goes to other streams.
-                Some(Silence::OfStream(more)) => {
-                    error = verdict(Fault::TimedOut, &message, format!("{}{more}", error.report()));
-                    error = error.with_topic(message.subject.as_str());
-                }
-                Some(Silence::Unexplained) | None => {}
-            }
-            report.set(index, Err(error));
-        }
-    }
-
-    fn ended(&self, fault: Fault<'_>, message: &Message, session: &Session) -> Ended {
-        Ended::Known(Err(self.explain(fault, message, session)))
-    }
-
-    fn explain(&self, fault: Fault<'_>, message: &Message, session: &Session) -> PublishError {
-        let (subject, limit) = (&message.subject, self.config.confirm_timeout);
-        let detail = match fault {
-            Fault::TooLarge => return too_large(message, session.max_payload()),
-            Fault::Unreachable => format!("the connection to nats is down{}", session.because()),
-            Fault::WindowFull => format!("max_in_flight was reached for {limit:?} (confirm_timeout); nothing was sent"),
-            Fault::Stuck => format!("the connection was blocked for {limit:?} (confirm_timeout); nothing was sent"),
-            Fault::TimedOut => format!("no acknowledgement within confirm_timeout ({limit:?}){}", session.because()),
-            Fault::Lost => format!("the connection was lost before the acknowledgement{}", session.because()),
-            Fault::NoStream => no_stream(subject),
-            Fault::Refused(refusal) => {
-                let (code, text) = (refusal.err_code, &refusal.description);
-                let (bytes, headers) = (message.bytes(), message.header_bytes);
-                let figures = match code {
-                    10054 | 10097 => format!(" (it has {bytes} bytes, {headers} of them headers)"),
-                    10060 => {
-                        format!(" (expected_stream is `{}`)", self.config.expected_stream.as_deref().unwrap_or(""))
-                    }
-                    _ => String::new(),
-                };
-                format!("jetstream rejected the event on `{subject}`: {text} ({code}){figures}")
-            }
-            Fault::PublishDenied => format!("no permission to publish on `{subject}`{}", session.because()),
-            Fault::AnswersDenied => format!("no permission to receive acknowledgements{}", session.because()),
-        };
-        verdict(fault, message, detail)
+        if self.transmitter.is_closed() { Err(closed()) } else { self.link.session(&self.config).await }
     }
 }
 
@@ -319,23 +130,31 @@ impl Publisher for NatsPublisher {
             }
         };
         let turn_by = Instant::now() + self.config.confirm_timeout;
-        self.fresh.remove(events);
-        let ended = self.publish_each(&session, messages, turn_by).await;
-        self.settle(&session, events, ended, &mut report).await;
+        self.batch_state.before_send(events);
+        let ended = self.transmitter.publish_each(&session, messages, turn_by).await;
+        self.batch_state.after_send(events, &ended);
+        self.transmitter.report(&session, ended, &mut report).await;
         report
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        !self.batch_streams.are_unsupported()
-            && self.fresh.contains(event)
-            && self.batch_streams.get(&self.topic(event)) != Known::Unsupported
+        self.batch_state.can_batch(event, || self.topic(event))
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
         match self.session().await {
             Ok(session) => {
                 let turn_by = Instant::now() + self.config.confirm_timeout;
-                OrderedCall { publisher: self, session: &session, events, turn_by }.run().await
+                let call = OrderedCall {
+                    config: &self.config,
+                    encoder: &self.encoder,
+                    transmitter: &self.transmitter,
+                    state: &self.batch_state,
+                    session: &session,
+                    events,
+                    turn_by,
+                };
+                call.run().await
             }
             Err(error) => PublishReport::all_failed(events.len(), &error),
         }
@@ -349,13 +168,7 @@ impl Publisher for NatsPublisher {
     }
 
     async fn close(&self) {
-        self.closed.store(true, Ordering::Relaxed);
-        // All permits: nothing is in flight any more. An event that gets its turn meanwhile sees that we are closed.
-        let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
-        if !self.window.is_closed() && timeout(self.patience(), self.window.acquire_many(all)).await.is_err() {
-            tracing::warn!("closing the connection to nats while acknowledgements are outstanding");
-        }
-        self.window.close();
+        self.transmitter.close().await;
         self.link.close(&self.config).await;
     }
 }
@@ -364,23 +177,4 @@ impl fmt::Debug for NatsPublisher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NatsPublisher").field("config", &self.config).finish_non_exhaustive()
     }
-}
-
-fn closed() -> PublishError {
-    unreachable("the publisher is closed")
-}
-
-fn verdict(fault: Fault<'_>, message: &Message, detail: String) -> PublishError {
-    let verdict = classify(fault);
-    let error = PublishError::new(verdict.kind, detail);
-    // `Failed` stands for an unknown error code, which JetStream may return for every event.
-    let error = if verdict.kind == ErrorKind::Failed { error.ambiguous() } else { error };
-    if verdict.only_topic { error.with_topic(message.subject.as_str()) } else { error }
-}
-
-fn too_large(message: &Message, max_payload: usize) -> PublishError {
-    let (bytes, headers) = (message.bytes(), message.header_bytes);
-    rejected(format!(
-        "headers ({headers} bytes) and body take {bytes} bytes, the server's max_payload allows {max_payload}"
-    ))
 }

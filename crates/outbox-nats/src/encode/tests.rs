@@ -1,7 +1,7 @@
 use std::time::{Duration, SystemTime};
 
 use outbox_core::wire::FORMATS;
-use outbox_core::{EventId, Headers as OwnHeaders, NewEvent, Payload};
+use outbox_core::{ErrorKind, EventId, Headers as OwnHeaders, NewEvent, Payload};
 use outbox_testkit::golden;
 
 use super::*;

@@ -2,13 +2,14 @@
 
 #![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
 
-mod contract;
-mod credentials;
+mod auth;
+mod bad_events;
+mod conformance;
+mod connecting;
+mod fixture;
 mod limits;
-mod managed;
 mod ordered;
 mod outages;
 mod permissions;
-mod server;
-mod streams;
 mod tls;
+mod topology;

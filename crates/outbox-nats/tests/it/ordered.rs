@@ -4,7 +4,7 @@ use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher
 use outbox_testkit::services::nats::Version;
 use serde_json::{Value, json};
 
-use crate::server::{LINES, Place, error, events, own_with, publish, url};
+use crate::fixture::{LINES, Place, error, events, own_with, publish, url};
 
 /// Events of one aggregate, with payloads of these sizes.
 fn run(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {

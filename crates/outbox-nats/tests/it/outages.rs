@@ -8,7 +8,7 @@ use outbox_nats::NatsPublisher;
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::nats::{Options, Version};
 
-use crate::server::{
+use crate::fixture::{
     LINES, Place, arrived_ids, assert_all_ok, error, events, ids, own, publish, publish_until_confirmed, until, url,
 };
 

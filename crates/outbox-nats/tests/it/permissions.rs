@@ -6,7 +6,7 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::publisher_suite::EVENT_TYPE;
 
-use crate::server::{LINES, assert_all_ok, error, events, own_with, publish};
+use crate::fixture::{LINES, assert_all_ok, error, events, own_with, publish};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -57,7 +57,7 @@ async fn a_subject_without_permission_waits_alone_until_it_is_granted() {
         }
 
         tokio::task::block_in_place(|| server.reload(&users("\"orders.>\", \"billing.>\"", inbox))).unwrap();
-        crate::server::until(|| async { publish(&publisher, &batch).await.iter().all(Result::is_ok) }).await;
+        crate::fixture::until(|| async { publish(&publisher, &batch).await.iter().all(Result::is_ok) }).await;
     }
 }
 

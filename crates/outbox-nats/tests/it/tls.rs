@@ -8,7 +8,7 @@ use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
 
-use crate::server::{LINES, Place, assert_all_ok, error, events, own, publish};
+use crate::fixture::{LINES, Place, assert_all_ok, error, events, own, publish};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use async_nats::ServerAddr;
 
-use crate::login::Login;
+use crate::auth::Login;
 
 /// Where to connect. The addresses hold no user and no password, so that nobody can log them.
 #[derive(Debug, Clone, PartialEq, Eq)]

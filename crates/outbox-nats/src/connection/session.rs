@@ -1,80 +1,24 @@
 //! A live connection: the client, the inbox that answers come to, and what the server said meanwhile.
 
 use std::fmt;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_nats::connection::State;
-use async_nats::{Client, ClientError, Event, PublishErrorKind, ServerError, Subscriber};
+use async_nats::{Client, PublishErrorKind, Subscriber};
 use bytes::Bytes;
 use futures_util::stream::{Select, StreamExt, select};
 use tokio::task::JoinHandle;
 use tokio::time::{interval, timeout};
 
+use super::monitor::Watch;
+use super::pending::{Awaits, Wait};
 use crate::batch;
 use crate::encode::Message;
-use crate::error::{Denial, Fault, denial};
-use crate::waiting::{Awaits, Wait, Waiting};
+use crate::error::Fault;
 
 /// How often the state of a connection that is being mended is looked at.
-pub(crate) const LOOK_AGAIN: Duration = Duration::from_millis(10);
-
-/// What is known about a connection beside its state. Fed by the client's events; of a client that the user brought
-/// there are none.
-#[derive(Debug, Default)]
-pub(crate) struct Watch {
-    waiting: Arc<Waiting>,
-    /// The client has given up, or we have.
-    ended: AtomicBool,
-    /// The server does not deliver answers on this connection.
-    answers_denied: AtomicBool,
-    /// The same for the replies to batches, whose subjects have more tokens.
-    batch_replies_denied: AtomicBool,
-    /// The server's last words, to explain a loss.
-    last_words: Mutex<Option<String>>,
-}
-
-impl Watch {
-    /// Takes one event of the client.
-    pub(crate) fn event(&self, event: &Event) {
-        match event {
-            // What was in flight on the old connection gets no answer on the next one.
-            Event::Disconnected => self.waiting.lose_all(),
-            Event::Closed | Event::ClientError(ClientError::MaxReconnects) => self.end(),
-            Event::ServerError(ServerError::Other(words)) => match denial(words) {
-                Some(Denial::Publish(subject)) => self.waiting.deny(subject, words),
-                Some(Denial::Subscription(subject)) if subject.ends_with(batch::SUFFIX) => {
-                    self.batch_replies_denied.store(true, Ordering::Relaxed);
-                    self.waiting.deny_batches();
-                }
-                Some(Denial::Subscription(_)) => {
-                    // The subscription stays refused on this connection, whatever is granted later.
-                    self.say(words);
-                    self.answers_denied.store(true, Ordering::Relaxed);
-                    self.waiting.deny_answers(words);
-                    self.ended.store(true, Ordering::Relaxed);
-                }
-                None => self.say(words),
-            },
-            Event::ServerError(ServerError::AuthorizationViolation) => self.say("authorization violation"),
-            _ => {}
-        }
-    }
-
-    fn end(&self) {
-        self.ended.store(true, Ordering::Relaxed);
-        self.waiting.lose_all();
-    }
-
-    fn say(&self, words: &str) {
-        *self.last_words.lock().unwrap_or_else(PoisonError::into_inner) = Some(words.to_owned());
-    }
-
-    fn last_words(&self) -> Option<String> {
-        self.last_words.lock().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-}
+pub(super) const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 /// A connection with its inbox. Dropping it ends what belongs to it.
 pub(crate) struct Session {
@@ -86,7 +30,7 @@ pub(crate) struct Session {
 
 impl Session {
     /// Opens the inbox. The server's answer to that is not waited for: there is none unless it refuses.
-    pub(crate) async fn over(client: Client, watch: Arc<Watch>) -> Result<Self, async_nats::SubscribeError> {
+    pub(super) async fn over(client: Client, watch: Arc<Watch>) -> Result<Self, async_nats::SubscribeError> {
         let inbox = client.new_inbox();
         let answers = client.subscribe(format!("{inbox}.*")).await?;
         let batch_replies = client.subscribe(format!("{inbox}.*.*.*.*.*.{}", batch::SUFFIX)).await?;
@@ -96,7 +40,7 @@ impl Session {
 
     /// Whether it can still be used, now or once the client has reconnected.
     pub(crate) fn alive(&self) -> bool {
-        !self.watch.ended.load(Ordering::Relaxed)
+        !self.watch.has_ended()
     }
 
     fn connected(&self) -> bool {
@@ -160,7 +104,7 @@ impl Session {
     }
 
     pub(crate) fn receives_batch_replies(&self) -> bool {
-        !self.watch.batch_replies_denied.load(Ordering::Relaxed)
+        !self.watch.are_batch_replies_denied()
     }
 
     async fn send_with_reply(&self, message: &mut Message, reply: String) -> Result<(), Fault<'static>> {
@@ -183,7 +127,7 @@ impl Session {
 
     /// Without a connection the client would keep what it is given and send it whenever it has one again.
     fn usable(&self) -> Result<(), Fault<'static>> {
-        if self.watch.answers_denied.load(Ordering::Relaxed) {
+        if self.watch.are_replies_denied() {
             return Err(Fault::AnswersDenied);
         }
         if self.connected() { Ok(()) } else { Err(Fault::Unreachable) }

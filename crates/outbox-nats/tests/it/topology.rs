@@ -3,10 +3,9 @@
 use futures_util::StreamExt;
 use outbox_core::{ErrorKind, Publisher, Receipt};
 use outbox_nats::NatsPublisher;
-use outbox_testkit::services::nats::Version;
 
-use crate::server::{
-    LINES, Place, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, until, url,
+use crate::fixture::{
+    LINES, Place, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, url,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -213,38 +212,4 @@ async fn a_stream_that_does_not_acknowledge_is_no_events_fault() {
         publish_until_confirmed(&publisher, &events(1)[0]).await;
         publisher.check().await.unwrap();
     }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_the_users_own_is_used_and_left_open() {
-    let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
-    let client = async_nats::ConnectOptions::new().custom_inbox_prefix("_INBOX_relay").connect(&url).await.unwrap();
-    let publisher = NatsPublisher::from_client(client.clone(), place.config()).unwrap();
-    let batch = events(10);
-    assert_all_ok(&publish(&publisher, &batch).await);
-    publisher.check().await.unwrap();
-    publisher.close().await;
-    publisher.close().await;
-    assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
-    assert_eq!(arrived_ids(&place.arrived().await), ids(&batch));
-    client.publish("still.open", "".into()).await.unwrap();
-    assert_eq!(client.connection_state(), async_nats::connection::State::Connected);
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_works_again_after_the_runtime_that_opened_the_connection_has_ended() {
-    let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
-    let publisher = std::sync::Arc::new(place.publisher());
-    let batch = events(2);
-    let (first, in_first) = (std::sync::Arc::clone(&publisher), batch[0].clone());
-    let other_runtime = std::thread::spawn(move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async { assert!(publish(&*first, &[in_first]).await[0].is_ok()) });
-    });
-    tokio::task::block_in_place(|| other_runtime.join().unwrap());
-    until(|| async { publish(&*publisher, &batch[1..]).await[0].is_ok() }).await;
-    assert_eq!(arrived_ids(&place.arrived().await), ids(&batch));
-    publish_until_confirmed(&*publisher, &batch[0]).await;
 }

@@ -7,7 +7,7 @@ use nkeys::KeyPair;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 
-use crate::server::{LINES, Place, assert_all_ok, error, events, own_with, publish, until};
+use crate::fixture::{LINES, Place, assert_all_ok, error, events, own_with, publish, until};
 
 /// How long the first credentials last: long enough to publish with them on a busy machine.
 const SHORT_LIFE: Duration = Duration::from_secs(4);

@@ -14,6 +14,9 @@ use uuid::Uuid;
 
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
+/// So that a header with 64 KiB and a subject beside a body fit well.
+pub(crate) const MAX_SUBJECT: usize = 4000;
+
 /// Both lines of the server that every promise must hold for.
 pub(crate) const LINES: [Version; 2] = [Version::New, Version::Old];
 
@@ -127,6 +130,10 @@ pub(crate) fn events(count: i64) -> Vec<Envelope> {
         .with_created_at(SystemTime::UNIX_EPOCH + Duration::from_secs(1_709_251_199))
     };
     (1..=count).map(event).collect()
+}
+
+pub(crate) fn set(event: &mut Envelope, name: &str, value: impl Into<String>) {
+    event.headers.insert(name.to_owned(), value.into());
 }
 
 pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {

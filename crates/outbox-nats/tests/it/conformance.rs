@@ -12,7 +12,7 @@ use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness
 use outbox_testkit::services::nats::Version;
 use tokio::sync::Mutex;
 
-use crate::server::{Place, own_with};
+use crate::fixture::{Place, own_with};
 
 mod new_server {
     outbox_testkit::publisher_suite!(super::new_server_behind_a_proxy);

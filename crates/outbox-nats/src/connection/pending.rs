@@ -6,8 +6,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use crate::answer::{self, Answer};
 use crate::batch::{Ending, Progress, Support};
+use crate::response::{self, Answer};
 
 /// What came back.
 #[derive(Debug, PartialEq, Eq)]
@@ -86,7 +86,7 @@ impl Waiting {
         let reply = match entry.awaits {
             Awaits::Anything => Reply::Question { status, payload },
             Awaits::Batch(_) => return,
-            Awaits::Confirm => match answer::read(status, &payload) {
+            Awaits::Confirm => match response::read(status, &payload) {
                 Some(answer) => Reply::Event(answer),
                 None => return,
             },

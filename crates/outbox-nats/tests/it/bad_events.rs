@@ -1,0 +1,97 @@
+//! Events that NATS cannot carry, and headers that resemble protocol syntax.
+
+use std::collections::BTreeMap;
+
+use outbox_core::{Envelope, ErrorKind, Payload};
+use outbox_nats::NatsPublisher;
+use outbox_testkit::proxy::FaultProxy;
+
+use crate::fixture::{LINES, MAX_SUBJECT, Place, arrived_ids, assert_all_ok, error, events, ids, publish, set, url};
+
+/// And one bad event of each kind in a batch of a hundred.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_bad_event_of_a_hundred_is_the_only_one_not_published() {
+    for line in LINES {
+        let Some(url) = url(line) else { return };
+        let place = Place::with_stream(&url).await;
+        let proxy = FaultProxy::start(url.rsplit('/').next().unwrap()).await.unwrap();
+        let mut config = place.config().with_topic(format!("{}.{{header:last}}", place.prefix));
+        config.url = proxy.url_for(&url);
+        let publisher = NatsPublisher::connect(config).unwrap();
+        type Spoil = fn(&mut Envelope);
+        let kinds: [(Spoil, &str); 9] = [
+            (|event| event.payload = Payload::bytes(vec![b'x'; 1_048_577], "text/plain"), "the body has 1048577 bytes"),
+            (|event| event.payload = Payload::bytes(vec![b'x'; 1_048_576], "text/plain"), "max_payload allows 1048576"),
+            (|event| set(event, "padding", "p".repeat(65_536)), "JetStream allows 65535"),
+            (|event| set(event, "bad name", "v"), "the header name `bad name` (8 bytes)"),
+            (|event| set(event, "a:b", "v"), "the header name `a:b` (3 bytes)"),
+            (|event| set(event, "ключ", "v"), "the header name `ключ` (8 bytes)"),
+            (|event| set(event, "", "v"), "a header has an empty name (0 bytes)"),
+            (|event| set(event, "last", "s".repeat(MAX_SUBJECT)), "bytes, the broker allows 4000"),
+            (|event| set(event, "last", ""), "the topic template needs header `last`"),
+        ];
+        for (round, (spoil, reason)) in kinds.into_iter().enumerate() {
+            let mut batch = events(100);
+            batch.iter_mut().for_each(|event| set(event, "last", format!("round{round}")));
+            let bad = 7 + round * 9;
+            spoil(&mut batch[bad]);
+            let outcomes = publish(&publisher, &batch).await;
+            for (index, outcome) in outcomes.iter().enumerate() {
+                assert_eq!(outcome.is_err(), index == bad, "round {round}, event {index}: {outcome:?}");
+            }
+            let error = error(&outcomes[bad]);
+            assert_eq!(error.kind(), ErrorKind::Rejected);
+            assert!(error.report().contains(reason), "{}", error.report());
+            batch.remove(bad);
+            let arrived = place.arrived().await;
+            assert_eq!(arrived_ids(&arrived[round * 99..]), ids(&batch));
+        }
+        assert_eq!(proxy.accepted(), 1, "nothing of this may cost the connection");
+    }
+}
+
+/// Nothing in an event becomes a header that it is not.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn odd_headers_reach_the_consumer_as_data_only() {
+    for line in LINES {
+        let Some(url) = url(line) else { return };
+        let place = Place::with_stream(&url).await;
+        let mut batch = events(3);
+        let odd = [
+            ("injected", "a\r\nNats-Msg-Id: other", "a%0D%0ANats-Msg-Id: other"),
+            ("mentions", "x Nats-Msg-Id: other", "x Nats-Msg-Id: other"),
+            ("lone", "\r", "%0D"),
+            ("null", "\0", "%00"),
+            ("emoji", "🦀", "%F0%9F%A6%80"),
+            ("blank", " a ", "%20a%20"),
+            ("empty", "", ""),
+            ("message-id", "own", "own"),
+            ("x-death", "own", "own"),
+        ];
+        for (name, value, _) in odd {
+            set(&mut batch[0], name, value);
+        }
+        set(&mut batch[0], &"n".repeat(300), "v".repeat(10_000));
+        for name in ["Nats-Msg-Id", "nats-msg-id", "Orig-Nats-Msg-Id", "Nats-Expected-Last-Sequence", "Nats-Rollup"] {
+            set(&mut batch[1], name, "77");
+        }
+        set(&mut batch[1], "Event-Id", "forged");
+        assert_all_ok(&publish(&place.publisher(), &batch).await);
+        let arrived = place.arrived().await;
+        assert_eq!(arrived_ids(&arrived), ids(&batch), "each under its own id");
+        let own = |index: usize| {
+            let id = batch[index].event_id.to_string();
+            let mut headers = arrived.iter().find(|message| message.event_id == id).unwrap().headers.clone();
+            for system in ["event-id", "event-type", "aggregate-type", "aggregate-id", "created-at", "content-type"] {
+                headers.remove(system).unwrap();
+            }
+            headers
+        };
+        let mut expected: BTreeMap<_, _> =
+            odd.iter().map(|(name, _, as_sent)| ((*name).to_owned(), (*as_sent).to_owned())).collect();
+        expected.insert("n".repeat(300), "v".repeat(10_000));
+        assert_eq!(own(0), expected);
+        assert_eq!(own(1), BTreeMap::new());
+        assert_eq!(own(2), BTreeMap::new());
+    }
+}
