@@ -411,37 +411,37 @@ impl KafkaConfig {
     /// Checks what concerns publishing and leaves out how to connect.
     pub(crate) fn check_publishing(&self) -> Result<TopicTemplate, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut need = |ok: bool, field: &'static str, problem: String| {
+        let mut require = |ok: bool, field: &'static str, problem: String| {
             if !ok {
                 errors.push(ConfigError::new(field, problem));
             }
         };
         for (field, value) in [("confirm_timeout", self.confirm_timeout), ("connect_timeout", self.connect_timeout)] {
             let ok = (Duration::from_millis(100)..=MAX_TIMEOUT).contains(&value);
-            need(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+            require(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
         }
         let (confirm, connect) = (self.confirm_timeout, self.connect_timeout);
-        need(
+        require(
             confirm >= connect,
             "confirm_timeout",
             format!("must be at least connect_timeout ({})", units::format_duration(connect)),
         );
-        need(
+        require(
             (2 * RESERVED_BYTES..=MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
             "max_message_bytes",
             format!("must be 2KiB to 256MiB, got {} bytes", self.max_message_bytes),
         );
         let is_usable = self.topic_max_bytes.is_none_or(|bytes| bytes >= 2 * RESERVED_BYTES);
-        need(is_usable, "topic_max_bytes", "must be at least 2KiB".to_owned());
+        require(is_usable, "topic_max_bytes", "must be at least 2KiB".to_owned());
         let has_codec = self.compression != Compression::Zstd || cfg!(feature = "zstd");
-        need(has_codec, "compression", "`zstd` requires the `zstd` feature of outbox-kafka".to_owned());
+        require(has_codec, "compression", "`zstd` requires the `zstd` feature of outbox-kafka".to_owned());
         let is_converted = self.value_converter != Converter::String;
         for (field, is_set) in [("value_converter", is_converted), ("id_header", self.id_header.is_some())] {
-            need(!is_set || self.format == Format::Debezium, field, "requires the `debezium` format".to_owned());
+            require(!is_set || self.format == Format::Debezium, field, "requires the `debezium` format".to_owned());
         }
         let template = topic::parse(&self.topic);
         if let Err(problem) = &template {
-            need(false, "topic", problem.clone());
+            require(false, "topic", problem.clone());
         }
         match template {
             Ok(template) if errors.is_empty() => Ok(template),
@@ -452,34 +452,38 @@ impl KafkaConfig {
     /// Checks how to connect. No error text shows a value that might hold a secret.
     pub(crate) fn check_connecting(&self) -> Result<(), Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut need = |ok: bool, field: &'static str, problem: String| {
+        let mut require = |ok: bool, field: &'static str, problem: String| {
             if !ok {
                 errors.push(ConfigError::new(field, problem));
             }
         };
         let count = self.brokers.len();
-        need((1..=MAX_BROKERS).contains(&count), "brokers", format!("must be 1 to {MAX_BROKERS} brokers, got {count}"));
+        require(
+            (1..=MAX_BROKERS).contains(&count),
+            "brokers",
+            format!("must be 1 to {MAX_BROKERS} brokers, got {count}"),
+        );
         for (at, broker) in self.brokers.iter().enumerate() {
             let (scheme, address) = split_scheme(broker);
-            need(is_host_and_port(address), "brokers", format!("entry {} must look like host:port", at + 1));
+            require(is_host_and_port(address), "brokers", format!("entry {} must look like host:port", at + 1));
             if let Some((name, tls, sasl)) = scheme {
                 let problem =
                     |setting: &str| format!("entry {} starts with {name}://, which requires {setting}", at + 1);
-                need(tls == self.tls, "brokers", problem(if tls { "`tls = true`" } else { "`tls = false`" }));
+                require(tls == self.tls, "brokers", problem(if tls { "`tls = true`" } else { "`tls = false`" }));
                 let setting = if sasl { "a `sasl` mechanism" } else { "`sasl = \"none\"`" };
-                need(sasl == (self.sasl != SaslMechanism::None), "brokers", problem(setting));
+                require(sasl == (self.sasl != SaslMechanism::None), "brokers", problem(setting));
             }
         }
         let is_valid = (1..=255).contains(&self.client_id.len()) && !self.client_id.contains(char::is_control);
-        need(is_valid, "client_id", "must be 1 to 255 bytes without control characters".to_owned());
+        require(is_valid, "client_id", "must be 1 to 255 bytes without control characters".to_owned());
         for (field, file) in [("ca_file", &self.ca_file), ("cert_file", &self.cert_file), ("key_file", &self.key_file)]
         {
-            need(file.is_none() || self.tls, field, "needs `tls = true`".to_owned());
+            require(file.is_none() || self.tls, field, "needs `tls = true`".to_owned());
             let readable = file.as_ref().is_none_or(|file| file.to_str().is_some());
-            need(readable, field, "must be a UTF-8 path".to_owned());
+            require(readable, field, "must be a UTF-8 path".to_owned());
         }
         let both = self.cert_file.is_some() == self.key_file.is_some();
-        need(both, "cert_file", "must be set together with key_file".to_owned());
+        require(both, "cert_file", "must be set together with key_file".to_owned());
         errors.extend(check_sasl(self));
         if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
@@ -510,7 +514,7 @@ fn is_host_and_port(broker: &str) -> bool {
 /// Reports missing credentials and credentials that the mechanism would ignore. Errors never contain their values.
 fn check_sasl(config: &KafkaConfig) -> Vec<ConfigError> {
     let mut errors = Vec::new();
-    let mut need = |ok: bool, field: &'static str, problem: &str| {
+    let mut require = |ok: bool, field: &'static str, problem: &str| {
         if !ok {
             errors.push(ConfigError::new(field, problem.to_owned()));
         }
@@ -532,19 +536,19 @@ fn check_sasl(config: &KafkaConfig) -> Vec<ConfigError> {
         ("oauth_client_secret", &config.oauth_client_secret, oidc, "is required with `oauth_token_url`"),
         ("aws_region", &config.aws_region, iam, "is required for `aws-msk-iam`"),
     ] {
-        need(!used || value.as_ref().is_some_and(|value| !value.is_empty()), field, missing);
-        need(used || value.is_none(), field, unused);
+        require(!used || value.as_ref().is_some_and(|value| !value.is_empty()), field, missing);
+        require(used || value.is_none(), field, unused);
     }
     if let Some(url) = &config.oauth_token_url {
-        need(oauth, "oauth_token_url", unused);
+        require(oauth, "oauth_token_url", unused);
         let valid = url.strip_prefix("https://").is_some_and(|rest| !rest.is_empty() && !rest.contains('@'));
-        need(valid, "oauth_token_url", "must be an https:// URL without a username or password");
+        require(valid, "oauth_token_url", "must be an https:// URL without a username or password");
     }
-    need(oidc || config.oauth_scope.is_none(), "oauth_scope", unused);
-    need(oauth || config.oauth_extensions.is_empty(), "oauth_extensions", unused);
+    require(oidc || config.oauth_scope.is_none(), "oauth_scope", unused);
+    require(oauth || config.oauth_extensions.is_empty(), "oauth_extensions", unused);
     let valid = extensions(config).count() == config.oauth_extensions.len();
-    need(valid, "oauth_extensions", "entries must be name=value; a name consists of letters and is not `auth`");
-    need(!iam || config.tls, "tls", "must be true for `aws-msk-iam`");
+    require(valid, "oauth_extensions", "entries must be name=value; a name consists of letters and is not `auth`");
+    require(!iam || config.tls, "tls", "must be true for `aws-msk-iam`");
     errors
 }
 

@@ -12,39 +12,39 @@ use krafka::auth::AuthConfig;
 use outbox_core::PublishError;
 use tokio::sync::Mutex;
 
-pub(crate) use self::producers::{KeyHash, Lane, max_batch_bytes};
+pub(crate) use self::producers::{KeyHash, ProducerKind, max_batch_bytes};
 use self::session::NO_CONNECTION;
-pub(crate) use self::session::{QUOTA_EXCEEDED, Session, bounded};
+pub(crate) use self::session::{QUOTA_EXCEEDED, Session, with_timeout};
 use crate::auth::security;
 use crate::config::{KafkaConfig, split_scheme};
 use crate::error::closed;
-use crate::tls::{TLS_RELOAD, explained};
+use crate::tls::{TLS_RELOAD_INTERVAL, with_client_certificate_hint};
 
 /// How to get a session, and the one there is.
-pub(crate) struct Link {
+pub(crate) struct ConnectionManager {
     /// Present when the user brought a client: its connections are used, and only its producers are ours.
     client: Option<Kafka>,
     /// Holds the caller's AWS credentials provider.
     msk_iam: Option<AuthConfig>,
-    state: Mutex<State>,
+    state: Mutex<ManagerState>,
 }
 
 #[derive(Default)]
-struct State {
+struct ManagerState {
     session: Option<Arc<Session>>,
     /// When the last attempt failed, and how: for those who waited for it meanwhile.
     failed: Option<(Instant, PublishError)>,
     closed: bool,
 }
 
-impl Link {
+impl ConnectionManager {
     pub(crate) fn new(client: Option<Kafka>, msk_iam: Option<AuthConfig>) -> Self {
         Self { client, msk_iam, state: Mutex::default() }
     }
 
     /// The live session, or a new one. Never two attempts at once; who waits for a failing one shares its failure.
     pub(crate) async fn session(&self, config: &KafkaConfig) -> Result<Arc<Session>, PublishError> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let mut state = self.state.lock().await;
         if state.closed {
             return Err(closed());
@@ -54,11 +54,11 @@ impl Link {
                 state.session = Some(Arc::clone(&session));
                 return Ok(session);
             }
-            Some(spent) => retire(spent, config.confirm_timeout),
+            Some(broken) => close_in_background(broken, config.confirm_timeout),
             None => {}
         }
         if let Some((at, error)) = &state.failed
-            && *at >= asked
+            && *at >= requested_at
         {
             return Err(error.clone());
         }
@@ -79,11 +79,12 @@ impl Link {
 
     async fn open(&self, config: &KafkaConfig) -> Result<Session, PublishError> {
         let (limit, started) = (config.connect_timeout * 2, Instant::now());
-        let kafka =
-            bounded(self.client(config), limit, NO_CONNECTION).await.map_err(|error| explained(error, config))?;
-        let left = limit.saturating_sub(started.elapsed());
+        let kafka = with_timeout(self.client(config), limit, NO_CONNECTION)
+            .await
+            .map_err(|error| with_client_certificate_hint(error, config))?;
+        let remaining = limit.saturating_sub(started.elapsed());
         // Ends before the relay's probe timeout, which equals `limit` by default and would hide the cause.
-        Session::begin(kafka, config, left.min(limit * 3 / 4)).await
+        Session::open(kafka, config, remaining.min(limit * 3 / 4)).await
     }
 
     async fn client(&self, config: &KafkaConfig) -> krafka::Result<Kafka> {
@@ -96,7 +97,7 @@ impl Link {
             .security(security(config, self.msk_iam.as_ref())?)
             .connect_timeout(config.connect_timeout)
             .request_timeout(config.confirm_timeout)
-            .tls_reload_interval(config.tls.then_some(TLS_RELOAD))
+            .tls_reload_interval(config.tls.then_some(TLS_RELOAD_INTERVAL))
             .connect()
             .await
     }
@@ -114,13 +115,13 @@ impl Link {
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for ConnectionManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").field("own_client", &self.client.is_some()).finish_non_exhaustive()
+        f.debug_struct("ConnectionManager").field("own_client", &self.client.is_some()).finish_non_exhaustive()
     }
 }
 
 /// Lets a spent session answer what it still holds, beside whoever replaces it.
-fn retire(session: Arc<Session>, limit: Duration) {
+fn close_in_background(session: Arc<Session>, limit: Duration) {
     tokio::spawn(async move { session.close(limit).await });
 }

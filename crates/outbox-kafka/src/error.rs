@@ -8,7 +8,7 @@ use outbox_core::{ErrorKind, PublishError};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
     /// The cluster was connected to, or asked for a topic or for a sign of life: nothing of an event was sent.
-    Asking,
+    Preparing,
     /// The event waited for room in the client's buffer: it was not queued, so it is never sent.
     Queueing,
     /// The event was queued, in a batch with others. From here on the client sends and repeats by itself.
@@ -19,22 +19,22 @@ pub(crate) enum Stage {
 
 /// What the relay should act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
     /// Only this event's topic is at fault, not the whole destination.
     pub(crate) only_topic: bool,
     /// The broker refused the batch that the event was in, for one of its events: only alone does it show which.
-    pub(crate) send_alone: bool,
+    pub(crate) resend_alone: bool,
 }
 
-impl Verdict {
+impl Classification {
     const fn of(kind: ErrorKind) -> Self {
-        Self { kind, only_topic: false, send_alone: false }
+        Self { kind, only_topic: false, resend_alone: false }
     }
 
     const UNDER_REPLICATED: Self = Self { kind: ErrorKind::Throttled, ..Self::TOPIC };
 
-    const TOPIC: Self = Self { kind: ErrorKind::Misconfigured, only_topic: true, send_alone: false };
+    const TOPIC: Self = Self { kind: ErrorKind::Misconfigured, only_topic: true, resend_alone: false };
 }
 
 /// The one place where the client's errors become kinds.
@@ -42,31 +42,33 @@ impl Verdict {
 /// An event that was queued may have been sent, unless the client says that it was not; and the client repeats a
 /// request by itself, so a last word like "login refused" may follow a request that arrived. Hence *unconfirmed* is
 /// the rule for queued events, and every exception is a broker's own answer.
-pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Verdict {
+pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Classification {
     match error {
-        KrafkaError::Broker { code, .. } => of_code(*code, stage),
-        KrafkaError::UnknownTopic { .. } => Verdict::TOPIC,
+        KrafkaError::Broker { code, .. } => classify_code(*code, stage),
+        KrafkaError::UnknownTopic { .. } => Classification::TOPIC,
         KrafkaError::DeliveryTimeout { possibly_written, message } => match (last_code(message), possibly_written) {
             // A leader looks at its replicas before it appends. It was asked again and again and said no.
-            (Some("NotEnoughReplicas"), _) => Verdict::UNDER_REPLICATED,
-            (Some("ThrottlingQuotaExceeded"), _) => Verdict::of(ErrorKind::Throttled),
-            (_, true) => Verdict::of(ErrorKind::Unconfirmed),
-            (Some("UnknownTopicOrPartition" | "UnknownTopicId"), false) => Verdict::TOPIC,
-            (_, false) => Verdict::of(ErrorKind::Unavailable),
+            (Some("NotEnoughReplicas"), _) => Classification::UNDER_REPLICATED,
+            (Some("ThrottlingQuotaExceeded"), _) => Classification::of(ErrorKind::Throttled),
+            (_, true) => Classification::of(ErrorKind::Unconfirmed),
+            (Some("UnknownTopicOrPartition" | "UnknownTopicId"), false) => Classification::TOPIC,
+            (_, false) => Classification::of(ErrorKind::Unavailable),
         },
         KrafkaError::Timeout { operation } if stage == Stage::Queueing && operation.contains("buffer memory") => {
-            Verdict::of(ErrorKind::Throttled)
+            Classification::of(ErrorKind::Throttled)
         }
         // The client refused the record itself: no repetition makes it fit.
         KrafkaError::Config { .. } | KrafkaError::Protocol { .. } if stage == Stage::Queueing => {
-            Verdict::of(ErrorKind::Rejected)
+            Classification::of(ErrorKind::Rejected)
         }
         // A file that can't be read, a client whose settings contradict ours, a broker that is too old.
-        KrafkaError::Config { .. } if stage == Stage::Asking => Verdict::of(ErrorKind::Misconfigured),
-        KrafkaError::Protocol { kind: krafka::ProtocolErrorKind::UnknownApiVersion, .. } if stage == Stage::Asking => {
-            Verdict::of(ErrorKind::Misconfigured)
+        KrafkaError::Config { .. } if stage == Stage::Preparing => Classification::of(ErrorKind::Misconfigured),
+        KrafkaError::Protocol { kind: krafka::ProtocolErrorKind::UnknownApiVersion, .. }
+            if stage == Stage::Preparing =>
+        {
+            Classification::of(ErrorKind::Misconfigured)
         }
-        _ => Verdict::of(unanswered(stage)),
+        _ => Classification::of(inconclusive(stage)),
     }
 }
 
@@ -100,7 +102,7 @@ const fn remedy(code: ErrorCode) -> Option<&'static str> {
     })
 }
 
-fn of_code(code: ErrorCode, stage: Stage) -> Verdict {
+fn classify_code(code: ErrorCode, stage: Stage) -> Classification {
     use ErrorCode as Code;
     match code {
         // Of a topic that does not exist, does not let us write, or can't take what we send to it.
@@ -112,13 +114,15 @@ fn of_code(code: ErrorCode, stage: Stage) -> Verdict {
         | Code::PolicyViolation
         | Code::UnsupportedForMessageFormat
         | Code::InvalidRequiredAcks
-        | Code::UnsupportedCompressionType => Verdict::TOPIC,
+        | Code::UnsupportedCompressionType => Classification::TOPIC,
         Code::ClusterAuthorizationFailed | Code::UnsupportedVersion | Code::SecurityDisabled => {
-            Verdict::of(ErrorKind::Misconfigured)
+            Classification::of(ErrorKind::Misconfigured)
         }
-        Code::NotEnoughReplicas => Verdict::UNDER_REPLICATED,
-        Code::ThrottlingQuotaExceeded => Verdict::of(ErrorKind::Throttled),
-        Code::MessageTooLarge | Code::RecordListTooLarge | Code::InvalidRecord => blame(ErrorKind::Rejected, stage),
+        Code::NotEnoughReplicas => Classification::UNDER_REPLICATED,
+        Code::ThrottlingQuotaExceeded => Classification::of(ErrorKind::Throttled),
+        Code::MessageTooLarge | Code::RecordListTooLarge | Code::InvalidRecord => {
+            classify_batch_error(ErrorKind::Rejected, stage)
+        }
         // Of the producer's own numbering, or of nothing in particular: none says whether the event was kept.
         Code::OutOfOrderSequenceNumber
         | Code::UnknownProducerId
@@ -128,24 +132,24 @@ fn of_code(code: ErrorCode, stage: Stage) -> Verdict {
         | Code::SaslAuthenticationFailed
         | Code::UnsupportedSaslMechanism
         | Code::IllegalSaslState
-        | Code::UnknownServerError => Verdict::of(unanswered(stage)),
-        code if code.is_retriable() => Verdict::of(unanswered(stage)),
-        _ => blame(ErrorKind::Failed, stage),
+        | Code::UnknownServerError => Classification::of(inconclusive(stage)),
+        code if code.is_retriable() => Classification::of(inconclusive(stage)),
+        _ => classify_batch_error(ErrorKind::Failed, stage),
     }
 }
 
 /// A refusal of a batch, which is the event's own only when it was alone in it.
-fn blame(kind: ErrorKind, stage: Stage) -> Verdict {
+fn classify_batch_error(kind: ErrorKind, stage: Stage) -> Classification {
     match stage {
-        Stage::QueuedAlone => Verdict::of(kind),
-        Stage::Queued => Verdict { send_alone: true, ..Verdict::of(ErrorKind::Unconfirmed) },
-        Stage::Asking | Stage::Queueing => Verdict::of(ErrorKind::Unavailable),
+        Stage::QueuedAlone => Classification::of(kind),
+        Stage::Queued => Classification { resend_alone: true, ..Classification::of(ErrorKind::Unconfirmed) },
+        Stage::Preparing | Stage::Queueing => Classification::of(ErrorKind::Unavailable),
     }
 }
 
-const fn unanswered(stage: Stage) -> ErrorKind {
+const fn inconclusive(stage: Stage) -> ErrorKind {
     match stage {
-        Stage::Asking | Stage::Queueing => ErrorKind::Unavailable,
+        Stage::Preparing | Stage::Queueing => ErrorKind::Unavailable,
         Stage::Queued | Stage::QueuedAlone => ErrorKind::Unconfirmed,
     }
 }

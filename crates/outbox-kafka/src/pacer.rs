@@ -23,7 +23,7 @@ const MIN_WINDOW_BYTES: usize = 512 * 1024;
 const UNTHROTTLED_WAIT: Duration = Duration::from_secs(1);
 
 /// The broker counts as throttling for this long after it last did.
-const THROTTLE_MEMORY: Duration = Duration::from_secs(30);
+const THROTTLE_EXPIRY: Duration = Duration::from_secs(30);
 
 /// The delay within one [`QUOTA_PERIOD`] that counts as throttling. The client also reports a delay of a few milliseconds
 /// when its thread is preempted just before a write.
@@ -42,7 +42,7 @@ struct State {
 }
 
 impl State {
-    fn room(&mut self, now: Instant) -> usize {
+    fn available_bytes(&mut self, now: Instant) -> usize {
         while now - self.decayed >= QUOTA_PERIOD / 10 {
             self.recent -= self.recent.div_ceil(10);
             self.decayed = if self.recent == 0 { now } else { self.decayed + QUOTA_PERIOD / 10 };
@@ -51,7 +51,7 @@ impl State {
     }
 
     fn is_throttled(&self, now: Instant) -> bool {
-        self.throttled.is_some_and(|at| now - at < THROTTLE_MEMORY)
+        self.throttled.is_some_and(|at| now - at < THROTTLE_EXPIRY)
     }
 }
 
@@ -121,9 +121,9 @@ impl Pacer {
 
     fn try_reserve(&self, sizes: &[usize], is_unlimited: bool) -> Option<Reservation<'_>> {
         let mut state = self.state();
-        let (room, mut bytes, mut records) = (state.room(Instant::now()), 0, 0);
+        let (available, mut bytes, mut records) = (state.available_bytes(Instant::now()), 0, 0);
         for size in sizes {
-            if !is_unlimited && bytes + size > room && state.outstanding + bytes > 0 {
+            if !is_unlimited && bytes + size > available && state.outstanding + bytes > 0 {
                 break;
             }
             (bytes, records) = (bytes + size, records + 1);
@@ -178,7 +178,7 @@ mod tests {
         let _full = pacer.try_reserve(&SIZES, false).unwrap();
         let deadline = || Instant::now() + QUOTA_PERIOD;
         assert!(pacer.reserve(&SIZES, deadline(), || pacer.observe(2_000)).await.is_none());
-        tokio::time::advance(THROTTLE_MEMORY).await;
+        tokio::time::advance(THROTTLE_EXPIRY).await;
         assert_eq!(pacer.reserve(&SIZES, deadline(), || pacer.observe(2_000)).await.unwrap().records, SIZES.len());
     }
 }

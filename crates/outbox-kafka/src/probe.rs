@@ -8,38 +8,38 @@ use krafka::error::ErrorCode;
 use outbox_core::{ErrorKind, PublishError};
 
 use crate::config::KafkaConfig;
-use crate::connection::{Session, bounded};
+use crate::connection::{Session, with_timeout};
 
 /// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
 const PROBE_TOPIC: &str = "outbox-health-check";
 
 /// Asks the cluster for a sign of life, and for a topic if one is named.
 pub(crate) async fn probe(session: &Session, topic: Option<&str>, config: &KafkaConfig) -> Result<(), PublishError> {
-    let answer = match topic {
+    let response = match topic {
         Some(topic) => {
-            let found = session.ask(&HashSet::from([topic]), config).await;
+            let found = session.describe_topics(&HashSet::from([topic]), config).await;
             found.and_then(|found| found.into_iter().try_for_each(|(_, found)| found.map(drop)))
         }
         None => {
             let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
-            let asked = async {
+            let request = async {
                 match session.admin.describe_cluster(options).await {
                     // Publishing does not need this permission, and the denial is a response.
                     Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),
                     Err(error) => {
-                        session.note(&error);
+                        session.record_error(&error);
                         Err(error)
                     }
                 }
             };
-            bounded(asked, config.connect_timeout, "the cluster health check failed").await
+            with_timeout(request, config.connect_timeout, "the cluster health check failed").await
         }
     };
-    match &answer {
-        Err(error) if error.kind() == ErrorKind::Unavailable => session.doubt(),
+    match &response {
+        Err(error) if error.kind() == ErrorKind::Unavailable => session.require_probe(),
         _ => session.mark_responsive(),
     }
-    answer
+    response
 }
 
 /// Checks that the cluster responds, without requiring any permission or topic.

@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 
 use crate::config::{KafkaConfig, SaslMechanism};
-use crate::connection::Link;
+use crate::connection::ConnectionManager;
 use crate::encode::encode;
 use crate::error::{closed, unavailable};
 use crate::ordered::limits::{self, Limits};
@@ -42,7 +42,7 @@ pub struct KafkaPublisher {
 
 struct Shared {
     config: KafkaConfig,
-    link: Link,
+    connection: ConnectionManager,
     limits: Limits,
 }
 
@@ -78,7 +78,7 @@ impl KafkaPublisher {
     fn validated(config: KafkaConfig, msk_iam: Option<AuthConfig>) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
             (Ok(template), Ok(())) => {
-                Ok(Self::new(config, template, Link::new(None, msk_iam), Some(Worker::default())))
+                Ok(Self::new(config, template, ConnectionManager::new(None, msk_iam), Some(Worker::default())))
             }
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
@@ -98,11 +98,16 @@ impl KafkaPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Kafka, options: KafkaConfig) -> Result<Self, Errors<ConfigError>> {
         let template = options.check_publishing()?;
-        Ok(Self::new(options, template, Link::new(Some(client), None), None))
+        Ok(Self::new(options, template, ConnectionManager::new(Some(client), None), None))
     }
 
-    fn new(config: KafkaConfig, template: TopicTemplate, link: Link, worker: Option<Worker>) -> Self {
-        let shared = Arc::new(Shared { config, link, limits: Limits::default() });
+    fn new(
+        config: KafkaConfig,
+        template: TopicTemplate,
+        connection: ConnectionManager,
+        worker: Option<Worker>,
+    ) -> Self {
+        let shared = Arc::new(Shared { config, connection, limits: Limits::default() });
         Self { shared, template, calls: TaskTracker::new(), worker }
     }
 
@@ -114,7 +119,7 @@ impl KafkaPublisher {
     pub async fn unbatched_topics(&self) -> Result<Vec<String>, PublishError> {
         let template = self.template.clone();
         self.on_worker(|shared| async move {
-            let (session, config) = (shared.link.session(&shared.config).await?, &shared.config);
+            let (session, config) = (shared.connection.session(&shared.config).await?, &shared.config);
             if config.topic_max_bytes.is_some() {
                 return Ok(Vec::new());
             }
@@ -172,7 +177,7 @@ impl KafkaPublisher {
         if items.is_empty() {
             return report;
         }
-        let deadline = Instant::now() + self.patience();
+        let deadline = Instant::now() + self.max_publish_time();
         let sending = self.on_worker(|shared| async move { shared.send(items, deadline).await });
         // The task ends by the deadline itself; this is a backstop for an overloaded runtime.
         let outcomes = match timeout_at(deadline + self.shared.config.connect_timeout, sending).await {
@@ -187,7 +192,7 @@ impl KafkaPublisher {
     }
 
     /// The longest that a publish takes: connecting and finding topics, then waiting for the answers.
-    fn patience(&self) -> Duration {
+    fn max_publish_time(&self) -> Duration {
         let config = &self.shared.config;
         config.confirm_timeout.saturating_add(config.connect_timeout.saturating_mul(3))
     }
@@ -222,7 +227,7 @@ impl Publisher for KafkaPublisher {
     async fn check(&self) -> Result<(), PublishError> {
         let topic = self.template.is_static().then(|| self.template.as_str().to_owned());
         self.on_worker(|shared| async move {
-            let session = shared.link.session(&shared.config).await?;
+            let session = shared.connection.session(&shared.config).await?;
             match topic {
                 Some(topic) => probe(&session, Some(&topic), &shared.config).await,
                 None => check_cluster(&session, &shared.config).await,
@@ -233,10 +238,10 @@ impl Publisher for KafkaPublisher {
 
     async fn close(&self) {
         self.calls.close();
-        if timeout(self.patience(), self.calls.wait()).await.is_err() {
+        if timeout(self.max_publish_time(), self.calls.wait()).await.is_err() {
             tracing::warn!("closing the connection to kafka while events are outstanding");
         }
-        self.shared.link.close(&self.shared.config).await;
+        self.shared.connection.close(&self.shared.config).await;
     }
 }
 
@@ -248,7 +253,7 @@ impl fmt::Debug for KafkaPublisher {
 
 impl Shared {
     async fn send(&self, items: Vec<Item>, deadline: Instant) -> Vec<Outcome> {
-        match self.link.session(&self.config).await {
+        match self.connection.session(&self.config).await {
             Ok(session) => transmit(&session, &self.limits, &items, deadline, &self.config).await,
             Err(error) => vec![Err(error); items.len()],
         }

@@ -11,7 +11,7 @@ use crate::error::unavailable;
 
 /// How often certificates and authorities are read again. A broker's refusal of an old one looks like a lost connection, so
 /// the session would never end by it.
-pub(crate) const TLS_RELOAD: Duration = Duration::from_secs(60);
+pub(crate) const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Trusts the system's CA certificates and `ca_file`. The client reads the files when it connects.
 pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
@@ -29,7 +29,7 @@ pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
 
 /// Under TLS 1.3 a broker refuses a client certificate only after the handshake. Its alert then meets the client's first
 /// request, and the client library may report no more than a closed connection.
-pub(crate) fn explained(error: PublishError, config: &KafkaConfig) -> PublishError {
+pub(crate) fn with_client_certificate_hint(error: PublishError, config: &KafkaConfig) -> PublishError {
     if config.tls && error.report().ends_with("connection closed") {
         let detail = "no connection to kafka: closed right after the TLS handshake; the client certificate may be missing or rejected";
         return unavailable(detail).with_source(error);

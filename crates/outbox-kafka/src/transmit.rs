@@ -12,9 +12,9 @@ use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::KafkaConfig;
-use crate::connection::{KeyHash, Lane, QUOTA_EXCEEDED, Session, max_batch_bytes};
+use crate::connection::{KeyHash, ProducerKind, QUOTA_EXCEEDED, Session, max_batch_bytes};
 use crate::encode::batch_bytes;
-use crate::error::{Stage, Verdict, classify, with_remedy};
+use crate::error::{Classification, Stage, classify, with_remedy};
 use crate::ordered::limits::Limits;
 use crate::ordered::{Batches, Partition};
 use crate::probe::probe;
@@ -41,7 +41,7 @@ pub(crate) async fn transmit(
 ) -> Vec<Outcome> {
     let all = |error: &PublishError| vec![Err(error.clone()); items.len()];
     // The topic is asked for below; here only whether anybody is there.
-    if session.is_doubtful()
+    if session.needs_probe()
         && let Err(error) = probe(session, None, config).await
         && error.kind() == ErrorKind::Unavailable
     {
@@ -70,7 +70,7 @@ pub(crate) async fn transmit(
     }
     // Keeps the pacer's measurement current.
     session.is_throttled();
-    call.explain_silence(&mut outcomes).await;
+    call.scope_timeouts_to_topics(&mut outcomes).await;
     outcomes
 }
 
@@ -105,20 +105,20 @@ impl Call<'_> {
         let (start, items) = (range.start, &self.items[range]);
         let topics: HashSet<&str> = items.iter().map(|item| item.record.topic.as_str()).collect();
         let usable: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
-        unusable.extend(self.session.find(usable, self.config).await);
+        unusable.extend(self.session.refresh_topics(usable, self.config).await);
         let is_first = |item: &Item| item.previous.is_none_or(|at| earlier.get(at).is_some_and(Result::is_ok));
-        let mut queued = self.queue_runs(items, start, is_first, unusable).await;
+        let mut queued = self.queue_ordered_batches(items, start, is_first, unusable).await;
 
-        let lane = |at: usize| Lane::Batched.for_size(sizes[start + at]);
+        let kind_of = |at: usize| ProducerKind::Batched.for_size(sizes[start + at]);
         let rest: Vec<usize> = (0..items.len()).filter(|at| queued[*at].is_none() && is_first(&items[*at])).collect();
-        let handles = self.queue(rest.iter().map(|at| (&items[*at].record, lane(*at))), unusable).await;
+        let handles = self.queue(rest.iter().map(|at| (&items[*at].record, kind_of(*at))), unusable).await;
         rest.into_iter().zip(handles).for_each(|(at, handle)| queued[at] = Some(handle));
 
         let (mut outcomes, mut suspects) = (Vec::with_capacity(items.len()), Vec::new());
         for (at, (queued, item)) in queued.into_iter().zip(items).enumerate() {
-            let stage = if lane(at) == Lane::Batched { Stage::Queued } else { Stage::QueuedAlone };
+            let stage = if kind_of(at) == ProducerKind::Batched { Stage::Queued } else { Stage::QueuedAlone };
             let queued = queued.unwrap_or_else(|| Err(PublishError::deferred()));
-            let (outcome, was_rejected) = self.answer(queued, &item.record, stage).await;
+            let (outcome, was_rejected) = self.await_outcome(queued, &item.record, stage).await;
             if was_rejected && is_first(item) {
                 suspects.push(at);
             }
@@ -126,14 +126,14 @@ impl Call<'_> {
             outcomes.push(if was_rejected && !is_first(item) { Err(PublishError::deferred()) } else { outcome });
         }
         if !suspects.is_empty() {
-            self.send_alone(items, suspects, &mut outcomes).await;
+            self.resend_alone(items, suspects, &mut outcomes).await;
         }
         outcomes
     }
 
     /// Queues one batch per partition, with as many records of each aggregate as fit. Leaves out the topics that have no
     /// aggregate with several records. `start` is the index of the first item in the call.
-    async fn queue_runs(
+    async fn queue_ordered_batches(
         &self,
         items: &[Item],
         start: usize,
@@ -145,7 +145,7 @@ impl Call<'_> {
             items.iter().filter(|item| !is_first(item)).map(|item| item.record.topic.as_str()).collect();
         let topics: Vec<&str> = topics.into_iter().filter(|topic| !unusable.contains_key(*topic)).collect();
         let limits = self.limits.get(&self.session.admin, topics, self.config).await;
-        let Ok(producer) = self.session.producer(Lane::Batched, self.config).await else { return queued };
+        let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await else { return queued };
 
         // Nothing below may await: the client's send loop shares this thread and must see all records at once.
         let topic = |(name, limit): (&'_ str, usize)| {
@@ -179,18 +179,18 @@ impl Call<'_> {
     /// Queues records in order and starts sending them. A record that is not queued is never sent.
     async fn queue(
         &self,
-        records: impl Iterator<Item = (&Record, Lane)>,
+        records: impl Iterator<Item = (&Record, ProducerKind)>,
         unusable: &mut HashMap<String, PublishError>,
     ) -> Vec<Queued> {
         let mut queued = Vec::with_capacity(records.size_hint().0);
         let mut stopped: Option<PublishError> = None;
-        for (record, lane) in records {
-            let refused = stopped.as_ref().or_else(|| unusable.get(&record.topic));
-            if let Some(error) = refused {
+        for (record, kind) in records {
+            let earlier_error = stopped.as_ref().or_else(|| unusable.get(&record.topic));
+            if let Some(error) = earlier_error {
                 queued.push(Err(error.clone()));
                 continue;
             }
-            let outcome = self.enqueue(record, lane).await;
+            let outcome = self.enqueue(record, kind).await;
             if let Err(error) = &outcome {
                 match error.kind() {
                     ErrorKind::Rejected => {}
@@ -203,14 +203,14 @@ impl Call<'_> {
             }
             queued.push(outcome);
         }
-        if let Ok(producer) = self.session.producer(Lane::Batched, self.config).await {
+        if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
             seal(producer);
         }
         queued
     }
 
-    async fn enqueue(&self, record: &Record, lane: Lane) -> Result<DeliveryHandle, PublishError> {
-        let producer = self.session.producer(lane, self.config).await?;
+    async fn enqueue(&self, record: &Record, kind: ProducerKind) -> Result<DeliveryHandle, PublishError> {
+        let producer = self.session.producer(kind, self.config).await?;
         match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
             Ok(outcome) => outcome.map_err(|error| self.not_queued(&error, record)),
             Err(_) => {
@@ -220,13 +220,13 @@ impl Call<'_> {
     }
 
     /// The outcome of a record, and whether it has to be sent alone to know more.
-    async fn answer(
+    async fn await_outcome(
         &self,
-        waiting: Result<DeliveryHandle, PublishError>,
+        delivery: Result<DeliveryHandle, PublishError>,
         record: &Record,
         stage: Stage,
     ) -> (Outcome, bool) {
-        let mut handle = match waiting {
+        let mut handle = match delivery {
             Ok(handle) => handle,
             Err(error) => return (Err(error), false),
         };
@@ -238,11 +238,11 @@ impl Call<'_> {
         match result {
             Ok(Ok(_)) => (Ok(Receipt::confirmed()), false),
             Ok(Err(error)) => {
-                let verdict = classify(&error, stage);
-                (Err(self.failed(verdict, error, record)), verdict.send_alone)
+                let classification = classify(&error, stage);
+                (Err(self.failed(classification, error, record)), classification.resend_alone)
             }
             Err(_) => {
-                self.session.doubt();
+                self.session.require_probe();
                 let detail = "queued, but the acknowledgement timed out";
                 (Err(PublishError::new(ErrorKind::Unconfirmed, detail)), false)
             }
@@ -250,21 +250,22 @@ impl Call<'_> {
     }
 
     /// Sends each suspect in a batch of its own, so that the broker's refusal can be tied to the event.
-    async fn send_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
-        let alone: Vec<(&Record, Lane)> = suspects.iter().map(|index| (&items[*index].record, Lane::Single)).collect();
+    async fn resend_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
+        let alone: Vec<(&Record, ProducerKind)> =
+            suspects.iter().map(|index| (&items[*index].record, ProducerKind::Single)).collect();
         let queued = self.queue(alone.iter().copied(), &mut HashMap::default()).await;
-        for ((index, waiting), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
+        for ((index, delivery), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
             // One that did not even get into the buffer keeps its outcome: it was sent once already.
-            if waiting.is_ok() {
-                outcomes[index] = self.answer(waiting, record, Stage::QueuedAlone).await.0;
+            if delivery.is_ok() {
+                outcomes[index] = self.await_outcome(delivery, record, Stage::QueuedAlone).await.0;
             }
         }
     }
 
     /// A leader that can't be reached or does not answer is no event's fault, and no reason to keep what goes to other topics.
-    async fn explain_silence(&self, outcomes: &mut [Outcome]) {
-        let silent: Vec<usize> = (0..outcomes.len()).filter(|at| is_silence(&outcomes[*at])).collect();
-        if silent.is_empty() {
+    async fn scope_timeouts_to_topics(&self, outcomes: &mut [Outcome]) {
+        let timed_out: Vec<usize> = (0..outcomes.len()).filter(|at| is_delivery_timeout(&outcomes[*at])).collect();
+        if timed_out.is_empty() {
             return;
         }
         // Any word of the cluster's will do, a refusal too.
@@ -273,10 +274,10 @@ impl Call<'_> {
             Ok(Err(error)) if error.kind() == ErrorKind::Unavailable => return,
             Ok(_) => {}
         }
-        for at in silent {
+        for at in timed_out {
             if let Err(error) = &mut outcomes[at] {
-                let silence = PublishError::new(ErrorKind::Unconfirmed, error.report());
-                *error = silence.with_topic(&*self.items[at].record.topic);
+                let unconfirmed = PublishError::new(ErrorKind::Unconfirmed, error.report());
+                *error = unconfirmed.with_topic(&*self.items[at].record.topic);
             }
         }
     }
@@ -285,15 +286,15 @@ impl Call<'_> {
         self.failed(classify(error, Stage::Queueing), error.clone(), record)
     }
 
-    fn failed(&self, verdict: Verdict, error: KrafkaError, record: &Record) -> PublishError {
-        self.session.note(&error);
-        if matches!(verdict.kind, ErrorKind::Unavailable | ErrorKind::Unconfirmed) {
-            self.session.doubt();
+    fn failed(&self, classification: Classification, error: KrafkaError, record: &Record) -> PublishError {
+        self.session.record_error(&error);
+        if matches!(classification.kind, ErrorKind::Unavailable | ErrorKind::Unconfirmed) {
+            self.session.require_probe();
         }
         let topic = &record.topic;
-        let detail = match verdict.kind {
-            ErrorKind::Misconfigured if verdict.only_topic => {
-                self.session.forget(topic);
+        let detail = match classification.kind {
+            ErrorKind::Misconfigured if classification.only_topic => {
+                self.session.invalidate_topic(topic);
                 format!("topic `{topic}` rejected the event")
             }
             ErrorKind::Rejected => {
@@ -304,15 +305,16 @@ impl Call<'_> {
             ErrorKind::Unavailable => format!("not sent to topic `{topic}`"),
             _ => format!("topic `{topic}` did not accept the event"),
         };
-        let publish_error = PublishError::new(verdict.kind, detail).with_source(with_remedy(error));
+        let publish_error = PublishError::new(classification.kind, detail).with_source(with_remedy(error));
         // An unknown error code may be the broker's answer to every record.
-        let publish_error = if verdict.kind == ErrorKind::Failed { publish_error.ambiguous() } else { publish_error };
-        if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }
+        let publish_error =
+            if classification.kind == ErrorKind::Failed { publish_error.ambiguous() } else { publish_error };
+        if classification.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 }
 
 /// Not answered in time, however often the client asked, or never sent for want of a leader.
-fn is_silence(outcome: &Outcome) -> bool {
+fn is_delivery_timeout(outcome: &Outcome) -> bool {
     outcome.as_ref().is_err_and(|error| {
         matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable)
             && error

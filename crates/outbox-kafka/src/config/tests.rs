@@ -80,8 +80,8 @@ fn it_reads_units_and_lists_and_refuses_unknown_keys() {
     assert_eq!((config.confirm_timeout, config.max_message_bytes), (Duration::from_secs(7), 65_536));
     assert_eq!((config.sasl, config.compression, config.tls), (SaslMechanism::ScramSha512, Compression::Lz4, true));
     assert_eq!((config.brokers.as_slice(), config.topic.as_str()), (&["a:1".into(), "b:2".into()][..], DEFAULT_TOPIC));
-    let of_text = read(r#"{"brokers":" a:1, b:2 "}"#).unwrap();
-    assert_eq!(of_text.brokers, config.brokers);
+    let from_string = read(r#"{"brokers":" a:1, b:2 "}"#).unwrap();
+    assert_eq!(from_string.brokers, config.brokers);
     for (json, problem) in [
         (r#"{"broker":"a:1"}"#, "unknown field `broker`"),
         (r#"{"acks":"1"}"#, "unknown field `acks`"),

@@ -23,7 +23,7 @@ const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 
 /// Which producer sends a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Lane {
+pub(crate) enum ProducerKind {
     Batched,
     /// One record per batch, to find the record for which the broker rejected a batch.
     Single,
@@ -31,7 +31,7 @@ pub(crate) enum Lane {
     Large,
 }
 
-impl Lane {
+impl ProducerKind {
     /// Returns this lane unless a record of this size does not fit its requests.
     pub(crate) const fn for_size(self, bytes: usize) -> Self {
         if bytes > MAX_REQUEST_BYTES - REQUEST_OVERHEAD_BYTES { Self::Large } else { self }
@@ -41,23 +41,23 @@ impl Lane {
 /// Creates each producer on first use.
 pub(crate) struct Producers {
     kafka: Kafka,
-    lanes: [OnceCell<Producer>; 3],
+    by_kind: [OnceCell<Producer>; 3],
 }
 
 impl Producers {
     pub(crate) fn new(kafka: Kafka) -> Self {
-        Self { kafka, lanes: Default::default() }
+        Self { kafka, by_kind: Default::default() }
     }
 
-    pub(crate) async fn get(&self, lane: Lane, config: &KafkaConfig) -> krafka::Result<&Producer> {
-        self.lanes[lane as usize].get_or_try_init(|| Box::pin(self.builder(lane, config).build())).await
+    pub(crate) async fn get(&self, kind: ProducerKind, config: &KafkaConfig) -> krafka::Result<&Producer> {
+        self.by_kind[kind as usize].get_or_try_init(|| Box::pin(self.builder(kind, config).build())).await
     }
 
-    pub(crate) fn existing(&self, lane: Lane) -> Option<&Producer> {
-        self.lanes[lane as usize].get()
+    pub(crate) fn existing(&self, kind: ProducerKind) -> Option<&Producer> {
+        self.by_kind[kind as usize].get()
     }
 
-    fn builder(&self, lane: Lane, config: &KafkaConfig) -> ProducerBuilder {
+    fn builder(&self, kind: ProducerKind, config: &KafkaConfig) -> ProducerBuilder {
         let compression = match config.compression {
             Compression::None => krafka::Compression::None,
             Compression::Gzip => krafka::Compression::Gzip,
@@ -67,10 +67,12 @@ impl Producers {
         };
         // Compression adds up to 1% to data that it cannot shrink.
         let largest_request = config.max_message_bytes + config.max_message_bytes / 100 + REQUEST_OVERHEAD_BYTES;
-        let (linger, batch_bytes, request_bytes) = match lane {
-            Lane::Batched => (MAX_LINGER.min(config.connect_timeout / 5), max_batch_bytes(config), MAX_REQUEST_BYTES),
-            Lane::Single => (Duration::ZERO, 1, MAX_REQUEST_BYTES),
-            Lane::Large => (Duration::ZERO, 1, largest_request),
+        let (linger, batch_bytes, request_bytes) = match kind {
+            ProducerKind::Batched => {
+                (MAX_LINGER.min(config.connect_timeout / 5), max_batch_bytes(config), MAX_REQUEST_BYTES)
+            }
+            ProducerKind::Single => (Duration::ZERO, 1, MAX_REQUEST_BYTES),
+            ProducerKind::Large => (Duration::ZERO, 1, largest_request),
         };
         self.kafka
             .producer()
@@ -88,7 +90,7 @@ impl Producers {
     }
 
     pub(crate) async fn close(&self, limit: Duration) {
-        let closing = self.lanes.iter().filter_map(OnceCell::get).map(|producer| async move {
+        let closing = self.by_kind.iter().filter_map(OnceCell::get).map(|producer| async move {
             if let Err(error) = producer.close_with(CloseOptions::new().timeout(limit)).await {
                 tracing::warn!(%error, "closed a kafka producer with events still in flight");
             }

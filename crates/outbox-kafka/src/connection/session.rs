@@ -12,7 +12,7 @@ use krafka::{Kafka, KrafkaError};
 use outbox_core::{ErrorKind, PublishError};
 use tokio::time::timeout;
 
-use super::producers::{Lane, Producers};
+use super::producers::{ProducerKind, Producers};
 use crate::config::KafkaConfig;
 use crate::error::{Stage, classify, unavailable, with_remedy};
 use crate::pacer::Pacer;
@@ -23,7 +23,7 @@ const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
 pub(crate) const QUOTA_EXCEEDED: &str =
     "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)";
 /// Topics known to exist, remembered so that a batch costs no question. Beyond it all are asked for again.
-const MAX_KNOWN_TOPICS: usize = 10_000;
+const MAX_CACHED_TOPICS: usize = 10_000;
 
 pub(super) const NO_CONNECTION: &str = "no connection to kafka";
 
@@ -34,36 +34,38 @@ pub(crate) struct Session {
     producers: Producers,
     pub(crate) pacer: Pacer,
     /// When each usable topic was last described.
-    known: Mutex<HashMap<String, Instant>>,
+    described_topics: Mutex<HashMap<String, Instant>>,
     /// Something went unanswered: a sign of life is needed before the next events are queued. Otherwise they would
     /// wait in the client for a broker that is away, and nobody could tell whether they were sent.
-    doubtful: AtomicBool,
+    probe_required: AtomicBool,
     /// The producer, or the login, can't go on.
-    spent: AtomicBool,
+    broken: AtomicBool,
 }
 
 impl Session {
-    pub(super) async fn begin(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
+    pub(super) async fn open(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
         let producers = Producers::new(kafka.clone());
         // The producer ID is the first request to an advertised address.
-        if let Err(error) = bounded(producers.get(Lane::Batched, config), limit, NO_CONNECTION).await {
-            return Err(with_advertised(error, &kafka).await);
+        if let Err(error) = with_timeout(producers.get(ProducerKind::Batched, config), limit, NO_CONNECTION).await {
+            return Err(with_advertised_addresses(error, &kafka).await);
         }
         Ok(Self {
             admin: kafka.admin(),
             kafka,
             producers,
             pacer: Pacer::new(),
-            known: Mutex::default(),
-            doubtful: AtomicBool::new(false),
-            spent: AtomicBool::new(false),
+            described_topics: Mutex::default(),
+            probe_required: AtomicBool::new(false),
+            broken: AtomicBool::new(false),
         })
     }
 
-    pub(crate) async fn producer(&self, lane: Lane, config: &KafkaConfig) -> Result<&Producer, PublishError> {
-        match self.producers.existing(lane) {
+    pub(crate) async fn producer(&self, kind: ProducerKind, config: &KafkaConfig) -> Result<&Producer, PublishError> {
+        match self.producers.existing(kind) {
             Some(producer) => Ok(producer),
-            None => bounded(self.producers.get(lane, config), config.connect_timeout, "cannot create a producer").await,
+            None => {
+                with_timeout(self.producers.get(kind, config), config.connect_timeout, "cannot create a producer").await
+            }
         }
     }
 
@@ -73,28 +75,31 @@ impl Session {
     }
 
     /// Describes the topics that are new or were described too long ago, and returns the errors of unusable ones.
-    pub(crate) async fn find<'t>(
+    pub(crate) async fn refresh_topics<'t>(
         &self,
         topics: impl IntoIterator<Item = &'t str>,
         config: &KafkaConfig,
     ) -> HashMap<String, PublishError> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let stale: HashSet<&str> = {
-            let known = self.known();
-            topics.into_iter().filter(|topic| known.get(*topic).is_none_or(|at| asked - *at >= MAX_TOPIC_AGE)).collect()
+            let described_topics = self.described_topics();
+            topics
+                .into_iter()
+                .filter(|topic| described_topics.get(*topic).is_none_or(|at| requested_at - *at >= MAX_TOPIC_AGE))
+                .collect()
         };
         if stale.is_empty() {
             return HashMap::new();
         }
-        let found = match self.ask(&stale, config).await {
+        let found = match self.describe_topics(&stale, config).await {
             Ok(found) => found,
             Err(error) => return stale.into_iter().map(|topic| (topic.to_owned(), error.clone())).collect(),
         };
         let mut unusable = HashMap::new();
         for (topic, partitions) in found {
-            let adopted = async { self.adopt_partitions(&topic, partitions?, config).await };
-            match adopted.await {
-                Ok(()) => self.remember(topic, asked),
+            let synced = async { self.sync_partition_count(&topic, partitions?, config).await };
+            match synced.await {
+                Ok(()) => self.cache_topic(topic, requested_at),
                 Err(error) => drop(unusable.insert(topic, error)),
             }
         }
@@ -102,8 +107,8 @@ impl Session {
     }
 
     /// Makes the client partition by the topic's current count. On its own, it never refreshes a cached count.
-    async fn adopt_partitions(&self, topic: &str, count: usize, config: &KafkaConfig) -> Result<(), PublishError> {
-        let producer = self.producer(Lane::Batched, config).await?;
+    async fn sync_partition_count(&self, topic: &str, count: usize, config: &KafkaConfig) -> Result<(), PublishError> {
+        let producer = self.producer(ProducerKind::Batched, config).await?;
         let refreshed = async {
             let cached = producer.partitions_for(topic).await?.len();
             if cached == count {
@@ -125,8 +130,8 @@ impl Session {
                 let detail = format!("brokers disagree about the partition count of topic `{topic}`; nothing was sent");
                 Err(PublishError::new(ErrorKind::Throttled, detail).with_topic(topic))
             }
-            Ok(Err(error)) => Err(self.not_usable(topic, error)),
-            Err(_) => Err(self.unless_throttled(unavailable(format!(
+            Ok(Err(error)) => Err(self.topic_error(topic, error)),
+            Err(_) => Err(self.attribute_to_quota(unavailable(format!(
                 "cannot fetch topic metadata within {:?}",
                 config.connect_timeout
             )))),
@@ -134,24 +139,24 @@ impl Session {
     }
 
     /// Returns the partition count of each topic, bypassing the cache.
-    pub(crate) async fn ask(
+    pub(crate) async fn describe_topics(
         &self,
         topics: &HashSet<&str>,
         config: &KafkaConfig,
     ) -> Result<Vec<(String, Result<usize, PublishError>)>, PublishError> {
         let options = DescribeTopicsOptions::default().timeout(config.connect_timeout);
-        let asked = self.admin.describe_topics(topics, options);
-        let found = bounded(asked, config.connect_timeout, "cannot fetch topic metadata").await;
-        let found = found.inspect_err(|_| self.doubt()).map_err(|error| self.unless_throttled(error))?;
-        let judged = |(topic, found): (String, krafka::Result<TopicDescription>)| {
-            let found = found.map(|topic| topic.partitions.len()).map_err(|error| self.not_usable(&topic, error));
+        let request = self.admin.describe_topics(topics, options);
+        let found = with_timeout(request, config.connect_timeout, "cannot fetch topic metadata").await;
+        let found = found.inspect_err(|_| self.require_probe()).map_err(|error| self.attribute_to_quota(error))?;
+        let partition_count = |(topic, found): (String, krafka::Result<TopicDescription>)| {
+            let found = found.map(|topic| topic.partitions.len()).map_err(|error| self.topic_error(&topic, error));
             (topic, found)
         };
-        Ok(found.into_iter().map(judged).collect())
+        Ok(found.into_iter().map(partition_count).collect())
     }
 
     /// A broker that enforces a quota also delays metadata requests on the same connection.
-    fn unless_throttled(&self, error: PublishError) -> PublishError {
+    fn attribute_to_quota(&self, error: PublishError) -> PublishError {
         if error.kind() == ErrorKind::Unavailable && self.is_throttled() {
             PublishError::new(ErrorKind::Throttled, format!("{QUOTA_EXCEEDED}; {}", error.report()))
         } else {
@@ -159,56 +164,56 @@ impl Session {
         }
     }
 
-    fn not_usable(&self, topic: &str, error: KrafkaError) -> PublishError {
-        self.note(&error);
-        self.forget(topic);
-        let verdict = classify(&error, Stage::Asking);
-        if verdict.kind == ErrorKind::Unavailable {
-            self.doubt();
+    fn topic_error(&self, topic: &str, error: KrafkaError) -> PublishError {
+        self.record_error(&error);
+        self.invalidate_topic(topic);
+        let classification = classify(&error, Stage::Preparing);
+        if classification.kind == ErrorKind::Unavailable {
+            self.require_probe();
         }
         let detail = format!("topic `{topic}` can't be used");
-        let publish_error = PublishError::new(verdict.kind, detail).with_source(with_remedy(error));
-        if verdict.only_topic { publish_error.with_topic(topic) } else { publish_error }
+        let publish_error = PublishError::new(classification.kind, detail).with_source(with_remedy(error));
+        if classification.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 
-    pub(crate) fn is_doubtful(&self) -> bool {
-        self.doubtful.load(Ordering::Relaxed)
+    pub(crate) fn needs_probe(&self) -> bool {
+        self.probe_required.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn doubt(&self) {
-        self.doubtful.store(true, Ordering::Relaxed);
+    pub(crate) fn require_probe(&self) {
+        self.probe_required.store(true, Ordering::Relaxed);
     }
 
     pub(crate) fn mark_responsive(&self) {
-        self.doubtful.store(false, Ordering::Relaxed);
+        self.probe_required.store(false, Ordering::Relaxed);
     }
 
     pub(super) fn is_broken(&self) -> bool {
-        self.spent.load(Ordering::Relaxed)
+        self.broken.load(Ordering::Relaxed)
     }
 
     /// Draws conclusions from an error: a fenced producer or a refused login ends the session, so that the next one
     /// has a new identity and reads its files anew.
-    pub(crate) fn note(&self, error: &KrafkaError) {
+    pub(crate) fn record_error(&self, error: &KrafkaError) {
         if error.is_fatal() {
-            self.spent.store(true, Ordering::Relaxed);
+            self.broken.store(true, Ordering::Relaxed);
         }
     }
 
-    pub(crate) fn forget(&self, topic: &str) {
-        self.known().remove(topic);
+    pub(crate) fn invalidate_topic(&self, topic: &str) {
+        self.described_topics().remove(topic);
     }
 
-    fn remember(&self, topic: String, described: Instant) {
-        let mut known = self.known();
-        if known.len() >= MAX_KNOWN_TOPICS {
-            known.clear();
+    fn cache_topic(&self, topic: String, described: Instant) {
+        let mut described_topics = self.described_topics();
+        if described_topics.len() >= MAX_CACHED_TOPICS {
+            described_topics.clear();
         }
-        known.insert(topic, described);
+        described_topics.insert(topic, described);
     }
 
-    fn known(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn described_topics(&self) -> MutexGuard<'_, HashMap<String, Instant>> {
+        self.described_topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(super) async fn close(&self, limit: Duration) {
@@ -218,12 +223,15 @@ impl Session {
 
 impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Session").field("doubtful", &self.doubtful).field("spent", &self.spent).finish_non_exhaustive()
+        f.debug_struct("Session")
+            .field("probe_required", &self.probe_required)
+            .field("broken", &self.broken)
+            .finish_non_exhaustive()
     }
 }
 
 /// The bootstrap server has responded, so a connection failure concerns the addresses that it advertises.
-async fn with_advertised(error: PublishError, kafka: &Kafka) -> PublishError {
+async fn with_advertised_addresses(error: PublishError, kafka: &Kafka) -> PublishError {
     if error.kind() != ErrorKind::Unavailable {
         return error;
     }
@@ -242,17 +250,17 @@ async fn with_advertised(error: PublishError, kafka: &Kafka) -> PublishError {
 }
 
 /// Bounds a question to the cluster.
-pub(crate) async fn bounded<T>(
-    asked: impl Future<Output = krafka::Result<T>>,
+pub(crate) async fn with_timeout<T>(
+    request: impl Future<Output = krafka::Result<T>>,
     limit: Duration,
-    what: &str,
+    context: &str,
 ) -> Result<T, PublishError> {
-    match timeout(limit, asked).await {
+    match timeout(limit, request).await {
         Ok(Ok(value)) => Ok(value),
         Ok(Err(error)) => {
-            let kind = classify(&error, Stage::Asking).kind;
-            Err(PublishError::new(kind, what).with_source(with_remedy(error)))
+            let kind = classify(&error, Stage::Preparing).kind;
+            Err(PublishError::new(kind, context).with_source(with_remedy(error)))
         }
-        Err(_) => Err(unavailable(format!("{what} within {limit:?}"))),
+        Err(_) => Err(unavailable(format!("{context} within {limit:?}"))),
     }
 }

@@ -1,23 +1,23 @@
 use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
-use Stage::{Asking, Queued, QueuedAlone, Queueing};
+use Stage::{Preparing, Queued, QueuedAlone, Queueing};
 use krafka::ProtocolErrorKind;
 use krafka::error::ErrorCode as Code;
 
 use super::*;
 
-const STAGES: [Stage; 4] = [Asking, Queueing, Queued, QueuedAlone];
+const STAGES: [Stage; 4] = [Preparing, Queueing, Queued, QueuedAlone];
 
 #[test]
 fn every_code_has_its_kind_at_every_stage() {
-    let check = |codes: &[Code], kinds: [ErrorKind; 4], only_topic: bool, suspects: bool| {
+    let check = |codes: &[Code], kinds: [ErrorKind; 4], only_topic: bool, rejects_batch: bool| {
         for code in codes {
             for (stage, kind) in STAGES.into_iter().zip(kinds) {
-                let expected = Verdict { kind, only_topic, send_alone: suspects && stage == Queued };
+                let expected = Classification { kind, only_topic, resend_alone: rejects_batch && stage == Queued };
                 assert_eq!(classify(&KrafkaError::broker(*code, "x"), stage), expected, "{code:?} {stage:?}");
             }
         }
     };
-    let of_the_topic = [
+    let topic_errors = [
         Code::UnknownTopicOrPartition,
         Code::UnknownTopicId,
         Code::InvalidTopic,
@@ -28,14 +28,14 @@ fn every_code_has_its_kind_at_every_stage() {
         Code::InvalidRequiredAcks,
         Code::UnsupportedCompressionType,
     ];
-    check(&of_the_topic, [Misconfigured; 4], true, false);
-    let of_the_cluster = [Code::ClusterAuthorizationFailed, Code::UnsupportedVersion, Code::SecurityDisabled];
-    check(&of_the_cluster, [Misconfigured; 4], false, false);
+    check(&topic_errors, [Misconfigured; 4], true, false);
+    let cluster_errors = [Code::ClusterAuthorizationFailed, Code::UnsupportedVersion, Code::SecurityDisabled];
+    check(&cluster_errors, [Misconfigured; 4], false, false);
     check(&[Code::NotEnoughReplicas], [Throttled; 4], true, false);
     check(&[Code::ThrottlingQuotaExceeded], [Throttled; 4], false, false);
-    let of_the_bytes = [Code::MessageTooLarge, Code::RecordListTooLarge, Code::InvalidRecord];
-    check(&of_the_bytes, [Unavailable, Unavailable, Unconfirmed, Rejected], false, true);
-    let says_nothing = [
+    let record_errors = [Code::MessageTooLarge, Code::RecordListTooLarge, Code::InvalidRecord];
+    check(&record_errors, [Unavailable, Unavailable, Unconfirmed, Rejected], false, true);
+    let inconclusive_errors = [
         Code::NotEnoughReplicasAfterAppend,
         Code::RequestTimedOut,
         Code::NotLeaderForPartition,
@@ -54,7 +54,7 @@ fn every_code_has_its_kind_at_every_stage() {
         Code::IllegalSaslState,
         Code::UnknownServerError,
     ];
-    check(&says_nothing, [Unavailable, Unavailable, Unconfirmed, Unconfirmed], false, false);
+    check(&inconclusive_errors, [Unavailable, Unavailable, Unconfirmed, Unconfirmed], false, false);
     let other = [Code::InvalidRequest, Code::InvalidMessageSize, Code::Unknown(999)];
     check(&other, [Unavailable, Unavailable, Unconfirmed, Failed], false, true);
 }
@@ -63,7 +63,7 @@ fn every_code_has_its_kind_at_every_stage() {
 fn every_other_error_has_its_kind_at_every_stage() {
     let check = |error: KrafkaError, kinds: [ErrorKind; 4]| {
         for (stage, kind) in STAGES.into_iter().zip(kinds) {
-            assert_eq!(classify(&error, stage), Verdict::of(kind), "{error:?} {stage:?}");
+            assert_eq!(classify(&error, stage), Classification::of(kind), "{error:?} {stage:?}");
         }
     };
     let lost = [Unavailable, Unavailable, Unconfirmed, Unconfirmed];
@@ -89,8 +89,9 @@ fn every_other_error_has_its_kind_at_every_stage() {
     };
     check(timed_out(true, "operation timed out: Produce request 7"), [Unconfirmed; 4]);
     check(timed_out(false, "network error: connection refused"), [Unavailable; 4]);
-    let verdict = classify(&timed_out(true, "broker error: NotEnoughReplicas - produce to x-0 failed"), Stage::Queued);
-    assert_eq!((verdict.kind, verdict.only_topic), (Throttled, true));
+    let classification =
+        classify(&timed_out(true, "broker error: NotEnoughReplicas - produce to x-0 failed"), Stage::Queued);
+    assert_eq!((classification.kind, classification.only_topic), (Throttled, true));
     check(timed_out(true, "broker error: NotEnoughReplicasAfterAppend - produce to x-0 failed"), [Unconfirmed; 4]);
     check(timed_out(true, "broker error: RequestTimedOut - produce to x-0 failed"), [Unconfirmed; 4]);
     check(timed_out(true, "broker error: UnknownTopicOrPartition - produce to x-0 failed"), [Unconfirmed; 4]);
@@ -103,7 +104,7 @@ fn every_other_error_has_its_kind_at_every_stage() {
         timed_out(false, "broker error: UnknownTopicId - produce to x-0 failed"),
     ] {
         for stage in STAGES {
-            assert_eq!(classify(&error, stage), Verdict::TOPIC, "{error:?} {stage:?}");
+            assert_eq!(classify(&error, stage), Classification::TOPIC, "{error:?} {stage:?}");
         }
     }
 }

@@ -50,9 +50,9 @@ impl Limits {
                 known.clear();
             }
             // A cluster that is failing over says nothing about privileges.
-            let is_lasting = described.as_ref().is_err_and(|failure| !failure.is_transient);
+            let is_persistent = described.as_ref().is_err_and(|failure| !failure.is_transient);
             let previous = known
-                .insert(topic.to_owned(), (limit, Instant::now() + if is_lasting { RETRY_DELAY } else { MAX_AGE }));
+                .insert(topic.to_owned(), (limit, Instant::now() + if is_persistent { RETRY_DELAY } else { MAX_AGE }));
             if let (Err(failure), None, None | Some((Some(_), _))) = (described, limit, previous) {
                 tracing::info!("{}", failure.advice(topic));
             }

@@ -3,13 +3,13 @@
 use outbox_core::{ErrorKind, Headers, Payload};
 use outbox_kafka::{Compression, KafkaConfig};
 
-use crate::conformance::{Proxied, proxied};
+use crate::conformance::{Harness, proxied};
 use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish};
 
 /// And rows 2 and 3 of what makes an event poison: one of a hundred, ninety-nine delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
-    let Some(Proxied { topic, proxy, config, gateway: _gateway, .. }) = proxied(Compression::None).await else {
+    let Some(Harness { topic, proxy, config, gateway: _gateway, .. }) = proxied(Compression::None).await else {
         return;
     };
     let publisher = connect(config.with_topic(format!("{{header:prefix}}{}", &topic.name[2..])));

@@ -26,26 +26,26 @@ mod lz4 {
 /// Long enough for a healthy broker on a busy machine, short enough for the suite.
 const SHORT: Duration = Duration::from_millis(1500);
 
-async fn none() -> Option<Proxied> {
+async fn none() -> Option<Harness> {
     proxied(Compression::None).await
 }
 
-async fn lz4_compression() -> Option<Proxied> {
+async fn lz4_compression() -> Option<Harness> {
     proxied(Compression::Lz4).await
 }
 
 /// A topic on the shared broker, which publishers reach only through the proxy.
-pub(crate) async fn proxied(compression: Compression) -> Option<Proxied> {
+pub(crate) async fn proxied(compression: Compression) -> Option<Harness> {
     let broker = address()?;
     let proxy = FaultProxy::start(&broker).await.unwrap();
     let gateway = Gateway::start(&broker, &proxy.addr().to_string()).await.unwrap();
     proxy.set_upstream(&gateway.address);
     let topic = Topic::created(&broker).await;
     let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
-    Some(Proxied { topic, proxy, config, gateway, fake: OnceCell::new() })
+    Some(Harness { topic, proxy, config, gateway, fake: OnceCell::new() })
 }
 
-pub(crate) struct Proxied {
+pub(crate) struct Harness {
     pub(crate) topic: Topic,
     pub(crate) proxy: FaultProxy,
     pub(crate) config: KafkaConfig,
@@ -53,14 +53,14 @@ pub(crate) struct Proxied {
     pub(crate) fake: OnceCell<FakeBroker>,
 }
 
-impl Proxied {
-    fn impatient(&self) -> KafkaConfig {
+impl Harness {
+    fn short_timeouts(&self) -> KafkaConfig {
         self.config.clone().with_confirm_timeout(SHORT).with_connect_timeout(SHORT)
     }
 }
 
 #[async_trait]
-impl PublisherHarness for Proxied {
+impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
         Capabilities::CAUTIOUS.with_max_event_bytes((1 << 20) - 1024)
     }
@@ -78,7 +78,7 @@ impl PublisherHarness for Proxied {
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
-        Arc::new(connect(Self::impatient(self)))
+        Arc::new(connect(self.short_timeouts()))
     }
 
     /// A single real broker never lacks replicas, so the client library's fake cluster reports it.
@@ -110,7 +110,7 @@ impl PublisherHarness for Proxied {
             Fault::Refuse => self.proxy.set_mode(Mode::Refuse),
             Fault::Blackhole => self.proxy.set_mode(Mode::Blackhole),
             Fault::CutReplies => self.proxy.set_mode(Mode::CutReplies),
-            Fault::Latency(way) => self.proxy.set_mode(Mode::Latency(way)),
+            Fault::Latency(delay) => self.proxy.set_mode(Mode::Latency(delay)),
         }
         true
     }

@@ -39,24 +39,24 @@ async fn a_client_that_the_user_brings_stays_the_users() {
     let second = Duration::from_secs(1);
     let client = |timeout| Kafka::builder(&address).request_timeout(timeout).connect_timeout(second).connect();
     let options = KafkaConfig::default().with_topic(&topic.name);
-    let brought = client(Duration::from_secs(10)).await.unwrap();
-    let publisher = KafkaPublisher::from_client(brought.clone(), options.clone()).unwrap();
+    let supplied = client(Duration::from_secs(10)).await.unwrap();
+    let publisher = KafkaPublisher::from_client(supplied.clone(), options.clone()).unwrap();
     publisher.check().await.unwrap();
     let batch = events(20);
     assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
     publisher.close().await;
     assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
-    let again = KafkaPublisher::from_client(brought, options.clone()).unwrap();
+    let again = KafkaPublisher::from_client(supplied, options.clone()).unwrap();
     let more = events(20);
     assert!(publish(&again, &more).await.iter().all(Result::is_ok), "the client lives on");
     assert_eq!(arrived_ids(&topic.arrived(40).await), ids(batch.iter().chain(&more)));
 
     let slow = client(Duration::from_secs(60)).await.unwrap();
-    let contradicting = KafkaPublisher::from_client(slow, options.clone()).unwrap();
-    let outcome = publish(&contradicting, &batch).await.remove(0);
+    let mismatched = KafkaPublisher::from_client(slow, options.clone()).unwrap();
+    let outcome = publish(&mismatched, &batch).await.remove(0);
     assert_eq!(error(&outcome).kind(), ErrorKind::Misconfigured);
     assert!(error(&outcome).report().contains("request_timeout"), "{}", error(&outcome).report());
-    let brought = client(second).await.unwrap();
-    let errors = KafkaPublisher::from_client(brought, options.with_topic("a b")).unwrap_err();
+    let supplied = client(second).await.unwrap();
+    let errors = KafkaPublisher::from_client(supplied, options.with_topic("a b")).unwrap_err();
     assert_eq!(errors.iter().map(|error| &error.field).collect::<Vec<_>>(), ["topic"]);
 }

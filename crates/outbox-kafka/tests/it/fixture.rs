@@ -18,7 +18,7 @@ use tokio::sync::Mutex;
 use uuid::Uuid;
 
 pub(crate) const PARTITIONS: i32 = 3;
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The shared broker's `host:port`, or a visible skip. It may start a broker, hence blocks.
 pub(crate) fn address() -> Option<String> {
@@ -77,13 +77,13 @@ impl Topic {
     pub(crate) async fn records(&self, count: usize) -> Vec<ConsumerRecord> {
         let mut reader = self.reader.lock().await;
         let deadline = tokio::time::Instant::now() + PATIENCE;
-        let mut look = tokio::time::interval(LOOK_AGAIN);
+        let mut ticks = tokio::time::interval(POLL_INTERVAL);
         loop {
             self.read_to_the_end(&mut reader).await;
             if reader.records.len() >= count || tokio::time::Instant::now() >= deadline {
                 return reader.records.clone();
             }
-            look.tick().await;
+            ticks.tick().await;
         }
     }
 
@@ -146,14 +146,14 @@ pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> V
 }
 
 /// Asks again and again until it is so; panics after [`PATIENCE`].
-pub(crate) async fn until<F: Future<Output = bool>>(so: impl Fn() -> F) {
-    let mut look = tokio::time::interval(LOOK_AGAIN);
-    let asked = async {
-        while !so().await {
-            look.tick().await;
+pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    let polling = async {
+        while !condition().await {
+            ticks.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, asked).await.expect("it never came to be so");
+    tokio::time::timeout(PATIENCE, polling).await.expect("it never came to be so");
 }
 
 pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {

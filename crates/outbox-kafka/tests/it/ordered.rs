@@ -12,13 +12,13 @@ use tokio::task::block_in_place;
 use crate::fixture::{PARTITIONS, Topic, address, connect, error, events, publish, until};
 
 /// Events of one aggregate, with payloads of these sizes.
-fn run(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
+fn aggregate_events(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
     let sizes: Vec<usize> = sizes.into_iter().collect();
-    let mut run = events(i64::try_from(sizes.len()).unwrap());
-    for (event, bytes) in run.iter_mut().zip(sizes) {
+    let mut batch = events(i64::try_from(sizes.len()).unwrap());
+    for (event, bytes) in batch.iter_mut().zip(sizes) {
         (event.aggregate_id, event.payload) = ("one".to_owned(), Payload::bytes("x".repeat(bytes), "text/plain"));
     }
-    run
+    batch
 }
 
 async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
@@ -55,7 +55,7 @@ async fn assert_stored(topic: &Topic, expected: &[Envelope]) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_call_stores_hundreds_of_events_of_one_aggregate() {
     let Some(address) = address() else { return };
-    let (topic, events) = (Topic::created(&address).await, run([300; 700]));
+    let (topic, events) = (Topic::created(&address).await, aggregate_events([300; 700]));
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
     assert_eq!(prefix(&in_order(&publisher, &events).await), 700);
     assert_stored(&topic, &events).await;
@@ -69,7 +69,7 @@ async fn nothing_passes_an_event_above_the_topic_limit() {
     let limit = [("max.message.bytes", "20000")];
     block_in_place(|| create_topic(&address, &topic.name, PARTITIONS.cast_unsigned(), &limit)).unwrap();
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
-    let events = run((0..200).map(|at| if at == 70 { 30_000 } else { 300 }));
+    let events = aggregate_events((0..200).map(|at| if at == 70 { 30_000 } else { 300 }));
     let (done, failure) = drain(&publisher, &events).await;
     assert_eq!((done, failure.unwrap().kind()), (70, ErrorKind::Rejected));
     assert_stored(&topic, &events[..70]).await;
@@ -84,7 +84,7 @@ async fn nothing_passes_an_event_above_a_limit_that_was_just_lowered() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
-    let events = run((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));
+    let events = aggregate_events((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));
     assert_eq!(prefix(&in_order(&publisher, &events[..2]).await), 2);
 
     let admin = Kafka::builder(&address).connect().await.unwrap().admin();
@@ -108,7 +108,8 @@ async fn nothing_passes_an_event_above_a_limit_that_was_just_lowered() {
 async fn unknown_limit_means_one_event_per_aggregate_unless_it_is_configured() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
-    let (config, events) = (KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders"), run([300; 10]));
+    let (config, events) =
+        (KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders"), aggregate_events([300; 10]));
     let publisher = connect(config.clone());
     assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
     assert!(!publisher.can_batch_in_order(&events[0]));
@@ -125,7 +126,7 @@ async fn rejected_batch_resends_only_the_first_event() {
     assert!(broker.create_topic("orders", 1));
     broker.on_times(ApiKey::Produce, 1, |_| Control::Error(ErrorCode::InvalidRecord));
     let config = KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders").with_topic_max_bytes(1 << 20);
-    let outcomes = in_order(&connect(config), &run([300; 2_000])).await;
+    let outcomes = in_order(&connect(config), &aggregate_events([300; 2_000])).await;
     assert_eq!((prefix(&outcomes), broker.all_records("orders").unwrap().len()), (1, 1));
     assert!(outcomes[1..].iter().all(|outcome| error(outcome).is_deferred()));
 }

@@ -42,21 +42,21 @@ async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
     }
     let (sent, failures) = sending.await.unwrap();
     kinds.extend(failures.keys());
-    let passing = [ErrorKind::Unavailable, ErrorKind::Unconfirmed];
-    assert!(kinds.iter().all(|kind| passing.contains(kind)), "unexpected kind in {kinds:?}");
+    let transient = [ErrorKind::Unavailable, ErrorKind::Unconfirmed];
+    assert!(kinds.iter().all(|kind| transient.contains(kind)), "unexpected kind in {kinds:?}");
     assert!(failures.values().sum::<usize>() > 0, "the kills were felt");
 
     let arrived = topic.arrived(EVENTS).await;
-    let mut first = HashSet::new();
-    let mut last_of: HashMap<String, i64> = HashMap::new();
+    let mut seen = HashSet::new();
+    let mut last_round: HashMap<String, i64> = HashMap::new();
     for message in &arrived {
-        if first.insert(message.event_id.clone()) {
+        if seen.insert(message.event_id.clone()) {
             let number = sent[&message.event_id];
-            let before = last_of.insert(message.headers["aggregate-id"].clone(), number);
+            let before = last_round.insert(message.headers["aggregate-id"].clone(), number);
             assert!(before.is_none_or(|before| before < number), "out of order: {number} after {before:?}");
         }
     }
-    assert_eq!(first.len(), EVENTS, "all have arrived, {} copies beside", arrived.len() - first.len());
+    assert_eq!(seen.len(), EVENTS, "all have arrived, {} copies beside", arrived.len() - seen.len());
     println!("{EVENTS} events, {} copies, refusals on the way: {failures:?}", arrived.len() - EVENTS);
     publisher.close().await;
 }
@@ -68,24 +68,24 @@ async fn send_all(
 ) -> (HashMap<String, i64>, HashMap<ErrorKind, usize>) {
     let (mut sent, mut failures) = (HashMap::new(), HashMap::new());
     for round in 1..=ROUNDS {
-        let mut left: Vec<Envelope> = events(AGGREGATES);
-        sent.extend(left.iter().map(|event| (event.event_id.to_string(), round)));
-        while !left.is_empty() {
-            let outcomes = publish(publisher, &left).await;
-            let mut again = Vec::new();
-            for (event, outcome) in left.into_iter().zip(outcomes) {
+        let mut remaining: Vec<Envelope> = events(AGGREGATES);
+        sent.extend(remaining.iter().map(|event| (event.event_id.to_string(), round)));
+        while !remaining.is_empty() {
+            let outcomes = publish(publisher, &remaining).await;
+            let mut retries = Vec::new();
+            for (event, outcome) in remaining.into_iter().zip(outcomes) {
                 match outcome {
                     Ok(_) => {
                         confirmed.fetch_add(1, Ordering::Relaxed);
                     }
                     Err(error) => {
                         *failures.entry(error.kind()).or_default() += 1;
-                        again.push(event);
+                        retries.push(event);
                     }
                 }
             }
-            left = again;
-            if !left.is_empty() {
+            remaining = retries;
+            if !remaining.is_empty() {
                 // As a relay does, it waits for a sign of life.
                 until(|| async { publisher.check().await.is_ok() }).await;
             }

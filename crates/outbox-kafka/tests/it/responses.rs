@@ -25,23 +25,23 @@ fn config(broker: &FakeBroker) -> KafkaConfig {
 }
 
 /// It gives up soon.
-fn impatient(broker: &FakeBroker) -> KafkaPublisher {
+fn with_short_timeouts(broker: &FakeBroker) -> KafkaPublisher {
     connect(config(broker).with_confirm_timeout(SHORT).with_connect_timeout(SHORT))
 }
 
 /// The same, and connected before anything goes wrong: a busy machine may take longer for that than it waits.
-async fn impatient_and_connected(broker: &FakeBroker) -> KafkaPublisher {
-    let publisher = impatient(broker);
+async fn connected_with_short_timeouts(broker: &FakeBroker) -> KafkaPublisher {
+    let publisher = with_short_timeouts(broker);
     until(|| async { publish(&publisher, &events(1)).await[0].is_ok() }).await;
     publisher
 }
 
-fn kept(broker: &FakeBroker) -> usize {
+fn stored(broker: &FakeBroker) -> usize {
     broker.all_records(TOPIC).unwrap().len()
 }
 
-fn lose_answers(broker: &FakeBroker, times: u32, how: &Control) {
-    let lose = Control::ApplyThen(Box::new(how.clone()));
+fn lose_responses(broker: &FakeBroker, times: u32, fault: &Control) {
+    let lose = Control::ApplyThen(Box::new(fault.clone()));
     broker.on_times(ApiKey::Produce, times, move |_| lose.clone());
 }
 
@@ -49,39 +49,39 @@ fn lose_answers(broker: &FakeBroker, times: u32, how: &Control) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_is_lost_once_is_asked_for_again() {
     let broker = broker(1).await;
-    lose_answers(&broker, 1, &Control::Disconnect);
+    lose_responses(&broker, 1, &Control::Disconnect);
     let outcomes = publish(&connect(config(&broker)), &events(20)).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    assert_eq!((kept(&broker), broker.request_count(ApiKey::Produce)), (20, 2));
+    assert_eq!((stored(&broker), broker.request_count(ApiKey::Produce)), (20, 2));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_never_comes_is_unconfirmed_however_it_is_lost() {
-    for how in [Control::Silence, Control::Disconnect, Control::Error(ErrorCode::RequestTimedOut)] {
+    for fault in [Control::Silence, Control::Disconnect, Control::Error(ErrorCode::RequestTimedOut)] {
         let broker = broker(1).await;
-        let publisher = impatient_and_connected(&broker).await;
-        let before = kept(&broker);
-        lose_answers(&broker, 1000, &how);
+        let publisher = connected_with_short_timeouts(&broker).await;
+        let before = stored(&broker);
+        lose_responses(&broker, 1000, &fault);
         for outcome in publish(&publisher, &events(20)).await {
-            assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{how:?}: {}", error(&outcome).report());
+            assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{fault:?}: {}", error(&outcome).report());
             // Where the broker surely answers questions, the topic is paused and no event charged.
-            let must_pause = matches!(how, Control::Error(_));
-            assert!(!must_pause || error(&outcome).topic().is_some(), "{how:?}: {}", error(&outcome).report());
+            let must_pause = matches!(fault, Control::Error(_));
+            assert!(!must_pause || error(&outcome).topic().is_some(), "{fault:?}: {}", error(&outcome).report());
         }
-        assert_eq!(kept(&broker), before + 20, "{how:?}: it was kept, once");
+        assert_eq!(stored(&broker), before + 20, "{fault:?}: it was kept, once");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refusal_is_called_by_its_code() {
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unconfirmed};
-    let check = async |code: ErrorCode, kept_all_the_same: bool, kind: ErrorKind, only_topic: bool| {
+    let check = async |code: ErrorCode, is_stored: bool, kind: ErrorKind, only_topic: bool| {
         let broker = broker(1).await;
         let refuse = Control::Error(code);
-        let refuse = if kept_all_the_same { Control::ApplyThen(Box::new(refuse)) } else { refuse };
+        let refuse = if is_stored { Control::ApplyThen(Box::new(refuse)) } else { refuse };
         // The client repeats a retriable error until the timeout. Any other error ends the call.
         let publisher =
-            if code.is_retriable() { impatient_and_connected(&broker).await } else { connect(config(&broker)) };
+            if code.is_retriable() { connected_with_short_timeouts(&broker).await } else { connect(config(&broker)) };
         broker.on(ApiKey::Produce, move |_| refuse.clone());
         let batch = events(2);
         for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
@@ -110,7 +110,7 @@ async fn a_refusal_is_called_by_its_code() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_topic_that_vanishes_under_way_is_misconfigured_until_it_is_back() {
     let broker = broker(3).await;
-    let publisher = impatient(&broker);
+    let publisher = with_short_timeouts(&broker);
     until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
     assert!(broker.delete_topic(TOPIC));
     for _ in 0..2 {
@@ -138,7 +138,7 @@ async fn the_event_that_spoils_a_batch_is_found_among_its_neighbours() {
     let culprit = error(&outcomes[3]);
     assert_eq!(culprit.kind(), ErrorKind::Rejected);
     assert!(culprit.report().contains("bytes for topic `orders`"), "{}", culprit.report());
-    assert_eq!((kept(&broker), broker.request_count(ApiKey::Produce)), (9, 11));
+    assert_eq!((stored(&broker), broker.request_count(ApiKey::Produce)), (9, 11));
 }
 
 /// Another producer with this identity, as after a restore of the cluster: the session is given up, the next one has
@@ -164,7 +164,7 @@ async fn a_cluster_that_gives_no_identity_is_misconfigured() {
     let outcome = publish(&publisher, &events(1)).await.remove(0);
     assert_eq!((error(&outcome).kind(), error(&outcome).topic()), (ErrorKind::Misconfigured, None), "{outcome:?}");
     assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);
-    assert_eq!(kept(&broker), 0);
+    assert_eq!(stored(&broker), 0);
 }
 
 /// More than the client may hold: what finds no room is throttled, not queued without end.
@@ -202,7 +202,7 @@ async fn a_login_is_accepted_or_refused_with_its_cause_and_without_its_password(
             assert!(!text.contains("password"), "{text}");
         }
     }
-    assert_eq!(kept(&broker), 3);
+    assert_eq!(stored(&broker), 3);
 }
 
 /// Our count must be the broker's: an event is refused here exactly when its batch would be larger than the limit.
@@ -225,9 +225,9 @@ async fn the_largest_message_is_counted_to_the_byte() {
         assert!(outcome.is_ok());
         assert!(largest(&batch, limit).await.0.is_ok(), "{written} bytes must pass");
         if limit == written {
-            let (outcome, kept) = largest(&batch, written - 1).await;
+            let (outcome, stored_bytes) = largest(&batch, written - 1).await;
             assert!(error(&outcome).report().contains(&format!("{written} bytes")), "{outcome:?}");
-            assert_eq!((error(&outcome).kind(), kept), (ErrorKind::Rejected, None));
+            assert_eq!((error(&outcome).kind(), stored_bytes), (ErrorKind::Rejected, None));
         }
     }
 }
@@ -236,7 +236,7 @@ async fn the_largest_message_is_counted_to_the_byte() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_close_ends_while_answers_are_missing() {
     let broker = broker(1).await;
-    let publisher = std::sync::Arc::new(impatient_and_connected(&broker).await);
+    let publisher = std::sync::Arc::new(connected_with_short_timeouts(&broker).await);
     let before = broker.request_count(ApiKey::Produce);
     broker.on(ApiKey::Produce, |_| Control::Silence);
     let call = {

@@ -20,7 +20,7 @@ use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, u
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// A broker behind an end of TLS.
-struct Secured {
+struct TlsBroker {
     address: String,
     topic: Topic,
     files: TempDir,
@@ -28,7 +28,7 @@ struct Secured {
     accepting: JoinHandle<()>,
 }
 
-impl Secured {
+impl TlsBroker {
     /// `clients`: the authority whose clients alone are let in.
     async fn start(identity: &Identity, clients: Option<&Authority>) -> Option<Self> {
         let acceptor = acceptor(identity, clients);
@@ -75,7 +75,7 @@ impl Secured {
     }
 
     /// Events pass.
-    async fn lets_in(&self, config: KafkaConfig) {
+    async fn assert_publishes(&self, config: KafkaConfig) {
         let publisher = connect(config);
         let batch = events(20);
         let outcomes = publish(&publisher, &batch).await;
@@ -86,7 +86,7 @@ impl Secured {
     }
 
     /// Publish and check fail with one of `causes`, without waiting for `confirm_timeout`.
-    async fn refuses(&self, config: KafkaConfig, kind: ErrorKind, causes: &[&str]) {
+    async fn assert_fails(&self, config: KafkaConfig, kind: ErrorKind, causes: &[&str]) {
         let publisher = connect(config.with_confirm_timeout(HOUR));
         for _ in 0..2 {
             let outcome = publish(&publisher, &events(1)).await.remove(0);
@@ -101,7 +101,7 @@ impl Secured {
     }
 }
 
-impl Drop for Secured {
+impl Drop for TlsBroker {
     fn drop(&mut self) {
         self.accepting.abort();
     }
@@ -111,21 +111,21 @@ impl Drop for Secured {
 async fn an_authority_of_ones_own_is_trusted_when_it_is_named() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    secured.refuses(secured.config(), ErrorKind::Unavailable, &["UnknownIssuer"]).await;
-    secured
-        .refuses(secured.trusting(&Authority::new()), ErrorKind::Unavailable, &["UnknownIssuer", "BadSignature"])
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    server.assert_fails(server.config(), ErrorKind::Unavailable, &["UnknownIssuer"]).await;
+    server
+        .assert_fails(server.trusting(&Authority::new()), ErrorKind::Unavailable, &["UnknownIssuer", "BadSignature"])
         .await;
-    secured.lets_in(secured.trusting(&authority)).await;
+    server.assert_publishes(server.trusting(&authority)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_certificate_for_another_host_is_refused() {
     let authority = Authority::new();
     let identity = authority.issue("elsewhere.test", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    secured
-        .refuses(secured.trusting(&authority), ErrorKind::Unavailable, &["not valid for name", "NotValidForName"])
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    server
+        .assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &["not valid for name", "NotValidForName"])
         .await;
 }
 
@@ -133,27 +133,27 @@ async fn a_certificate_for_another_host_is_refused() {
 async fn an_expired_certificate_is_refused() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Expired);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    secured.refuses(secured.trusting(&authority), ErrorKind::Unavailable, &["expired", "Expired"]).await;
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    server.assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &["expired", "Expired"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_certificate_opens_what_is_closed_without() {
     let (authority, clients) = (Authority::new(), Authority::new());
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, Some(&clients)).await else { return };
+    let Some(server) = TlsBroker::start(&identity, Some(&clients)).await else { return };
     let with = |identity: &Identity| {
-        let cert = secured.file("client.pem", &identity.cert_pem);
-        secured.trusting(&authority).with_client_certificate(cert, secured.file("client.key", &identity.key_pem))
+        let cert = server.file("client.pem", &identity.cert_pem);
+        server.trusting(&authority).with_client_certificate(cert, server.file("client.key", &identity.key_pem))
     };
     // The client library loses the alert now and then.
     let lost = "the client certificate may be missing or rejected";
     let required = ["CertificateRequired", lost];
-    secured.refuses(secured.trusting(&authority), ErrorKind::Unavailable, &required).await;
-    let stranger = Authority::new().issue("relay", Validity::Valid);
+    server.assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &required).await;
+    let untrusted = Authority::new().issue("relay", Validity::Valid);
     let unknown = ["UnknownCA", "DecryptError", lost];
-    secured.refuses(with(&stranger), ErrorKind::Unavailable, &unknown).await;
-    secured.lets_in(with(&clients.issue("relay", Validity::Valid))).await;
+    server.assert_fails(with(&untrusted), ErrorKind::Unavailable, &unknown).await;
+    server.assert_publishes(with(&clients.issue("relay", Validity::Valid))).await;
 }
 
 /// The choice of a crypto provider is the application's, before our first connection and after it.
@@ -161,8 +161,8 @@ async fn a_client_certificate_opens_what_is_closed_without() {
 async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    let connects = async || connect(secured.trusting(&authority)).check().await.unwrap();
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let connects = async || connect(server.trusting(&authority)).check().await.unwrap();
     connects().await;
     let provider = InstalledProvider::install();
     connects().await;
@@ -174,13 +174,13 @@ async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it()
 async fn a_missing_file_is_named_and_used_once_it_is_there() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
-    let Some(secured) = Secured::start(&identity, None).await else { return };
-    let file = secured.files.path().join("later.pem");
-    let publisher = connect(secured.config().with_ca_file(&file));
+    let Some(server) = TlsBroker::start(&identity, None).await else { return };
+    let file = server.files.path().join("later.pem");
+    let publisher = connect(server.config().with_ca_file(&file));
     let check = publisher.check().await.unwrap_err();
     assert_eq!(check.kind(), ErrorKind::Misconfigured);
     assert!(check.report().contains("later.pem"), "{}", check.report());
-    secured.file("later.pem", &authority.pem());
+    server.file("later.pem", &authority.pem());
     until(|| async { publisher.check().await.is_ok() }).await;
 }
 

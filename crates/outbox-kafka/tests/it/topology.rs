@@ -14,19 +14,19 @@ const HOUR: Duration = Duration::from_secs(3600);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
     let Some(address) = address() else { return };
-    let there = Topic::created(&address).await;
+    let existing = Topic::created(&address).await;
     let missing = Topic::bare(&address).await;
     let config = KafkaConfig::new(&address).with_topic("{header:topic}");
     let publisher = connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR));
     let mut batch = events(100);
     for (number, event) in batch.iter_mut().enumerate() {
-        let topic = if number % 10 == 3 { &missing.name } else { &there.name };
+        let topic = if number % 10 == 3 { &missing.name } else { &existing.name };
         event.headers.insert("topic".into(), topic.clone());
     }
-    let (lost, sent): (Vec<_>, Vec<_>) =
+    let (unroutable, sent): (Vec<_>, Vec<_>) =
         batch.iter().cloned().partition(|event| event.headers["topic"] == missing.name);
     for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
-        if event.headers["topic"] == there.name {
+        if event.headers["topic"] == existing.name {
             assert!(outcome.is_ok(), "{outcome:?}");
             continue;
         }
@@ -38,11 +38,11 @@ async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
     publisher.check().await.unwrap();
 
     missing.create(&missing.name).await;
-    until(|| async { publish(&publisher, &lost).await.iter().all(Result::is_ok) }).await;
-    assert_eq!(arrived_ids(&there.arrived(sent.len()).await), ids(&sent));
-    let mut arrived = arrived_ids(&missing.arrived(lost.len()).await);
+    until(|| async { publish(&publisher, &unroutable).await.iter().all(Result::is_ok) }).await;
+    assert_eq!(arrived_ids(&existing.arrived(sent.len()).await), ids(&sent));
+    let mut arrived = arrived_ids(&missing.arrived(unroutable.len()).await);
     arrived.dedup();
-    assert_eq!(arrived, ids(&lost));
+    assert_eq!(arrived, ids(&unroutable));
 }
 
 /// The health check detects the deletion first. Produce errors for unknown topics are covered in `answers`.
