@@ -8,7 +8,7 @@ use async_nats::ConnectOptions;
 
 /// How the publisher authenticates.
 #[derive(Clone, PartialEq, Eq)]
-pub(crate) enum Login {
+pub(crate) enum Credentials {
     /// Without anything; a client certificate may still say who we are.
     Anonymous,
     Password {
@@ -26,7 +26,7 @@ pub(crate) enum Login {
     Nkey(String),
 }
 
-impl Login {
+impl Credentials {
     /// Adds the login to the options, reading its file if there is one.
     ///
     /// # Errors
@@ -36,11 +36,11 @@ impl Login {
             Self::Anonymous => options,
             Self::Nkey(seed) => options.nkey(seed),
             Self::Password { user, password } => options.user_and_password(user, password),
-            Self::PasswordFile { user, file } => options.user_and_password(user, line_of(&file).await?),
+            Self::PasswordFile { user, file } => options.user_and_password(user, read_line(&file).await?),
             Self::Token(token) => options.token(token),
-            Self::TokenFile(file) => options.token(line_of(&file).await?),
+            Self::TokenFile(file) => options.token(read_line(&file).await?),
             Self::CredsFile(file) => {
-                let text = text_of(&file).await?;
+                let text = read_text(&file).await?;
                 // The library's error may quote what it read.
                 options.credentials(&text).map_err(|_| {
                     let problem = format!("{} does not contain a user JWT and seed", file.display());
@@ -52,7 +52,7 @@ impl Login {
 }
 
 /// Tells the kind and the file, never a secret.
-impl fmt::Debug for Login {
+impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Anonymous => f.write_str("Anonymous"),
@@ -67,18 +67,18 @@ impl fmt::Debug for Login {
 }
 
 /// A secret of one line; the line's end is not part of it.
-async fn line_of(file: &Path) -> std::io::Result<String> {
-    Ok(text_of(file).await?.trim_end_matches(['\r', '\n']).to_owned())
+async fn read_line(file: &Path) -> std::io::Result<String> {
+    Ok(read_text(file).await?.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-async fn text_of(file: &Path) -> std::io::Result<String> {
-    let bytes = bytes_of(file).await?;
+async fn read_text(file: &Path) -> std::io::Result<String> {
+    let bytes = read_bytes(file).await?;
     String::from_utf8(bytes)
         .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, format!("{}: not UTF-8", file.display())))
 }
 
 /// Reads a file off the runtime's threads; an error names the file.
-pub(crate) async fn bytes_of(file: &Path) -> std::io::Result<Vec<u8>> {
+pub(crate) async fn read_bytes(file: &Path) -> std::io::Result<Vec<u8>> {
     let path = file.to_owned();
     tokio::task::spawn_blocking(move || outbox_tls::read(&path)).await?
 }

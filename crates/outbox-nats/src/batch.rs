@@ -4,7 +4,7 @@
 
 use serde::Deserialize;
 
-use crate::response::{NO_RESPONDERS, Refusal};
+use crate::response::{ApiError, NO_RESPONDERS};
 
 /// Ends every reply subject of a batch.
 pub(crate) const SUFFIX: &str = "$FI";
@@ -41,7 +41,7 @@ pub(crate) enum Support {
 
 /// The result of a batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Ending {
+pub(crate) struct BatchResult {
     /// The length of the prefix that is known to be stored.
     pub(crate) stored: usize,
     /// Reported only for a batch of one message.
@@ -49,7 +49,7 @@ pub(crate) struct Ending {
     pub(crate) support: Support,
 }
 
-impl Ending {
+impl BatchResult {
     pub(crate) const fn unacknowledged(support: Support) -> Self {
         Self { stored: 0, duplicate: false, support }
     }
@@ -57,14 +57,14 @@ impl Ending {
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Response {
+struct BatchResponse {
     /// Present in flow control, gap and error notices, all of which precede the acknowledgement.
     r#type: Option<String>,
     stream: String,
     seq: u64,
     count: Option<usize>,
     duplicate: bool,
-    error: Option<Refusal>,
+    error: Option<ApiError>,
 }
 
 /// Follows the replies to one batch.
@@ -72,45 +72,50 @@ struct Response {
 pub(crate) struct Progress {
     length: usize,
     /// The number of messages before the first that was refused.
-    unrefused: usize,
+    before_first_error: usize,
 }
 
 impl Progress {
     pub(crate) const fn new(length: usize) -> Self {
-        Self { length, unrefused: length }
+        Self { length, before_first_error: length }
     }
 
     /// Takes a reply to the message at `position`, and returns the result if the batch has ended.
-    pub(crate) fn reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<Ending> {
+    pub(crate) fn reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<BatchResult> {
         if status == Some(NO_RESPONDERS) {
-            return self.refused(position, Support::Unknown);
+            return self.record_error(position, Support::Unknown);
         }
-        let Response { r#type: None, stream, seq, count, duplicate, error } = serde_json::from_slice(payload).ok()?
+        let BatchResponse { r#type: None, stream, seq, count, duplicate, error } =
+            serde_json::from_slice(payload).ok()?
         else {
             return None;
         };
         match (error.map(|error| error.err_code), count) {
             (Some(0), _) => None,
-            (Some(NOT_ENABLED), _) => self.refused(position, Support::Missing),
-            (Some(_), _) => self.refused(position, Support::Unknown),
+            (Some(NOT_ENABLED), _) => self.record_error(position, Support::Missing),
+            (Some(_), _) => self.record_error(position, Support::Unknown),
             (None, _) if stream.is_empty() => None,
             // A batch skips a duplicate even if its original is not replicated yet. Only a message that the batch
             // stored itself, which gives it a sequence, proves that everything before it in the log is committed.
-            (None, Some(_)) if seq == 0 => Some(Ending::unacknowledged(Support::Stream(stream))),
-            (None, Some(count)) => {
-                Some(Ending { stored: count.min(self.unrefused), duplicate, support: Support::Stream(stream) })
-            }
+            (None, Some(_)) if seq == 0 => Some(BatchResult::unacknowledged(Support::Stream(stream))),
+            (None, Some(count)) => Some(BatchResult {
+                stored: count.min(self.before_first_error),
+                duplicate,
+                support: Support::Stream(stream),
+            }),
             // An older server treats each message as an ordinary one.
-            (None, None) => {
-                (seq > 0).then(|| Ending { stored: usize::from(position == 1), duplicate, support: Support::Missing })
-            }
+            (None, None) => (seq > 0).then(|| BatchResult {
+                stored: usize::from(position == 1),
+                duplicate,
+                support: Support::Missing,
+            }),
         }
     }
 
     /// The message after a refused one ends the batch with an acknowledgement, unless it is refused too.
-    fn refused(&mut self, position: usize, support: Support) -> Option<Ending> {
-        self.unrefused = self.unrefused.min(position.saturating_sub(1));
-        (position == self.length).then(|| Ending::unacknowledged(support))
+    fn record_error(&mut self, position: usize, support: Support) -> Option<BatchResult> {
+        self.before_first_error = self.before_first_error.min(position.saturating_sub(1));
+        (position == self.length).then(|| BatchResult::unacknowledged(support))
     }
 }
 
@@ -118,24 +123,25 @@ impl Progress {
 mod tests {
     use super::*;
 
-    const REFUSED: &str = r#"{"error":{"code":400,"err_code":10054},"stream":"S","seq":0}"#;
+    const ERROR: &str = r#"{"error":{"code":400,"err_code":10054},"stream":"S","seq":0}"#;
 
     /// Returns the stored prefix of a batch of five messages.
     fn stored(replies: &[(usize, &str)]) -> Option<usize> {
         let mut progress = Progress::new(5);
-        let ending = replies.iter().find_map(|(position, reply)| progress.reply(*position, None, reply.as_bytes()));
-        ending.map(|ending| ending.stored)
+        let batch_result =
+            replies.iter().find_map(|(position, reply)| progress.reply(*position, None, reply.as_bytes()));
+        batch_result.map(|batch_result| batch_result.stored)
     }
 
     #[test]
     fn only_an_acknowledgement_with_a_sequence_confirms_a_prefix() {
         let all = r#"{"stream":"S","seq":9,"batch":"b","count":5}"#;
-        assert_eq!(stored(&[(1, r#"{"type":"ack","seq":3,"msgs":500}"#), (2, "{}"), (3, REFUSED)]), None);
+        assert_eq!(stored(&[(1, r#"{"type":"ack","seq":3,"msgs":500}"#), (2, "{}"), (3, ERROR)]), None);
         assert_eq!(stored(&[(5, all)]), Some(5));
-        assert_eq!(stored(&[(3, REFUSED), (5, all)]), Some(2));
+        assert_eq!(stored(&[(3, ERROR), (5, all)]), Some(2));
         assert_eq!(stored(&[(4, r#"{"stream":"S","seq":9,"batch":"b","count":3}"#)]), Some(3));
         assert_eq!(stored(&[(5, r#"{"stream":"S","seq":0,"batch":"b","count":5}"#)]), Some(0));
-        assert_eq!(stored(&[(4, REFUSED), (5, REFUSED)]), Some(0));
+        assert_eq!(stored(&[(4, ERROR), (5, ERROR)]), Some(0));
     }
 
     #[test]

@@ -11,7 +11,7 @@ use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
 
 use self::address::Servers;
-use crate::auth::Login;
+use crate::auth::Credentials;
 
 /// The standard port on localhost.
 pub const DEFAULT_URL: &str = "nats://localhost:4222";
@@ -142,9 +142,9 @@ impl fmt::Debug for NatsConfig {
 
 /// How to connect, as far as the config alone says it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Access {
+pub(crate) struct ConnectParams {
     pub(crate) servers: Servers,
-    pub(crate) login: Login,
+    pub(crate) credentials: Credentials,
 }
 
 impl NatsConfig {
@@ -278,28 +278,28 @@ impl NatsConfig {
     /// Checks what concerns publishing and leaves out how to connect.
     pub(crate) fn check_publishing(&self) -> Result<TopicTemplate, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut need = |ok: bool, field: &'static str, problem: String| {
+        let mut require = |ok: bool, field: &'static str, problem: String| {
             if !ok {
                 errors.push(ConfigError::new(field, problem));
             }
         };
         for (field, value) in [("confirm_timeout", self.confirm_timeout), ("connect_timeout", self.connect_timeout)] {
             let ok = (Duration::from_millis(100)..=MAX_TIMEOUT).contains(&value);
-            need(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
+            require(ok, field, format!("must be 100ms to 1h, got {}", units::format_duration(value)));
         }
-        need(
+        require(
             (1..=MAX_MESSAGE_BYTES).contains(&self.max_message_bytes),
             "max_message_bytes",
             format!("must be 1B to 64MiB, got {} bytes", self.max_message_bytes),
         );
-        need(
+        require(
             (1..=MAX_IN_FLIGHT).contains(&self.max_in_flight),
             "max_in_flight",
             format!("must be 1 to {MAX_IN_FLIGHT}, got {}", self.max_in_flight),
         );
         if let Some(stream) = &self.expected_stream {
             let fits = |c: char| c.is_ascii_graphic() && !['.', '*', '>', '/', '\\'].contains(&c);
-            need(
+            require(
                 !stream.is_empty() && stream.chars().all(fits),
                 "expected_stream",
                 "must be a stream name: printable ASCII without spaces, `.`, `*`, `>`, `/` and `\\`".to_owned(),
@@ -307,8 +307,8 @@ impl NatsConfig {
         }
         let topic = TopicTemplate::parse(&self.topic, SUBJECT);
         match &topic {
-            Err(error) => need(false, "topic", error.to_string()),
-            Ok(_) => need(
+            Err(error) => require(false, "topic", error.to_string()),
+            Ok(_) => require(
                 has_no_empty_token(&self.topic),
                 "topic",
                 format!("must not contain an empty token (a leading or trailing `.`, or `..`), got `{}`", self.topic),
@@ -321,69 +321,72 @@ impl NatsConfig {
     }
 
     /// Checks how to connect. No error text shows a URL or a secret.
-    pub(crate) fn check_connecting(&self) -> Result<Access, Vec<ConfigError>> {
+    pub(crate) fn check_connecting(&self) -> Result<ConnectParams, Vec<ConfigError>> {
         let mut errors = Vec::new();
-        let mut refuse = |field: &'static str, problem: &str| {
+        let mut reject = |field: &'static str, problem: &str| {
             errors.push(ConfigError::new(field, problem));
         };
         let parsed = address::parse(&self.url);
         match &parsed {
-            Err(problem) => refuse("url", problem),
+            Err(problem) => reject("url", problem),
             Ok((servers, _)) => {
                 if !servers.tls && self.tls_first {
-                    refuse("url", "must be tls:// when tls_first is set");
+                    reject("url", "must be tls:// when tls_first is set");
                 }
                 if !servers.tls && (self.ca_file.is_some() || self.cert_file.is_some()) {
-                    refuse("url", "must be tls:// when ca_file or cert_file is set");
+                    reject("url", "must be tls:// when ca_file or cert_file is set");
                 }
             }
         }
         if self.cert_file.is_some() != self.key_file.is_some() {
-            refuse("cert_file", "must be set together with key_file");
+            reject("cert_file", "must be set together with key_file");
         }
         let is_literal =
             |token: &str| !token.is_empty() && token.chars().all(|c| c.is_ascii_graphic() && !"*>".contains(c));
         if self.inbox_prefix.len() > MAX_INBOX_PREFIX_BYTES || !self.inbox_prefix.split('.').all(is_literal) {
-            refuse(
+            reject(
                 "inbox_prefix",
                 &format!("must be a subject without wildcards, of at most {MAX_INBOX_PREFIX_BYTES} bytes"),
             );
         }
-        let in_url = parsed.as_ref().ok().and_then(|(_, login)| login.clone());
-        let login = self.login(in_url).unwrap_or_else(|(field, problem)| {
-            refuse(field, &problem);
-            Login::Anonymous
+        let in_url = parsed.as_ref().ok().and_then(|(_, credentials)| credentials.clone());
+        let credentials = self.credentials(in_url).unwrap_or_else(|(field, problem)| {
+            reject(field, &problem);
+            Credentials::Anonymous
         });
         match parsed {
-            Ok((servers, _)) if errors.is_empty() => Ok(Access { servers, login }),
+            Ok((servers, _)) if errors.is_empty() => Ok(ConnectParams { servers, credentials }),
             _ => Err(errors),
         }
     }
 
     /// The one way to log in that the config names.
-    fn login(&self, in_url: Option<Login>) -> Result<Login, (&'static str, String)> {
+    fn credentials(&self, in_url: Option<Credentials>) -> Result<Credentials, (&'static str, String)> {
         let user = match (&self.user, &self.password, &self.password_file) {
             (None, None, None) => None,
             (Some(user), Some(password), None) => {
-                Some(Login::Password { user: user.clone(), password: password.clone() })
+                Some(Credentials::Password { user: user.clone(), password: password.clone() })
             }
-            (Some(user), None, Some(file)) => Some(Login::PasswordFile { user: user.clone(), file: file.clone() }),
+            (Some(user), None, Some(file)) => {
+                Some(Credentials::PasswordFile { user: user.clone(), file: file.clone() })
+            }
             _ => return Err(("user", "must be set together with either password or password_file".to_owned())),
         };
-        let token = self.token.clone().map(Login::Token);
-        let token_file = self.token_file.clone().map(Login::TokenFile);
-        let creds = self.creds_file.clone().map(Login::CredsFile);
+        let token = self.token.clone().map(Credentials::Token);
+        let token_file = self.token_file.clone().map(Credentials::TokenFile);
+        let creds = self.creds_file.clone().map(Credentials::CredsFile);
         let all = [
             ("creds_file", creds),
             ("user", user),
             ("token", token),
             ("token_file", token_file),
-            ("nkey", self.nkey.clone().map(Login::Nkey)),
+            ("nkey", self.nkey.clone().map(Credentials::Nkey)),
             ("the credentials in `url`", in_url),
         ];
-        let mut given = all.into_iter().filter_map(|(name, login)| Some((name, login?))).collect::<Vec<_>>();
+        let mut given =
+            all.into_iter().filter_map(|(name, credentials)| Some((name, credentials?))).collect::<Vec<_>>();
         match given.as_slice() {
-            [] => Ok(Login::Anonymous),
+            [] => Ok(Credentials::Anonymous),
             [_] => Ok(given.remove(0).1),
             // The first of them is a field of its own: only one can stand in the URL.
             [(first, _), others @ ..] => {

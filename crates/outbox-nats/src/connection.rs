@@ -18,12 +18,12 @@ use outbox_core::PublishError;
 use tokio::sync::Mutex;
 use tokio::time::{interval, timeout};
 
-use self::monitor::Watch;
-pub(crate) use self::pending::{Awaits, Reply};
-use self::session::LOOK_AGAIN;
+use self::monitor::Monitor;
+pub(crate) use self::pending::{Expected, Reply};
+use self::session::POLL_INTERVAL;
 pub(crate) use self::session::Session;
-use crate::config::{Access, NatsConfig};
-use crate::error::unreachable;
+use crate::config::{ConnectParams, NatsConfig};
+use crate::error::unavailable;
 
 /// What the server shows for this connection.
 const CONNECTION_NAME: &str = "outbox";
@@ -33,45 +33,45 @@ const EXTRA_RECONNECTS: usize = 4;
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The way to the servers: the live session, or how to get one.
-pub(crate) struct Link {
+pub(crate) struct ConnectionManager {
     /// Absent when the user brought a client: then there is no way to open another.
-    access: Option<Access>,
+    params: Option<ConnectParams>,
     /// The client that the user brought.
-    handed_over: Option<Client>,
-    state: Mutex<LinkState>,
+    supplied_client: Option<Client>,
+    state: Mutex<ManagerState>,
 }
 
 #[derive(Default)]
-struct LinkState {
+struct ManagerState {
     session: Option<Arc<Session>>,
     /// When the last attempt failed, and how: for those who waited for it meanwhile.
     failed: Option<(Instant, PublishError)>,
 }
 
-impl Link {
-    pub(crate) fn to(access: Access) -> Self {
-        Self { access: Some(access), handed_over: None, state: Mutex::default() }
+impl ConnectionManager {
+    pub(crate) fn new(params: ConnectParams) -> Self {
+        Self { params: Some(params), supplied_client: None, state: Mutex::default() }
     }
 
-    pub(crate) fn over(client: Client) -> Self {
-        Self { access: None, handed_over: Some(client), state: Mutex::default() }
+    pub(crate) fn from_client(client: Client) -> Self {
+        Self { params: None, supplied_client: Some(client), state: Mutex::default() }
     }
 
     /// The live session, connecting if need be. One attempt at a time; the others share its outcome.
     pub(crate) async fn session(&self, config: &NatsConfig) -> Result<Arc<Session>, PublishError> {
-        let asked = Instant::now();
+        let requested_at = Instant::now();
         let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await else {
-            return Err(unreachable("another attempt to connect to nats is still in progress"));
+            return Err(unavailable("another attempt to connect to nats is still in progress"));
         };
-        if let Some((_, error)) = state.failed.as_ref().filter(|(at, _)| *at >= asked) {
+        if let Some((_, error)) = state.failed.as_ref().filter(|(at, _)| *at >= requested_at) {
             return Err(error.clone());
         }
-        let outcome = self.session_of(&mut state, config).await;
+        let outcome = self.reuse_or_open(&mut state, config).await;
         state.failed = outcome.as_ref().err().map(|error| (Instant::now(), error.clone()));
         outcome
     }
 
-    async fn session_of(&self, state: &mut LinkState, config: &NatsConfig) -> Result<Arc<Session>, PublishError> {
+    async fn reuse_or_open(&self, state: &mut ManagerState, config: &NatsConfig) -> Result<Arc<Session>, PublishError> {
         if let Some(session) = state.session.as_ref().filter(|session| session.alive()) {
             let session = Arc::clone(session);
             if session.until_connected(config.connect_timeout).await {
@@ -79,18 +79,18 @@ impl Link {
             }
             if session.alive() {
                 // The user's own client goes on by itself; ours is replaced by the next call.
-                if self.access.is_some() {
-                    session.give_up();
+                if self.params.is_some() {
+                    session.abandon();
                 }
-                let (waited, because) = (config.connect_timeout, session.because());
-                return Err(unreachable(&format!("no connection to nats for {waited:?} (connect_timeout){because}")));
+                let (waited, cause) = (config.connect_timeout, session.server_error_suffix());
+                return Err(unavailable(&format!("no connection to nats for {waited:?} (connect_timeout){cause}")));
             }
         }
         state.session = None;
-        let opened = match (&self.access, &self.handed_over) {
-            (Some(access), _) => open(access, config).await,
-            (None, Some(client)) => over(client.clone(), config).await,
-            (None, None) => Err(unreachable("the connection is closed")),
+        let opened = match (&self.params, &self.supplied_client) {
+            (Some(params), _) => open(params, config).await,
+            (None, Some(client)) => open_with_client(client.clone(), config).await,
+            (None, None) => Err(unavailable("the connection is closed")),
         };
         let session = Arc::new(opened?);
         state.session = Some(Arc::clone(&session));
@@ -103,84 +103,84 @@ impl Link {
         if let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await
             && let Some(session) = state.session.take()
         {
-            session.give_up();
+            session.abandon();
         }
     }
 }
 
-impl fmt::Debug for Link {
+impl fmt::Debug for ConnectionManager {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Link").finish_non_exhaustive()
+        f.debug_struct("ConnectionManager").finish_non_exhaustive()
     }
 }
 
-async fn open(access: &Access, config: &NatsConfig) -> Result<Session, PublishError> {
-    let place = access.servers.shown();
-    let failed = || format!("can't connect to nats at {place}");
-    match timeout(config.connect_timeout, connect(access, config)).await {
+async fn open(params: &ConnectParams, config: &NatsConfig) -> Result<Session, PublishError> {
+    let servers = params.servers.describe();
+    let failed = || format!("can't connect to nats at {servers}");
+    match timeout(config.connect_timeout, connect(params, config)).await {
         Ok(Ok(session)) => {
-            tracing::info!(broker = %place, "connected to nats");
+            tracing::info!(broker = %servers, "connected to nats");
             Ok(session)
         }
-        Ok(Err(Problem::File(error))) => Err(unreachable(&failed()).with_source(error)),
-        Ok(Err(Problem::Connect(error))) => Err(unreachable(&failed()).with_source(error)),
-        Ok(Err(Problem::Subscribe(error))) => Err(unreachable(&failed()).with_source(error)),
+        Ok(Err(OpenError::File(error))) => Err(unavailable(&failed()).with_source(error)),
+        Ok(Err(OpenError::Connect(error))) => Err(unavailable(&failed()).with_source(error)),
+        Ok(Err(OpenError::Subscribe(error))) => Err(unavailable(&failed()).with_source(error)),
         Err(_) => {
             let waited = config.connect_timeout;
-            Err(unreachable(&format!("{}: no response within connect_timeout ({waited:?})", failed())))
+            Err(unavailable(&format!("{}: no response within connect_timeout ({waited:?})", failed())))
         }
     }
 }
 
-enum Problem {
+enum OpenError {
     File(std::io::Error),
     Connect(async_nats::ConnectError),
     Subscribe(async_nats::SubscribeError),
 }
 
-async fn connect(access: &Access, config: &NatsConfig) -> Result<Session, Problem> {
+async fn connect(params: &ConnectParams, config: &NatsConfig) -> Result<Session, OpenError> {
     // A name may stand for several nodes: one that is gone must not take the time of the others.
     let mut nodes = 0_u32;
-    for server in &access.servers.addresses {
+    for server in &params.servers.addresses {
         // What can't be resolved is told by the client.
         nodes =
             nodes.saturating_add(server.socket_addrs().await.map_or(1, |found| found.count().try_into().unwrap_or(1)));
     }
-    let watch = Arc::new(Watch::default());
-    let events = Arc::clone(&watch);
+    let monitor = Arc::new(Monitor::default());
+    let events = Arc::clone(&monitor);
     let options = ConnectOptions::new()
         .name(CONNECTION_NAME)
         .custom_inbox_prefix(&config.inbox_prefix)
         .connection_timeout(config.connect_timeout / nodes.max(1))
-        .max_reconnects(access.servers.addresses.len() + EXTRA_RECONNECTS)
+        .max_reconnects(params.servers.addresses.len() + EXTRA_RECONNECTS)
         .ping_interval(PING_INTERVAL)
-        .require_tls(access.servers.tls)
-        .tls_client_config(tls_config(config).await.map_err(Problem::File)?)
+        .require_tls(params.servers.tls)
+        .tls_client_config(tls_config(config).await.map_err(OpenError::File)?)
         .event_callback(move |event| {
-            events.event(&event);
+            events.on_event(&event);
             async {}
         });
     let options = if config.tls_first { options.tls_first() } else { options };
-    let options = access.login.apply(options).await.map_err(Problem::File)?;
-    let client = options.connect(access.servers.addresses.clone()).await.map_err(Problem::Connect)?;
-    Session::over(client, watch).await.map_err(Problem::Subscribe)
+    let options = params.credentials.apply(options).await.map_err(OpenError::File)?;
+    let client = options.connect(params.servers.addresses.clone()).await.map_err(OpenError::Connect)?;
+    Session::open(client, monitor).await.map_err(OpenError::Subscribe)
 }
 
 /// A session over the user's client, once that is connected.
-async fn over(client: Client, config: &NatsConfig) -> Result<Session, PublishError> {
+async fn open_with_client(client: Client, config: &NatsConfig) -> Result<Session, PublishError> {
     let opened = async {
-        let mut look = interval(LOOK_AGAIN);
+        let mut ticks = interval(POLL_INTERVAL);
         while client.connection_state() != State::Connected {
-            look.tick().await;
+            ticks.tick().await;
         }
-        Session::over(client, Arc::default()).await
+        Session::open(client, Arc::default()).await
     };
     let waited = config.connect_timeout;
     match timeout(waited, opened).await {
         Ok(Ok(session)) => Ok(session),
-        Ok(Err(error)) => Err(unreachable("the supplied client is closed").with_source(error)),
+        Ok(Err(error)) => Err(unavailable("the supplied client is closed").with_source(error)),
         Err(_) => {
-            Err(unreachable(&format!("the supplied client has had no connection for {waited:?} (connect_timeout)")))
+            Err(unavailable(&format!("the supplied client has had no connection for {waited:?} (connect_timeout)")))
         }
     }
 }

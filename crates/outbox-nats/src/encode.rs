@@ -18,15 +18,15 @@ const MESSAGE_ID: &str = "Nats-Msg-Id";
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 /// In any letter case within a header's name it makes the header the server's own. Not only at the start: older servers
 /// found their headers by the name's end.
-pub(crate) const CONTROL_MARK: &str = "nats-";
+pub(crate) const CONTROL_HEADER_MARKER: &str = "nats-";
 /// JetStream keeps the length of a message's headers in 16 bits (error 10097).
 pub(crate) const MAX_HEADER_BYTES: usize = 65_535;
 /// `NATS/1.0`, a line's end, and the empty line after the headers.
 const HEADER_OVERHEAD_BYTES: usize = 12;
 /// A colon, a space and a line's end for each header.
-const EACH_HEADER_BYTES: usize = 4;
+const PER_HEADER_BYTES: usize = 4;
 /// Of a name that is shown in an error.
-const SHOWN_CHARACTERS: usize = 40;
+const MAX_EXCERPT_CHARS: usize = 40;
 
 /// A message ready to be sent.
 #[derive(Debug, Clone, PartialEq)]
@@ -75,9 +75,9 @@ impl Encoder {
     /// a body over `max_message_bytes`, headers over 64 KiB.
     pub(crate) fn encode(&self, event: &Envelope) -> Result<Message, PublishError> {
         let subject = self.topic.render(event).map_err(|error| rejected(error.to_string()).with_source(error))?;
-        if belongs_to_server(&subject) && !belongs_to_server(self.topic.as_str()) {
-            let shown = shown(&subject);
-            return Err(rejected(format!("event data gives the subject {shown} a prefix reserved for the server")));
+        if is_reserved(&subject) && !is_reserved(self.topic.as_str()) {
+            let excerpt = excerpt(&subject);
+            return Err(rejected(format!("event data gives the subject {excerpt} a prefix reserved for the server")));
         }
         let rendered = self.format.render(event, ATTRIBUTE_PREFIX);
         if rendered.body.len() > self.max_message_bytes {
@@ -86,7 +86,7 @@ impl Encoder {
         }
         let mut headers = Headers::default();
         for (name, value) in rendered.own {
-            if !name.to_ascii_lowercase().contains(CONTROL_MARK) {
+            if !name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER) {
                 headers.add(name, value)?;
             }
         }
@@ -117,7 +117,7 @@ impl Encoder {
 }
 
 /// Subjects by which the server is asked and commanded, and those of answers.
-fn belongs_to_server(subject: &str) -> bool {
+fn is_reserved(subject: &str) -> bool {
     subject.starts_with('$') || subject.starts_with("_INBOX")
 }
 
@@ -146,24 +146,24 @@ impl Headers {
         if let Some((at, c)) = bad {
             return Err(rejected(format!(
                 "the header name {} ({} bytes) is invalid: {c:?} at byte {at}; NATS allows printable ASCII except spaces and `:`",
-                shown(name),
+                excerpt(name),
                 name.len()
             )));
         }
         if name.is_empty() {
             return Err(rejected("a header has an empty name (0 bytes), which NATS does not allow".to_owned()));
         }
-        self.bytes += name.len() + value.len() + EACH_HEADER_BYTES;
-        let refused = |problem: String| rejected(format!("the header {} is invalid: {problem}", shown(name)));
-        let key: HeaderName = name.parse().map_err(|_| refused("its name".to_owned()))?;
-        let value: HeaderValue = value.parse().map_err(|_| refused("its value".to_owned()))?;
+        self.bytes += name.len() + value.len() + PER_HEADER_BYTES;
+        let invalid = |problem: String| rejected(format!("the header {} is invalid: {problem}", excerpt(name)));
+        let key: HeaderName = name.parse().map_err(|_| invalid("its name".to_owned()))?;
+        let value: HeaderValue = value.parse().map_err(|_| invalid("its value".to_owned()))?;
         self.map.insert(key, value);
         Ok(())
     }
 }
 
-fn shown(text: &str) -> String {
-    let cut: String = text.chars().take(SHOWN_CHARACTERS).collect();
+fn excerpt(text: &str) -> String {
+    let cut: String = text.chars().take(MAX_EXCERPT_CHARS).collect();
     let more = if cut.len() < text.len() { "..." } else { "" };
     format!("`{}{more}`", cut.escape_debug())
 }

@@ -2,7 +2,7 @@
 
 use outbox_core::{ErrorKind, PublishError};
 
-use crate::response::Refusal;
+use crate::response::ApiError;
 
 /// What happened instead of a confirm.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub(crate) enum Fault<'a> {
     /// Others are in flight up to `max_in_flight` and were not answered in time: nothing was sent.
     WindowFull,
     /// The connection took nothing in time: nothing was sent.
-    Stuck,
+    WriteBlocked,
     /// Sent, and no answer within the time-out.
     TimedOut,
     /// Sent, and the connection broke before the answer.
@@ -20,35 +20,35 @@ pub(crate) enum Fault<'a> {
     /// Nobody listens on the subject.
     NoStream,
     /// JetStream's own refusal.
-    Refused(&'a Refusal),
+    JetStream(&'a ApiError),
     /// The server does not let us publish on this subject.
     PublishDenied,
     /// The server does not let us receive answers.
-    AnswersDenied,
+    RepliesDenied,
     /// The client library finds the message larger than the server's `max_payload`.
     TooLarge,
 }
 
 /// What the relay should act on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Verdict {
+pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
     /// Only this event's subject is at fault, not the whole destination.
     pub(crate) only_topic: bool,
 }
 
 /// The one place where faults become kinds.
-pub(crate) fn classify(fault: Fault<'_>) -> Verdict {
-    let all = |kind| Verdict { kind, only_topic: false };
-    let topic = Verdict { kind: ErrorKind::Misconfigured, only_topic: true };
+pub(crate) fn classify(fault: Fault<'_>) -> Classification {
+    let all = |kind| Classification { kind, only_topic: false };
+    let topic = Classification { kind: ErrorKind::Misconfigured, only_topic: true };
     match fault {
-        Fault::Unreachable | Fault::Stuck => all(ErrorKind::Unavailable),
+        Fault::Unreachable | Fault::WriteBlocked => all(ErrorKind::Unavailable),
         Fault::WindowFull => all(ErrorKind::Throttled),
         Fault::TimedOut | Fault::Lost => all(ErrorKind::Unconfirmed),
         Fault::NoStream | Fault::PublishDenied => topic,
-        Fault::AnswersDenied => all(ErrorKind::Misconfigured),
+        Fault::RepliesDenied => all(ErrorKind::Misconfigured),
         Fault::TooLarge => all(ErrorKind::Rejected),
-        Fault::Refused(refusal) => match refusal.err_code {
+        Fault::JetStream(api_error) => match api_error.err_code {
             // Larger than the stream's max_msg_size; headers over 64 KiB.
             10054 | 10097 => all(ErrorKind::Rejected),
             // No JetStream for this account, or on this server.
@@ -59,12 +59,12 @@ pub(crate) fn classify(fault: Fault<'_>) -> Verdict {
             10002 | 10008 | 10023 | 10028 | 10047 => all(ErrorKind::Throttled),
             // A message with this id is still being replicated. Server 2.11 also reports this, for the whole duplicate
             // window, about an id that a full stream refused.
-            10158 => Verdict { kind: ErrorKind::Unconfirmed, ..topic },
-            _ => match refusal.code {
+            10158 => Classification { kind: ErrorKind::Unconfirmed, ..topic },
+            _ => match api_error.code {
                 401 | 403 | 404 => topic,
                 // Includes a full stream (10077).
-                408 | 429 | 500..=599 => Verdict { kind: ErrorKind::Throttled, ..topic },
-                409 => Verdict { kind: ErrorKind::Unconfirmed, ..topic },
+                408 | 429 | 500..=599 => Classification { kind: ErrorKind::Throttled, ..topic },
+                409 => Classification { kind: ErrorKind::Unconfirmed, ..topic },
                 _ => all(ErrorKind::Failed),
             },
         },
@@ -81,14 +81,14 @@ pub(crate) enum Denial<'a> {
 }
 
 /// Reads `Permissions Violation for Publish to "billing.y"` (2.9 to 2.15).
-pub(crate) fn denial(words: &str) -> Option<Denial<'_>> {
-    let at = words.to_ascii_lowercase().find("permissions violation for ")?;
-    let rest = &words[at + "permissions violation for ".len()..];
-    let (what, rest) = rest.split_once(" to \"")?;
+pub(crate) fn parse_denial(server_error: &str) -> Option<Denial<'_>> {
+    let at = server_error.to_ascii_lowercase().find("permissions violation for ")?;
+    let rest = &server_error[at + "permissions violation for ".len()..];
+    let (operation, rest) = rest.split_once(" to \"")?;
     // A subject can hold a quotation mark, and only a queue's name may follow it.
     let end = rest.rfind("\" using queue \"").or_else(|| rest.rfind('"'))?;
     let subject = &rest[..end];
-    match what.to_ascii_lowercase().as_str() {
+    match operation.to_ascii_lowercase().as_str() {
         "publish" => Some(Denial::Publish(subject)),
         "subscription" => Some(Denial::Subscription(subject)),
         _ => None,
@@ -99,12 +99,12 @@ pub(crate) fn rejected(detail: String) -> PublishError {
     PublishError::new(ErrorKind::Rejected, detail)
 }
 
-pub(crate) fn unreachable(detail: &str) -> PublishError {
+pub(crate) fn unavailable(detail: &str) -> PublishError {
     PublishError::new(classify(Fault::Unreachable).kind, detail)
 }
 
 pub(crate) fn closed() -> PublishError {
-    unreachable("the publisher is closed")
+    unavailable("the publisher is closed")
 }
 
 #[cfg(test)]
@@ -112,27 +112,28 @@ mod tests {
     use super::*;
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unavailable, Unconfirmed};
     use Fault::{
-        AnswersDenied, Lost, NoStream, PublishDenied, Refused, Stuck, TimedOut, TooLarge, Unreachable, WindowFull,
+        JetStream, Lost, NoStream, PublishDenied, RepliesDenied, TimedOut, TooLarge, Unreachable, WindowFull,
+        WriteBlocked,
     };
 
     #[test]
     fn every_fault_has_its_kind() {
         fn check(fault: Fault<'_>, kind: ErrorKind, only_topic: bool) {
-            assert_eq!(classify(fault), Verdict { kind, only_topic }, "{fault:?}");
+            assert_eq!(classify(fault), Classification { kind, only_topic }, "{fault:?}");
         }
         check(Unreachable, Unavailable, false);
-        check(Stuck, Unavailable, false);
+        check(WriteBlocked, Unavailable, false);
         check(WindowFull, Throttled, false);
         check(TimedOut, Unconfirmed, false);
         check(Lost, Unconfirmed, false);
         check(NoStream, Misconfigured, true);
         check(PublishDenied, Misconfigured, true);
-        check(AnswersDenied, Misconfigured, false);
+        check(RepliesDenied, Misconfigured, false);
         check(TooLarge, Rejected, false);
 
         let refused = |code, err_code, kind, only_topic| {
-            let refusal = Refusal { code, err_code, description: String::new() };
-            check(Refused(&refusal), kind, only_topic);
+            let api_error = ApiError { code, err_code, description: String::new() };
+            check(JetStream(&api_error), kind, only_topic);
         };
         refused(400, 10054, Rejected, false); // message size exceeds maximum allowed
         refused(400, 10097, Rejected, false); // header size exceeds maximum allowed of 64k
@@ -165,7 +166,7 @@ mod tests {
 
     #[test]
     fn a_denial_names_what_and_where() {
-        let check = |words: &str, expected| assert_eq!(denial(words), expected, "{words}");
+        let check = |server_error: &str, expected| assert_eq!(parse_denial(server_error), expected, "{server_error}");
         check(r#"Permissions Violation for Publish to "billing.y""#, Some(Denial::Publish("billing.y")));
         check(r#"permissions violation for publish to "a"b""#, Some(Denial::Publish("a\"b")));
         check(r#"Permissions Violation for Subscription to "_INBOX.x.*""#, Some(Denial::Subscription("_INBOX.x.*")));

@@ -1,8 +1,8 @@
 //! A door for `fuzz/`: what a server says. Only there with the feature `fuzzing`.
 
 use crate::batch::{self, Progress};
-use crate::error::{Fault, classify, denial};
-use crate::response::{Answer, read};
+use crate::error::{Fault, classify, parse_denial};
+use crate::response::{Response, parse};
 
 /// Reads an answer of JetStream, and the same text as a server's error line.
 ///
@@ -14,14 +14,14 @@ pub fn answer(payload: &[u8]) {
         json.is_some_and(|json| !json["error"].is_null())
     };
     for status in [None, Some(503)] {
-        let stored = Progress::new(3).reply(3, status, payload).map_or(0, |ending| ending.stored);
+        let stored = Progress::new(3).reply(3, status, payload).map_or(0, |batch_result| batch_result.stored);
         assert!(stored <= 3 && (stored == 0 || !has_error()), "a batch confirms too much");
-        match read(status, payload) {
-            Some(Answer::Stored { .. }) => assert!(!has_error(), "an error confirms"),
-            Some(Answer::Refused(refusal)) => drop(classify(Fault::Refused(&refusal))),
-            Some(Answer::NoStream) | None => {}
+        match parse(status, payload) {
+            Some(Response::Stored { .. }) => assert!(!has_error(), "an error confirms"),
+            Some(Response::Error(api_error)) => drop(classify(Fault::JetStream(&api_error))),
+            Some(Response::NoStream) | None => {}
         }
     }
     let _ = batch::position(&String::from_utf8_lossy(payload));
-    let _ = denial(&String::from_utf8_lossy(payload));
+    let _ = parse_denial(&String::from_utf8_lossy(payload));
 }

@@ -13,46 +13,46 @@ use futures_util::future::{join, join_all};
 use outbox_core::{Envelope, PublishError, PublishReport, Receipt};
 use tokio::time::{Instant, timeout_at};
 
-use self::aggregates::Fresh;
-use self::streams::{BatchStreams, Known};
-use crate::batch::{Ending, Progress, Support};
+use self::aggregates::BatchableAggregates;
+use self::streams::{BatchStreams, SubjectSupport};
+use crate::batch::{BatchResult, Progress, Support};
 use crate::config::NatsConfig;
-use crate::connection::{Awaits, Reply, Session};
+use crate::connection::{Expected, Reply, Session};
 use crate::encode::{Encoder, Message};
 use crate::error::Fault;
-use crate::transmit::{Ended, Transmitter};
+use crate::transmit::{SendResult, Transmitter};
 
 /// Tracks, across calls, which aggregates and subjects may be batched.
 #[derive(Debug, Default)]
 pub(crate) struct BatchState {
     batch_streams: BatchStreams,
-    fresh: Fresh,
+    aggregates: BatchableAggregates,
 }
 
 impl BatchState {
     /// Whether the event may be sent in a batch. The subject is rendered only if the other conditions hold.
     pub(crate) fn can_batch<'a>(&self, event: &Envelope, subject: impl FnOnce() -> Cow<'a, str>) -> bool {
         !self.batch_streams.are_unsupported()
-            && self.fresh.contains(event)
-            && self.batch_streams.get(&subject()) != Known::Unsupported
+            && self.aggregates.contains(event)
+            && self.batch_streams.get(&subject()) != SubjectSupport::Unsupported
     }
 
     /// Makes the events' aggregates ineligible for batching until their results are known.
     pub(crate) fn before_send(&self, events: &[Envelope]) {
-        self.fresh.remove(events);
+        self.aggregates.remove(events);
     }
 
     /// Makes an aggregate eligible for batching if all of its results report a newly stored event.
-    pub(crate) fn after_send(&self, events: &[Envelope], ended: &[(usize, Ended)]) {
+    pub(crate) fn after_send(&self, events: &[Envelope], results: &[(usize, SendResult)]) {
         if !self.batch_streams.are_unsupported() {
             let events_where = |is_new: bool| {
-                let matching = ended.iter().filter(move |(_, ended)| {
-                    matches!(ended, Ended::Known(Ok(Receipt { duplicate: false, .. }))) == is_new
+                let matching = results.iter().filter(move |(_, result)| {
+                    matches!(result, SendResult::Completed(Ok(Receipt { duplicate: false, .. }))) == is_new
                 });
                 matching.map(|(index, _)| &events[*index])
             };
-            self.fresh.insert(events_where(true));
-            self.fresh.remove(events_where(false));
+            self.aggregates.insert(events_where(true));
+            self.aggregates.remove(events_where(false));
         }
     }
 }
@@ -82,20 +82,21 @@ pub(crate) struct OrderedCall<'a> {
     pub(crate) session: &'a Session,
     pub(crate) events: &'a [Envelope],
     /// No message is sent after this.
-    pub(crate) turn_by: Instant,
+    pub(crate) send_by: Instant,
 }
 
 impl OrderedCall<'_> {
     pub(crate) async fn run(self) -> PublishReport {
-        let Self { transmitter, state, session, events, turn_by, .. } = self;
+        let Self { transmitter, state, session, events, send_by, .. } = self;
         let mut report = PublishReport::unfilled(events.len());
         let Plan { ordinary, batches, trials } = self.plan(&mut report);
         state.before_send(events);
         let batches = batches.into_values().chain(trials).map(|items| self.publish_batch(items));
-        let (mut ended, batched) = join(transmitter.publish_each(session, ordinary, turn_by), join_all(batches)).await;
-        ended.extend(batched.into_iter().flatten());
-        state.after_send(events, &ended);
-        transmitter.report(session, ended, &mut report).await;
+        let (mut results, batched) =
+            join(transmitter.publish_each(session, ordinary, send_by), join_all(batches)).await;
+        results.extend(batched.into_iter().flatten());
+        state.after_send(events, &results);
+        transmitter.report(session, results, &mut report).await;
         report
     }
 
@@ -117,19 +118,20 @@ impl OrderedCall<'_> {
                 }
             };
             let can_batch = session.receives_batch_replies() && message.bytes() <= session.max_payload();
-            let known = if can_batch { state.batch_streams.get(&message.subject) } else { Known::Unsupported };
+            let support =
+                if can_batch { state.batch_streams.get(&message.subject) } else { SubjectSupport::Unsupported };
             let has_room = |stream| plan.batches.get(stream).map_or(0, Vec::len) < config.max_in_flight;
             let is_first = previous.is_none();
             let may_join = |stream: &Arc<str>| match &previous {
-                None => state.fresh.contains(event),
+                None => state.aggregates.contains(event),
                 Some(previous) => previous.as_ref() == Some(stream),
             };
-            match &known {
-                Known::Stream(stream) if may_join(stream) && has_room(stream) => {
+            match &support {
+                SubjectSupport::Stream(stream) if may_join(stream) && has_room(stream) => {
                     plan.batches.entry(Arc::clone(stream)).or_default().push(Item { index, message, is_first });
                     streams.insert(aggregate, Some(Arc::clone(stream)));
                 }
-                Known::Untried if is_first => plan.trials.push(vec![Item { index, message, is_first }]),
+                SubjectSupport::Untried if is_first => plan.trials.push(vec![Item { index, message, is_first }]),
                 _ if is_first => plan.ordinary.push((index, message)),
                 _ => report.set(index, Err(PublishError::deferred())),
             }
@@ -137,50 +139,51 @@ impl OrderedCall<'_> {
         plan
     }
 
-    async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, Ended)> {
-        let Self { encoder, transmitter, state, session, events, turn_by, .. } = self;
+    async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, SendResult)> {
+        let Self { encoder, transmitter, state, session, events, send_by, .. } = self;
         let result = self.send_batch(&mut items).await;
-        let Ending { stored, duplicate, support } = result.clone().unwrap_or(Ending::unacknowledged(Support::Unknown));
+        let BatchResult { stored, duplicate, support } =
+            result.clone().unwrap_or(BatchResult::unacknowledged(Support::Unknown));
         // A batch that ends early may have met a subject that has moved to another stream.
         if items.len() == 1 || !matches!(support, Support::Stream(_)) {
-            items.iter().for_each(|item| state.batch_streams.learn(&item.message.subject, &support));
+            items.iter().for_each(|item| state.batch_streams.record(&item.message.subject, &support));
         } else if let Some(item) = items.get(stored).filter(|_| stored > 0) {
-            state.batch_streams.learn(&item.message.subject, &Support::Unknown);
+            state.batch_streams.record(&item.message.subject, &Support::Unknown);
         }
         let receipt = if duplicate { Receipt::duplicate() } else { Receipt::confirmed() };
-        let (mut ended, mut again) = (Vec::with_capacity(items.len()), Vec::new());
+        let (mut results, mut resend) = (Vec::with_capacity(items.len()), Vec::new());
         for (position, Item { index, message, is_first }) in items.into_iter().enumerate() {
             let outcome = match result {
-                _ if position < stored => Ended::Known(Ok(receipt.clone())),
-                Err(Fault::TimedOut) => Ended::Silent(message),
-                Err(fault) => transmitter.ended(fault, &message, session),
-                Ok(_) if !is_first => Ended::Known(Err(PublishError::deferred())),
+                _ if position < stored => SendResult::Completed(Ok(receipt.clone())),
+                Err(Fault::TimedOut) => SendResult::TimedOut(message),
+                Err(fault) => transmitter.failure(fault, &message, session),
+                Ok(_) if !is_first => SendResult::Completed(Err(PublishError::deferred())),
                 // Another attempt would exceed the duration of a call.
-                Ok(_) if Instant::now() > turn_by => Ended::Silent(message),
+                Ok(_) if Instant::now() > send_by => SendResult::TimedOut(message),
                 Ok(_) => {
-                    again.extend(encoder.encode(&events[index]).map(|message| (index, message)));
+                    resend.extend(encoder.encode(&events[index]).map(|message| (index, message)));
                     continue;
                 }
             };
-            ended.push((index, outcome));
+            results.push((index, outcome));
         }
-        ended.extend(transmitter.publish_each(session, again, turn_by).await);
-        ended
+        results.extend(transmitter.publish_each(session, resend, send_by).await);
+        results
     }
 
-    async fn send_batch(self, items: &mut [Item]) -> Result<Ending, Fault<'static>> {
-        let Self { config, transmitter, session, turn_by, .. } = self;
+    async fn send_batch(self, items: &mut [Item]) -> Result<BatchResult, Fault<'static>> {
+        let Self { config, transmitter, session, send_by, .. } = self;
         let length = items.len();
-        let _permits = transmitter.reserve_batch(length, turn_by).await?;
-        let mut wait = session.wait(&items[0].message.subject, Awaits::Batch(Progress::new(length)));
+        let _permits = transmitter.reserve_batch(length, send_by).await?;
+        let mut waiter = session.register(&items[0].message.subject, Expected::Batch(Progress::new(length)));
         let exchange = async {
             for (item, position) in items.iter_mut().zip(1..) {
-                let sent = session.send_in_batch(&mut item.message, &wait, position, length).await;
+                let sent = session.send_in_batch(&mut item.message, &waiter, position, length).await;
                 sent.map_err(|fault| if position == 1 { fault } else { Fault::Lost })?;
             }
-            match wait.reply().await.ok_or(Fault::Lost)? {
-                Reply::Batch(ending) => Ok(ending),
-                _ => Ok(Ending::unacknowledged(Support::Unknown)),
+            match waiter.reply().await.ok_or(Fault::Lost)? {
+                Reply::Batch(batch_result) => Ok(batch_result),
+                _ => Ok(BatchResult::unacknowledged(Support::Unknown)),
             }
         };
         timeout_at(Instant::now() + config.confirm_timeout, exchange).await.unwrap_or(Err(Fault::TimedOut))

@@ -7,9 +7,9 @@ use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::NatsConfig;
-use crate::connection::{Awaits, Reply, Session};
-use crate::error::{Fault, classify, unreachable};
-use crate::response::Refusal;
+use crate::connection::{Expected, Reply, Session};
+use crate::error::{Fault, classify, unavailable};
+use crate::response::ApiError;
 use crate::topic::subject_filter;
 
 /// Which streams take a subject.
@@ -19,8 +19,8 @@ const ACCOUNT_INFO: &str = "$JS.API.INFO";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Told {
-    error: Option<Refusal>,
+struct StreamNames {
+    error: Option<ApiError>,
     /// Stands in every answer about streams.
     total: Option<u64>,
     /// `null` when there are none.
@@ -36,22 +36,22 @@ struct Told {
 /// received.
 pub(crate) async fn probe(session: &Session, subject: Option<&str>, config: &NatsConfig) -> Result<(), PublishError> {
     let deadline = Instant::now() + config.connect_timeout;
-    let half = Instant::now() + config.connect_timeout / 2;
-    let asked = match subject {
+    let halfway = Instant::now() + config.connect_timeout / 2;
+    let api_call = match subject {
         // A subject may hold a quotation mark or a backslash.
         Some(subject) => (STREAM_NAMES, serde_json::json!({ "subject": subject }).to_string()),
         None => (ACCOUNT_INFO, String::new()),
     };
-    match ask(session, asked.0, Bytes::from(asked.1), half).await? {
-        Some(reply) => judge(reply, subject, session, config),
+    match request(session, api_call.0, Bytes::from(api_call.1), halfway).await? {
+        Some(reply) => check_stream_names(reply, subject, session, config),
         // JetStream is silent, as in a cluster that elects its leader, while streams may be well. An echo of our own
         // tells whether the connection is.
         None => match echo(session, deadline).await? {
             Some(_) => Ok(()),
             None => {
-                session.give_up();
+                session.abandon();
                 let waited = config.connect_timeout;
-                Err(unreachable(&format!("nats did not respond within connect_timeout ({waited:?})")))
+                Err(unavailable(&format!("nats did not respond within connect_timeout ({waited:?})")))
             }
         },
     }
@@ -59,63 +59,73 @@ pub(crate) async fn probe(session: &Session, subject: Option<&str>, config: &Nat
 
 /// What is known about an event that was sent and not acknowledged while the connection is well.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Silence {
+pub(crate) enum Diagnosis {
     /// JetStream says that no stream takes its subject, so somebody else listens there; the problem in words.
     NoStream(String),
     /// JetStream answers; a stream that takes the subject has no leader, say, or acknowledges nothing. More words for the
     /// operator, or none.
-    OfStream(&'static str),
+    StreamUnresponsive(&'static str),
     /// JetStream is silent too.
-    Unexplained,
+    Inconclusive,
 }
 
 /// Asks JetStream why a subject may have been silent.
-pub(crate) async fn explain_silence(session: &Session, subject: &str, by: Instant, config: &NatsConfig) -> Silence {
-    let question = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
-    match ask(session, STREAM_NAMES, question, by).await {
-        Ok(Some(Reply::PublishDenied(_))) => Silence::OfStream(
+pub(crate) async fn diagnose_timeout(
+    session: &Session,
+    subject: &str,
+    deadline: Instant,
+    config: &NatsConfig,
+) -> Diagnosis {
+    let body = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
+    match request(session, STREAM_NAMES, body, deadline).await {
+        Ok(Some(Reply::PublishDenied(_))) => Diagnosis::StreamUnresponsive(
             "; cannot check that a stream captures the subject: allow this user to publish on `$JS.API.STREAM.NAMES`",
         ),
-        Ok(Some(reply)) => match judge(reply, Some(subject), session, config) {
-            Err(problem) if problem.kind() == classify(Fault::NoStream).kind => Silence::NoStream(problem.report()),
-            _ => Silence::OfStream(""),
+        Ok(Some(reply)) => match check_stream_names(reply, Some(subject), session, config) {
+            Err(problem) if problem.kind() == classify(Fault::NoStream).kind => Diagnosis::NoStream(problem.report()),
+            _ => Diagnosis::StreamUnresponsive(""),
         },
-        Ok(None) | Err(_) => Silence::Unexplained,
+        Ok(None) | Err(_) => Diagnosis::Inconclusive,
     }
 }
 
-async fn ask(session: &Session, subject: &str, body: Bytes, by: Instant) -> Result<Option<Reply>, PublishError> {
-    let mut wait = session.wait(subject, Awaits::Anything);
-    match timeout_at(by, session.ask(subject, body, &wait)).await {
+async fn request(
+    session: &Session,
+    subject: &str,
+    body: Bytes,
+    deadline: Instant,
+) -> Result<Option<Reply>, PublishError> {
+    let mut waiter = session.register(subject, Expected::AnyMessage);
+    match timeout_at(deadline, session.send_request(subject, body, &waiter)).await {
         Ok(Ok(())) => {}
-        Ok(Err(fault)) => return Err(down(fault, session)),
+        Ok(Err(fault)) => return Err(connection_error(fault, session)),
         Err(_) => return Ok(None),
     }
-    match timeout_at(by, wait.reply()).await {
+    match timeout_at(deadline, waiter.reply()).await {
         Ok(Some(reply)) => Ok(Some(reply)),
-        Ok(None) => Err(unreachable(&format!("the connection to nats was lost{}", session.because()))),
+        Ok(None) => Err(unavailable(&format!("the connection to nats was lost{}", session.server_error_suffix()))),
         Err(_) => Ok(None),
     }
 }
 
 /// Sends a message to our own inbox; a refusal is an answer as well.
-async fn echo(session: &Session, by: Instant) -> Result<Option<Reply>, PublishError> {
-    let mut wait = session.wait("", Awaits::Anything);
-    let own = session.reply_subject(&wait);
+async fn echo(session: &Session, deadline: Instant) -> Result<Option<Reply>, PublishError> {
+    let mut waiter = session.register("", Expected::AnyMessage);
+    let inbox = session.reply_subject(&waiter);
     // A refusal names this subject, so that is where it must be waited for.
-    let mut refused = session.wait(&own, Awaits::Anything);
-    match timeout_at(by, session.ask(&own, Bytes::new(), &refused)).await {
+    let mut denied = session.register(&inbox, Expected::AnyMessage);
+    match timeout_at(deadline, session.send_request(&inbox, Bytes::new(), &denied)).await {
         Ok(Ok(())) => {}
-        Ok(Err(fault)) => return Err(down(fault, session)),
+        Ok(Err(fault)) => return Err(connection_error(fault, session)),
         Err(_) => return Ok(None),
     }
     let either = async {
         tokio::select! {
-            reply = wait.reply() => reply,
-            reply = refused.reply() => reply,
+            reply = waiter.reply() => reply,
+            reply = denied.reply() => reply,
         }
     };
-    Ok(timeout_at(by, either).await.ok().flatten())
+    Ok(timeout_at(deadline, either).await.ok().flatten())
 }
 
 /// What is wrong, and who can mend it.
@@ -123,25 +133,30 @@ pub(crate) fn no_stream(subject: &str) -> String {
     format!("no stream captures the subject `{subject}`; add it to the subjects of a stream")
 }
 
-fn down(fault: Fault<'_>, session: &Session) -> PublishError {
-    let what = match fault {
-        Fault::AnswersDenied => "no permission to receive replies",
+fn connection_error(fault: Fault<'_>, session: &Session) -> PublishError {
+    let context = match fault {
+        Fault::RepliesDenied => "no permission to receive replies",
         _ => "the connection to nats is down",
     };
-    PublishError::new(classify(fault).kind, format!("{what}{}", session.because()))
+    PublishError::new(classify(fault).kind, format!("{context}{}", session.server_error_suffix()))
 }
 
 /// Only what JetStream says about the subject counts. An account without JetStream may still reach a stream of another
 /// one, and a question that JetStream can't answer now says nothing about events.
-fn judge(reply: Reply, subject: Option<&str>, session: &Session, config: &NatsConfig) -> Result<(), PublishError> {
+fn check_stream_names(
+    reply: Reply,
+    subject: Option<&str>,
+    session: &Session,
+    config: &NatsConfig,
+) -> Result<(), PublishError> {
     let payload = match reply {
-        Reply::Question { payload, .. } => payload,
-        Reply::AnswersDenied(_) => return Err(down(Fault::AnswersDenied, session)),
+        Reply::Raw { payload, .. } => payload,
+        Reply::RepliesDenied(_) => return Err(connection_error(Fault::RepliesDenied, session)),
         Reply::PublishDenied(_) | Reply::Event(_) | Reply::Batch(_) => return Ok(()),
     };
-    let told = serde_json::from_slice::<Told>(&payload).unwrap_or_default();
-    let (Some(subject), None, Some(_)) = (subject, told.error, told.total) else { return Ok(()) };
-    let streams = told.streams.unwrap_or_default();
+    let names = serde_json::from_slice::<StreamNames>(&payload).unwrap_or_default();
+    let (Some(subject), None, Some(_)) = (subject, names.error, names.total) else { return Ok(()) };
+    let streams = names.streams.unwrap_or_default();
     let problem = match &config.expected_stream {
         _ if streams.is_empty() => no_stream(subject),
         Some(expected) if !streams.contains(expected) => format!(
@@ -156,9 +171,11 @@ fn judge(reply: Reply, subject: Option<&str>, session: &Session, config: &NatsCo
 /// Describes the problem if no stream, or not the expected one, captures any of the template's subjects.
 pub(crate) async fn missing_stream(session: &Session, config: &NatsConfig) -> Result<Option<String>, PublishError> {
     let subject = subject_filter(&config.topic);
-    let request = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
-    let reply = ask(session, STREAM_NAMES, request, Instant::now() + config.connect_timeout).await?;
-    Ok(reply.and_then(|reply| judge(reply, Some(&subject), session, config).err()).map(|problem| problem.report()))
+    let body = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
+    let reply = request(session, STREAM_NAMES, body, Instant::now() + config.connect_timeout).await?;
+    Ok(reply
+        .and_then(|reply| check_stream_names(reply, Some(&subject), session, config).err())
+        .map(|problem| problem.report()))
 }
 
 /// Names the streams that capture any of the template's subjects and have interest retention and no consumer.
@@ -179,10 +196,9 @@ async fn streams_where(
     matches: fn(&Value) -> bool,
 ) -> Result<Vec<String>, PublishError> {
     let subject = subject_filter(&config.topic);
-    let (request, deadline) =
+    let (body, deadline) =
         (serde_json::json!({ "subject": subject }).to_string(), Instant::now() + config.connect_timeout);
-    let Some(Reply::Question { payload, .. }) = ask(session, "$JS.API.STREAM.LIST", request.into(), deadline).await?
-    else {
+    let Some(Reply::Raw { payload, .. }) = request(session, "$JS.API.STREAM.LIST", body.into(), deadline).await? else {
         return Ok(Vec::new());
     };
     let list: Value = serde_json::from_slice(&payload).unwrap_or_default();

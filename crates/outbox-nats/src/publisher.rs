@@ -10,7 +10,7 @@ use outbox_core::{Capabilities, ConfigError, Envelope, Errors, PublishError, Pub
 use tokio::time::Instant;
 
 use crate::config::NatsConfig;
-use crate::connection::{Link, Session};
+use crate::connection::{ConnectionManager, Session};
 use crate::encode::Encoder;
 use crate::error::closed;
 use crate::ordered::{BatchState, OrderedCall};
@@ -21,7 +21,7 @@ use crate::transmit::Transmitter;
 pub struct NatsPublisher {
     config: Arc<NatsConfig>,
     encoder: Encoder,
-    link: Link,
+    connection: ConnectionManager,
     transmitter: Transmitter,
     batch_state: BatchState,
 }
@@ -34,7 +34,9 @@ impl NatsPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: NatsConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.check_publishing(), config.check_connecting()) {
-            (Ok(topic), Ok(access)) => Ok(Self::new(Encoder::new(topic, &config), config, Link::to(access))),
+            (Ok(topic), Ok(params)) => {
+                Ok(Self::new(Encoder::new(topic, &config), config, ConnectionManager::new(params)))
+            }
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
                 errors.extend(connecting.err().unwrap_or_default());
@@ -53,13 +55,13 @@ impl NatsPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn from_client(client: Client, options: NatsConfig) -> Result<Self, Errors<ConfigError>> {
         let topic = options.check_publishing()?;
-        Ok(Self::new(Encoder::new(topic, &options), options, Link::over(client)))
+        Ok(Self::new(Encoder::new(topic, &options), options, ConnectionManager::from_client(client)))
     }
 
-    fn new(encoder: Encoder, config: NatsConfig, link: Link) -> Self {
+    fn new(encoder: Encoder, config: NatsConfig, connection: ConnectionManager) -> Self {
         let config = Arc::new(config);
         let transmitter = Transmitter::new(Arc::clone(&config));
-        Self { config, encoder, link, transmitter, batch_state: BatchState::default() }
+        Self { config, encoder, connection, transmitter, batch_state: BatchState::default() }
     }
 
     /// Names the streams that may receive this publisher's events and would acknowledge them without storing them, because they
@@ -92,7 +94,7 @@ impl NatsPublisher {
     }
 
     async fn session(&self) -> Result<Arc<Session>, PublishError> {
-        if self.transmitter.is_closed() { Err(closed()) } else { self.link.session(&self.config).await }
+        if self.transmitter.is_closed() { Err(closed()) } else { self.connection.session(&self.config).await }
     }
 }
 
@@ -129,11 +131,11 @@ impl Publisher for NatsPublisher {
                 return report;
             }
         };
-        let turn_by = Instant::now() + self.config.confirm_timeout;
+        let send_by = Instant::now() + self.config.confirm_timeout;
         self.batch_state.before_send(events);
-        let ended = self.transmitter.publish_each(&session, messages, turn_by).await;
-        self.batch_state.after_send(events, &ended);
-        self.transmitter.report(&session, ended, &mut report).await;
+        let results = self.transmitter.publish_each(&session, messages, send_by).await;
+        self.batch_state.after_send(events, &results);
+        self.transmitter.report(&session, results, &mut report).await;
         report
     }
 
@@ -144,7 +146,7 @@ impl Publisher for NatsPublisher {
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
         match self.session().await {
             Ok(session) => {
-                let turn_by = Instant::now() + self.config.confirm_timeout;
+                let send_by = Instant::now() + self.config.confirm_timeout;
                 let call = OrderedCall {
                     config: &self.config,
                     encoder: &self.encoder,
@@ -152,7 +154,7 @@ impl Publisher for NatsPublisher {
                     state: &self.batch_state,
                     session: &session,
                     events,
-                    turn_by,
+                    send_by,
                 };
                 call.run().await
             }
@@ -169,7 +171,7 @@ impl Publisher for NatsPublisher {
 
     async fn close(&self) {
         self.transmitter.close().await;
-        self.link.close(&self.config).await;
+        self.connection.close(&self.config).await;
     }
 }
 

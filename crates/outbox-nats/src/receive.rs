@@ -4,7 +4,7 @@ use async_nats::Message;
 use async_nats::header::HeaderMap;
 use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
-use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_MARK};
+use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_HEADER_MARKER};
 
 /// Decodes a message that a relay published in this format. Accepts JetStream messages directly.
 ///
@@ -23,7 +23,7 @@ use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_MARK};
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
     let headers = message.headers.iter().flat_map(HeaderMap::iter).filter_map(|(name, values)| {
         let name = name.to_string();
-        let is_own = !name.to_ascii_lowercase().contains(CONTROL_MARK);
+        let is_own = !name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER);
         let value = values.last().filter(|_| is_own)?;
         let value = decode_header(&name, value.as_str().as_bytes());
         Some((name, value))

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use async_nats::ServerAddr;
 
-use crate::auth::Login;
+use crate::auth::Credentials;
 
 /// Where to connect. The addresses hold no user and no password, so that nobody can log them.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -16,9 +16,9 @@ pub(crate) struct Servers {
 
 impl Servers {
     /// Hosts and ports for people.
-    pub(crate) fn shown(&self) -> String {
-        let place = |address: &ServerAddr| format!("{}:{}", address.host(), address.port());
-        self.addresses.iter().map(place).collect::<Vec<_>>().join(", ")
+    pub(crate) fn describe(&self) -> String {
+        let host_and_port = |address: &ServerAddr| format!("{}:{}", address.host(), address.port());
+        self.addresses.iter().map(host_and_port).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -29,8 +29,8 @@ const EXPECTED: &str = "must look like nats://user:password@host:4222 or tls://h
 ///
 /// # Errors
 /// What is wrong, without the URL.
-pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Login>), String> {
-    let (mut addresses, mut schemes, mut login) = (Vec::new(), Vec::new(), None);
+pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Credentials>), String> {
+    let (mut addresses, mut schemes, mut credentials) = (Vec::new(), Vec::new(), None);
     for url in urls.split(',').map(str::trim) {
         if !outbox_core::is_percent_encoded(url) {
             let problem = "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`";
@@ -42,11 +42,11 @@ pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Login>), String> {
         if !matches!(scheme, "nats" | "tls") || address.host().is_empty() || !is_bare || url.contains(['?', '#']) {
             return Err(EXPECTED.to_owned());
         }
-        let found = login_of(&address)?;
-        if found.is_some() && login.is_some() && found != login {
+        let found = credentials_of(&address)?;
+        if found.is_some() && credentials.is_some() && found != credentials {
             return Err("must name the same user and password for all servers".to_owned());
         }
-        login = login.or(found);
+        credentials = credentials.or(found);
         let host = match address.host() {
             host if host.contains(':') => Cow::Owned(format!("[{host}]")),
             host => Cow::Borrowed(host),
@@ -59,21 +59,23 @@ pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Login>), String> {
     if tls && schemes.contains(&"nats") {
         return Err("must be tls:// for all servers or for none".to_owned());
     }
-    Ok((Servers { addresses, tls }, login))
+    Ok((Servers { addresses, tls }, credentials))
 }
 
-fn login_of(address: &ServerAddr) -> Result<Option<Login>, String> {
-    let decode = |text: &str| decoded(text).ok_or("user and password must be UTF-8, percent-encoded");
+fn credentials_of(address: &ServerAddr) -> Result<Option<Credentials>, String> {
+    let decode = |text: &str| percent_decoded(text).ok_or("user and password must be UTF-8, percent-encoded");
     Ok(match (address.username(), address.password()) {
         (None, None) => None,
         (None, Some(_)) => return Err("has a password without a user".to_owned()),
         // As the tools of NATS read it: a name alone is a token.
-        (Some(token), None) => Some(Login::Token(decode(token)?)),
-        (Some(user), Some(password)) => Some(Login::Password { user: decode(user)?, password: decode(password)? }),
+        (Some(token), None) => Some(Credentials::Token(decode(token)?)),
+        (Some(user), Some(password)) => {
+            Some(Credentials::Password { user: decode(user)?, password: decode(password)? })
+        }
     })
 }
 
-fn decoded(text: &str) -> Option<String> {
+fn percent_decoded(text: &str) -> Option<String> {
     String::from_utf8(outbox_core::wire::percent_decode(text.as_bytes())).ok()
 }
 
@@ -83,20 +85,21 @@ mod tests {
 
     #[test]
     fn addresses_lose_their_login() {
-        let check = |urls: &str, places: &str, tls: bool, login: Option<Login>| {
+        let check = |urls: &str, hosts: &str, tls: bool, credentials: Option<Credentials>| {
             let (servers, found) = parse(urls).unwrap();
-            assert_eq!((servers.shown().as_str(), servers.tls, found), (places, tls, login), "{urls}");
+            assert_eq!((servers.describe().as_str(), servers.tls, found), (hosts, tls, credentials), "{urls}");
             let bare = servers.addresses.iter().all(|address| !address.has_user_pass() && address.password().is_none());
             assert!(bare, "{servers:?}");
         };
-        let password =
-            |user: &str, password: &str| Some(Login::Password { user: user.to_owned(), password: password.to_owned() });
+        let password = |user: &str, password: &str| {
+            Some(Credentials::Password { user: user.to_owned(), password: password.to_owned() })
+        };
         check("nats://localhost", "localhost:4222", false, None);
         check("tls://a:4333", "a:4333", true, None);
         check("nats://u:p@a:1, nats://b:2", "a:1, b:2", false, password("u", "p"));
         check("nats://u:p@a:1,nats://u:p@b:2", "a:1, b:2", false, password("u", "p"));
         check("nats://u%40x:p%25%3Aq@[::1]:4222", "::1:4222", false, password("u@x", "p%:q"));
-        check("nats://s3cr3t@a/", "a:4222", false, Some(Login::Token("s3cr3t".to_owned())));
+        check("nats://s3cr3t@a/", "a:4222", false, Some(Credentials::Token("s3cr3t".to_owned())));
     }
 
     #[test]
@@ -113,7 +116,7 @@ mod tests {
 
     #[test]
     fn only_whole_escapes_are_decoded() {
-        let check = |text: &str, plain: Option<&str>| assert_eq!(decoded(text).as_deref(), plain);
+        let check = |text: &str, plain: Option<&str>| assert_eq!(percent_decoded(text).as_deref(), plain);
         check("a%2Fb%20", Some("a/b "));
         check("100%", Some("100%"));
         check("%4", Some("%4"));

@@ -21,8 +21,8 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
         assert!(!format!("{config:?}").contains("hunter2"));
     };
     check(NatsConfig::new(url, "orders"), &[]);
-    let looks = "must look like nats://user:password@host:4222 or tls://host:4222, several separated by commas";
-    check(NatsConfig::new("amqp://relay:hunter2@server", "orders"), &[&format!("url: {looks}")]);
+    let url_format = "must look like nats://user:password@host:4222 or tls://host:4222, several separated by commas";
+    check(NatsConfig::new("amqp://relay:hunter2@server", "orders"), &[&format!("url: {url_format}")]);
     check(
         NatsConfig::new(url, "orders").with_ca_file("ca.pem"),
         &["url: must be tls:// when ca_file or cert_file is set"],
@@ -30,8 +30,8 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
     let mut half = NatsConfig::new("tls://server", "orders");
     half.cert_file = Some("c.pem".into());
     check(half, &["cert_file: must be set together with key_file"]);
-    let one_login = "creds_file: conflicts with the credentials in `url`; use one authentication method";
-    check(NatsConfig::new(url, "orders").with_creds_file("relay.creds"), &[one_login]);
+    let conflict = "creds_file: conflicts with the credentials in `url`; use one authentication method";
+    check(NatsConfig::new(url, "orders").with_creds_file("relay.creds"), &[conflict]);
     let two = NatsConfig::default().with_user_and_password("relay", "hunter2").with_token("hunter2");
     check(two, &["user: conflicts with token; use one authentication method"]);
     let stray = "url: has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`";
@@ -72,21 +72,24 @@ fn a_subject_has_no_empty_token_and_no_blank() {
 
 #[test]
 fn each_way_to_log_in_is_taken() {
-    let check = |config: NatsConfig, login| assert_eq!(config.check_connecting().unwrap().login, login);
-    let named = |text: &str| text.to_owned();
-    check(NatsConfig::default(), Login::Anonymous);
-    let password = Login::Password { user: named("u"), password: named("p") };
+    let check =
+        |config: NatsConfig, credentials| assert_eq!(config.check_connecting().unwrap().credentials, credentials);
+    let owned = |text: &str| text.to_owned();
+    check(NatsConfig::default(), Credentials::Anonymous);
+    let password = Credentials::Password { user: owned("u"), password: owned("p") };
     check(NatsConfig::new("nats://u:p@a", "x"), password.clone());
     check(NatsConfig::default().with_user_and_password("u", "p"), password);
     check(
         NatsConfig::default().with_user_and_password_file("u", "f"),
-        Login::PasswordFile { user: named("u"), file: "f".into() },
+        Credentials::PasswordFile { user: owned("u"), file: "f".into() },
     );
-    check(NatsConfig::default().with_token("t"), Login::Token(named("t")));
-    check(NatsConfig::default().with_token_file("f"), Login::TokenFile("f".into()));
-    check(NatsConfig::default().with_creds_file("f"), Login::CredsFile("f".into()));
-    for login in [Login::Token(named("hunter2")), Login::Password { user: named("u"), password: named("hunter2") }] {
-        assert!(!format!("{login:?}").contains("hunter2"));
+    check(NatsConfig::default().with_token("t"), Credentials::Token(owned("t")));
+    check(NatsConfig::default().with_token_file("f"), Credentials::TokenFile("f".into()));
+    check(NatsConfig::default().with_creds_file("f"), Credentials::CredsFile("f".into()));
+    for credentials in
+        [Credentials::Token(owned("hunter2")), Credentials::Password { user: owned("u"), password: owned("hunter2") }]
+    {
+        assert!(!format!("{credentials:?}").contains("hunter2"));
     }
 }
 

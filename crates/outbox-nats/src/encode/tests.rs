@@ -38,7 +38,7 @@ fn headers(message: &Message) -> Vec<(String, String)> {
     all
 }
 
-fn own(name: &str, value: &str) -> Envelope {
+fn with_header(name: &str, value: &str) -> Envelope {
     let mut event = event();
     event.headers = OwnHeaders::from([(name.to_owned(), value.to_owned())]);
     event
@@ -105,7 +105,7 @@ fn system_names_win_in_any_case_and_control_headers_are_left_out() {
 #[test]
 fn values_that_can_not_be_carried_are_encoded() {
     let check = |value: &str, carried: &str| {
-        let message = encode(&own("note", value)).unwrap();
+        let message = encode(&with_header("note", value)).unwrap();
         let headers = headers(&message);
         assert!(headers.contains(&("note".to_owned(), carried.to_owned())), "{headers:?}");
     };
@@ -135,22 +135,22 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     let name = |name: &str, shown: &str, problem: &str| {
         let carries = "NATS allows printable ASCII except spaces and `:`";
         let text = format!("the header name `{shown}` ({} bytes) is invalid: {problem}; {carries}", name.len());
-        check(&own(name, "v"), &text);
+        check(&with_header(name, "v"), &text);
     };
     name("bad name", "bad name", "' ' at byte 3");
     name("a:b", "a:b", "':' at byte 1");
     name("ключ", "ключ", "'к' at byte 0");
     name("a\r\nb", "a\\r\\nb", "'\\r' at byte 1");
     name("a\0", "a\\0", "'\\0' at byte 1");
-    check(&own("", "v"), "a header has an empty name (0 bytes), which NATS does not allow");
-    assert!(encode(&own(&"n".repeat(300), "v")).is_ok());
+    check(&with_header("", "v"), "a header has an empty name (0 bytes), which NATS does not allow");
+    assert!(encode(&with_header(&"n".repeat(300), "v")).is_ok());
     let mut long = event();
     long.aggregate_type = "*".repeat(1400);
     check(&long, "the topic has 4207 bytes, the broker allows 4000");
     // 321 bytes of other headers, the name of this one, a colon, a blank and the line's end.
-    let room = MAX_HEADER_BYTES - encode(&own("h", "")).unwrap().header_bytes;
-    assert_eq!(encode(&own("h", &"v".repeat(room))).unwrap().header_bytes, MAX_HEADER_BYTES);
-    check(&own("h", &"v".repeat(room + 1)), "the headers take 65536 bytes (body: 15), JetStream allows 65535");
+    let room = MAX_HEADER_BYTES - encode(&with_header("h", "")).unwrap().header_bytes;
+    assert_eq!(encode(&with_header("h", &"v".repeat(room))).unwrap().header_bytes, MAX_HEADER_BYTES);
+    check(&with_header("h", &"v".repeat(room + 1)), "the headers take 65536 bytes (body: 15), JetStream allows 65535");
 }
 
 #[test]

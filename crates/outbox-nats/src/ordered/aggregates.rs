@@ -18,13 +18,13 @@ const MAX_AGE: Duration = Duration::from_secs(5);
 const MAX_AGGREGATES: usize = 50_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct Fresh {
+pub(crate) struct BatchableAggregates {
     hasher: RandomState,
     /// When each aggregate's last event was stored.
     stored: Mutex<HashMap<u64, Instant>>,
 }
 
-impl Fresh {
+impl BatchableAggregates {
     fn stored(&self) -> MutexGuard<'_, HashMap<u64, Instant>> {
         self.stored.lock().unwrap_or_else(PoisonError::into_inner)
     }

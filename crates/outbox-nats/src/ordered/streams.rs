@@ -18,7 +18,7 @@ const MAX_SUBJECTS: usize = 10_000;
 const MAX_SUBJECT_BYTES: usize = 1_024;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Known {
+pub(crate) enum SubjectSupport {
     Stream(Arc<str>),
     Unsupported,
     Untried,
@@ -47,16 +47,16 @@ impl BatchStreams {
         !state.has_stream && state.retry_at.is_some_and(|at| Instant::now() < at)
     }
 
-    pub(crate) fn get(&self, subject: &str) -> Known {
+    pub(crate) fn get(&self, subject: &str) -> SubjectSupport {
         match self.state().subjects.get(subject) {
-            Some(Ok(stream)) => Known::Stream(Arc::clone(stream)),
-            Some(Err(retry_at)) if Instant::now() < *retry_at => Known::Unsupported,
-            _ if subject.len() > MAX_SUBJECT_BYTES => Known::Unsupported,
-            _ => Known::Untried,
+            Some(Ok(stream)) => SubjectSupport::Stream(Arc::clone(stream)),
+            Some(Err(retry_at)) if Instant::now() < *retry_at => SubjectSupport::Unsupported,
+            _ if subject.len() > MAX_SUBJECT_BYTES => SubjectSupport::Unsupported,
+            _ => SubjectSupport::Untried,
         }
     }
 
-    pub(crate) fn learn(&self, subject: &str, support: &Support) {
+    pub(crate) fn record(&self, subject: &str, support: &Support) {
         let mut state = self.state();
         if state.subjects.len() >= MAX_SUBJECTS {
             state.subjects.clear();

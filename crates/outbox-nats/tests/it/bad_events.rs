@@ -6,35 +6,37 @@ use outbox_core::{Envelope, ErrorKind, Payload};
 use outbox_nats::NatsPublisher;
 use outbox_testkit::proxy::FaultProxy;
 
-use crate::fixture::{LINES, MAX_SUBJECT, Place, arrived_ids, assert_all_ok, error, events, ids, publish, set, url};
+use crate::fixture::{
+    MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, publish, set_header, url,
+};
 
 /// And one bad event of each kind in a batch of a hundred.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn one_bad_event_of_a_hundred_is_the_only_one_not_published() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::with_stream(&url).await;
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::with_stream(&url).await;
         let proxy = FaultProxy::start(url.rsplit('/').next().unwrap()).await.unwrap();
-        let mut config = place.config().with_topic(format!("{}.{{header:last}}", place.prefix));
+        let mut config = namespace.config().with_topic(format!("{}.{{header:last}}", namespace.prefix));
         config.url = proxy.url_for(&url);
         let publisher = NatsPublisher::connect(config).unwrap();
-        type Spoil = fn(&mut Envelope);
-        let kinds: [(Spoil, &str); 9] = [
+        type Corrupt = fn(&mut Envelope);
+        let kinds: [(Corrupt, &str); 9] = [
             (|event| event.payload = Payload::bytes(vec![b'x'; 1_048_577], "text/plain"), "the body has 1048577 bytes"),
             (|event| event.payload = Payload::bytes(vec![b'x'; 1_048_576], "text/plain"), "max_payload allows 1048576"),
-            (|event| set(event, "padding", "p".repeat(65_536)), "JetStream allows 65535"),
-            (|event| set(event, "bad name", "v"), "the header name `bad name` (8 bytes)"),
-            (|event| set(event, "a:b", "v"), "the header name `a:b` (3 bytes)"),
-            (|event| set(event, "ключ", "v"), "the header name `ключ` (8 bytes)"),
-            (|event| set(event, "", "v"), "a header has an empty name (0 bytes)"),
-            (|event| set(event, "last", "s".repeat(MAX_SUBJECT)), "bytes, the broker allows 4000"),
-            (|event| set(event, "last", ""), "the topic template needs header `last`"),
+            (|event| set_header(event, "padding", "p".repeat(65_536)), "JetStream allows 65535"),
+            (|event| set_header(event, "bad name", "v"), "the header name `bad name` (8 bytes)"),
+            (|event| set_header(event, "a:b", "v"), "the header name `a:b` (3 bytes)"),
+            (|event| set_header(event, "ключ", "v"), "the header name `ключ` (8 bytes)"),
+            (|event| set_header(event, "", "v"), "a header has an empty name (0 bytes)"),
+            (|event| set_header(event, "last", "s".repeat(MAX_SUBJECT_BYTES)), "bytes, the broker allows 4000"),
+            (|event| set_header(event, "last", ""), "the topic template needs header `last`"),
         ];
-        for (round, (spoil, reason)) in kinds.into_iter().enumerate() {
+        for (round, (corrupt, reason)) in kinds.into_iter().enumerate() {
             let mut batch = events(100);
-            batch.iter_mut().for_each(|event| set(event, "last", format!("round{round}")));
+            batch.iter_mut().for_each(|event| set_header(event, "last", format!("round{round}")));
             let bad = 7 + round * 9;
-            spoil(&mut batch[bad]);
+            corrupt(&mut batch[bad]);
             let outcomes = publish(&publisher, &batch).await;
             for (index, outcome) in outcomes.iter().enumerate() {
                 assert_eq!(outcome.is_err(), index == bad, "round {round}, event {index}: {outcome:?}");
@@ -43,7 +45,7 @@ async fn one_bad_event_of_a_hundred_is_the_only_one_not_published() {
             assert_eq!(error.kind(), ErrorKind::Rejected);
             assert!(error.report().contains(reason), "{}", error.report());
             batch.remove(bad);
-            let arrived = place.arrived().await;
+            let arrived = namespace.arrived().await;
             assert_eq!(arrived_ids(&arrived[round * 99..]), ids(&batch));
         }
         assert_eq!(proxy.accepted(), 1, "nothing of this may cost the connection");
@@ -53,9 +55,9 @@ async fn one_bad_event_of_a_hundred_is_the_only_one_not_published() {
 /// Nothing in an event becomes a header that it is not.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn odd_headers_reach_the_consumer_as_data_only() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::with_stream(&url).await;
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::with_stream(&url).await;
         let mut batch = events(3);
         let odd = [
             ("injected", "a\r\nNats-Msg-Id: other", "a%0D%0ANats-Msg-Id: other"),
@@ -69,17 +71,17 @@ async fn odd_headers_reach_the_consumer_as_data_only() {
             ("x-death", "own", "own"),
         ];
         for (name, value, _) in odd {
-            set(&mut batch[0], name, value);
+            set_header(&mut batch[0], name, value);
         }
-        set(&mut batch[0], &"n".repeat(300), "v".repeat(10_000));
+        set_header(&mut batch[0], &"n".repeat(300), "v".repeat(10_000));
         for name in ["Nats-Msg-Id", "nats-msg-id", "Orig-Nats-Msg-Id", "Nats-Expected-Last-Sequence", "Nats-Rollup"] {
-            set(&mut batch[1], name, "77");
+            set_header(&mut batch[1], name, "77");
         }
-        set(&mut batch[1], "Event-Id", "forged");
-        assert_all_ok(&publish(&place.publisher(), &batch).await);
-        let arrived = place.arrived().await;
+        set_header(&mut batch[1], "Event-Id", "forged");
+        assert_all_ok(&publish(&namespace.publisher(), &batch).await);
+        let arrived = namespace.arrived().await;
         assert_eq!(arrived_ids(&arrived), ids(&batch), "each under its own id");
-        let own = |index: usize| {
+        let custom_headers = |index: usize| {
             let id = batch[index].event_id.to_string();
             let mut headers = arrived.iter().find(|message| message.event_id == id).unwrap().headers.clone();
             for system in ["event-id", "event-type", "aggregate-type", "aggregate-id", "created-at", "content-type"] {
@@ -90,8 +92,8 @@ async fn odd_headers_reach_the_consumer_as_data_only() {
         let mut expected: BTreeMap<_, _> =
             odd.iter().map(|(name, _, as_sent)| ((*name).to_owned(), (*as_sent).to_owned())).collect();
         expected.insert("n".repeat(300), "v".repeat(10_000));
-        assert_eq!(own(0), expected);
-        assert_eq!(own(1), BTreeMap::new());
-        assert_eq!(own(2), BTreeMap::new());
+        assert_eq!(custom_headers(0), expected);
+        assert_eq!(custom_headers(1), BTreeMap::new());
+        assert_eq!(custom_headers(2), BTreeMap::new());
     }
 }

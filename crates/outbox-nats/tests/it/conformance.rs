@@ -12,7 +12,7 @@ use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness
 use outbox_testkit::services::nats::Version;
 use tokio::sync::Mutex;
 
-use crate::fixture::{Place, own_with};
+use crate::fixture::{Namespace, own_server_with};
 
 mod new_server {
     outbox_testkit::publisher_suite!(super::new_server_behind_a_proxy);
@@ -28,36 +28,36 @@ const MAX_MESSAGE_BYTES: usize = 1 << 19;
 const SHORT: Duration = Duration::from_millis(1500);
 const PASSWORD: &str = "correct-horse";
 
-async fn new_server_behind_a_proxy() -> Option<Proxied> {
-    proxied(Version::New).await
+async fn new_server_behind_a_proxy() -> Option<Harness> {
+    harness(Version::New).await
 }
 
-async fn old_server_behind_a_proxy() -> Option<Proxied> {
-    proxied(Version::Old).await
+async fn old_server_behind_a_proxy() -> Option<Harness> {
+    harness(Version::Old).await
 }
 
-async fn proxied(line: Version) -> Option<Proxied> {
+async fn harness(version: Version) -> Option<Harness> {
     // A server of its own, for the password that must not be shown; it starts in 0.1 s.
-    let server = own_with(line, &format!("authorization {{ user: relay, password: \"{PASSWORD}\" }}\n"))?;
+    let server = own_server_with(version, &format!("authorization {{ user: relay, password: \"{PASSWORD}\" }}\n"))?;
     let url = server.url().replace("://", &format!("://relay:{PASSWORD}@"));
     let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();
     let options = async_nats::ConnectOptions::with_user_and_password("relay".to_owned(), PASSWORD.to_owned());
-    let place = Place::over(&url, options.connect(server.url()).await.unwrap());
-    place.create_stream(|_| {}).await;
-    let config = NatsConfig::new(proxy.url_for(&url), place.template()).with_max_message_bytes(MAX_MESSAGE_BYTES);
-    Some(Proxied { _server: server, place, proxy, config, arrived: Mutex::new((1, Vec::new())) })
+    let namespace = Namespace::from_client(&url, options.connect(server.url()).await.unwrap());
+    namespace.create_stream(|_| {}).await;
+    let config = NatsConfig::new(proxy.url_for(&url), namespace.template()).with_max_message_bytes(MAX_MESSAGE_BYTES);
+    Some(Harness { _server: server, namespace, proxy, config, arrived: Mutex::new((1, Vec::new())) })
 }
 
-struct Proxied {
+struct Harness {
     _server: outbox_testkit::services::nats::Nats,
-    place: Place,
+    namespace: Namespace,
     proxy: FaultProxy,
     config: NatsConfig,
     arrived: Mutex<(u64, Vec<Arrived>)>,
 }
 
-impl Proxied {
-    fn impatient(&self) -> NatsConfig {
+impl Harness {
+    fn short_timeouts(&self) -> NatsConfig {
         self.config.clone().with_confirm_timeout(SHORT).with_connect_timeout(SHORT)
     }
 }
@@ -67,7 +67,7 @@ fn connect(config: NatsConfig) -> Arc<dyn Publisher> {
 }
 
 #[async_trait]
-impl PublisherHarness for Proxied {
+impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
         Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(MAX_MESSAGE_BYTES)
     }
@@ -77,22 +77,22 @@ impl PublisherHarness for Proxied {
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
-        connect(Self::impatient(self))
+        connect(self.short_timeouts())
     }
 
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
         for (name, max_messages) in [("full", 1), ("changed", -1)] {
             let stream =
                 Config { name: name.to_owned(), max_messages, discard: DiscardPolicy::New, ..Config::default() };
-            self.place.jetstream.create_stream(stream).await.unwrap();
+            self.namespace.jetstream.create_stream(stream).await.unwrap();
         }
-        self.place.jetstream.publish("full", "first".into()).await.unwrap().await.unwrap();
+        self.namespace.jetstream.publish("full", "first".into()).await.unwrap().await.unwrap();
         Some(connect(self.config.clone().with_topic("{event_type}")))
     }
 
     /// A core NATS subscriber imitates a stream that returns an unknown error code.
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
-        let client = self.place.jetstream.client();
+        let client = self.namespace.jetstream.client();
         let mut requests = client.subscribe("failing.>").await.unwrap();
         client.flush().await.unwrap();
         tokio::spawn(async move {
@@ -111,14 +111,14 @@ impl PublisherHarness for Proxied {
     async fn arrived(&self, count: usize) -> Vec<Arrived> {
         let mut arrived = self.arrived.lock().await;
         let deadline = tokio::time::Instant::now() + PATIENCE;
-        let mut look = tokio::time::interval(Duration::from_millis(20));
+        let mut ticks = tokio::time::interval(Duration::from_millis(20));
         loop {
             let (next, so_far) = &mut *arrived;
-            self.place.read(next, so_far).await;
+            self.namespace.read(next, so_far).await;
             if so_far.len() >= count || tokio::time::Instant::now() >= deadline {
                 return so_far.clone();
             }
-            look.tick().await;
+            ticks.tick().await;
         }
     }
 
@@ -131,7 +131,7 @@ impl PublisherHarness for Proxied {
             Fault::Refuse => self.proxy.set_mode(Mode::Refuse),
             Fault::Blackhole => self.proxy.set_mode(Mode::Blackhole),
             Fault::CutReplies => self.proxy.set_mode(Mode::CutReplies),
-            Fault::Latency(way) => self.proxy.set_mode(Mode::Latency(way)),
+            Fault::Latency(delay) => self.proxy.set_mode(Mode::Latency(delay)),
         }
         true
     }

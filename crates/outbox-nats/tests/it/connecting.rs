@@ -6,7 +6,7 @@ use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::nats::{Options, Tls, Version};
 
 use crate::fixture::{
-    Place, arrived_ids, assert_all_ok, error, events, ids, own, publish, publish_until_confirmed, until, url,
+    Namespace, arrived_ids, assert_all_ok, error, events, ids, own_server, publish, publish_until_confirmed, until, url,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -14,14 +14,14 @@ async fn publishes_with_tls_first_an_nkey_and_a_private_inbox() {
     let (authority, user) = (Authority::new(), nkeys::KeyPair::new_user());
     let identity = authority.issue("localhost", Validity::Valid);
     let tls = Some(Tls { cert_pem: identity.cert_pem, key_pem: identity.key_pem, client_ca_pem: None });
-    let Some(mut server) = own(Version::New, Options { tls, ..Options::default() }) else { return };
+    let Some(mut server) = own_server(Version::New, Options { tls, ..Options::default() }) else { return };
     let (ca, url) = (server.dir().join("ca.pem"), server.url());
     std::fs::write(&ca, authority.pem()).unwrap();
-    let place = Place::over(
+    let namespace = Namespace::from_client(
         &url,
         async_nats::ConnectOptions::new().add_root_certificates(ca.clone()).connect(&url).await.unwrap(),
     );
-    place.create_stream(|_| {}).await;
+    namespace.create_stream(|_| {}).await;
     let restrictions = format!(
         "tls {{ cert_file: server.pem, key_file: server-key.pem, handshake_first: true }}
          authorization {{ users: [{{ nkey: {}, permissions: {{ subscribe: 'private.>' }} }}] }}",
@@ -29,7 +29,7 @@ async fn publishes_with_tls_first_an_nkey_and_a_private_inbox() {
     );
     server.reload(&restrictions).unwrap();
     let send = async |config: NatsConfig| publish(&NatsPublisher::connect(config).unwrap(), &events(1)).await;
-    let config = place.config().with_ca_file(ca).with_nkey(user.seed().unwrap());
+    let config = namespace.config().with_ca_file(ca).with_nkey(user.seed().unwrap());
     assert!(send(config.clone().with_tls_first()).await[0].is_err());
     assert!(send(config.clone().with_inbox_prefix("private")).await[0].is_err());
     assert_all_ok(&send(config.with_tls_first().with_inbox_prefix("private")).await);
@@ -38,16 +38,16 @@ async fn publishes_with_tls_first_an_nkey_and_a_private_inbox() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_of_the_users_own_is_used_and_left_open() {
     let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
+    let namespace = Namespace::with_stream(&url).await;
     let client = async_nats::ConnectOptions::new().custom_inbox_prefix("_INBOX_relay").connect(&url).await.unwrap();
-    let publisher = NatsPublisher::from_client(client.clone(), place.config()).unwrap();
+    let publisher = NatsPublisher::from_client(client.clone(), namespace.config()).unwrap();
     let batch = events(10);
     assert_all_ok(&publish(&publisher, &batch).await);
     publisher.check().await.unwrap();
     publisher.close().await;
     publisher.close().await;
     assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
-    assert_eq!(arrived_ids(&place.arrived().await), ids(&batch));
+    assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch));
     client.publish("still.open", "".into()).await.unwrap();
     assert_eq!(client.connection_state(), async_nats::connection::State::Connected);
 }
@@ -55,8 +55,8 @@ async fn a_client_of_the_users_own_is_used_and_left_open() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_works_again_after_the_runtime_that_opened_the_connection_has_ended() {
     let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
-    let publisher = std::sync::Arc::new(place.publisher());
+    let namespace = Namespace::with_stream(&url).await;
+    let publisher = std::sync::Arc::new(namespace.publisher());
     let batch = events(2);
     let (first, in_first) = (std::sync::Arc::clone(&publisher), batch[0].clone());
     let other_runtime = std::thread::spawn(move || {
@@ -65,6 +65,6 @@ async fn it_works_again_after_the_runtime_that_opened_the_connection_has_ended()
     });
     tokio::task::block_in_place(|| other_runtime.join().unwrap());
     until(|| async { publish(&*publisher, &batch[1..]).await[0].is_ok() }).await;
-    assert_eq!(arrived_ids(&place.arrived().await), ids(&batch));
+    assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch));
     publish_until_confirmed(&*publisher, &batch[0]).await;
 }

@@ -12,52 +12,52 @@ use outbox_testkit::services::nats::{Nats, Options, Version, shared_or_skip};
 use outbox_testkit::services::require_or_skip;
 use uuid::Uuid;
 
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// So that a header with 64 KiB and a subject beside a body fit well.
-pub(crate) const MAX_SUBJECT: usize = 4000;
+pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
 
 /// Both lines of the server that every promise must hold for.
-pub(crate) const LINES: [Version; 2] = [Version::New, Version::Old];
+pub(crate) const VERSIONS: [Version; 2] = [Version::New, Version::Old];
 
 /// The shared server's address, or a visible skip. It may start one, hence blocks.
-pub(crate) fn url(line: Version) -> Option<String> {
-    tokio::task::block_in_place(|| shared_or_skip(line))
+pub(crate) fn url(version: Version) -> Option<String> {
+    tokio::task::block_in_place(|| shared_or_skip(version))
 }
 
 /// A server of one's own, or a visible skip.
-pub(crate) fn own(line: Version, options: Options) -> Option<Nats> {
-    tokio::task::block_in_place(|| require_or_skip("nats", Nats::start_with(line, options)))
+pub(crate) fn own_server(version: Version, options: Options) -> Option<Nats> {
+    tokio::task::block_in_place(|| require_or_skip("nats", Nats::start_with(version, options)))
 }
 
 /// A server of one's own with more in its configuration.
-pub(crate) fn own_with(line: Version, extra: &str) -> Option<Nats> {
-    own(line, Options { extra: extra.to_owned(), ..Options::default() })
+pub(crate) fn own_server_with(version: Version, extra: &str) -> Option<Nats> {
+    own_server(version, Options { extra: extra.to_owned(), ..Options::default() })
 }
 
 /// A connection to the server around any proxy, with names for one test.
-pub(crate) struct Place {
+pub(crate) struct Namespace {
     pub(crate) url: String,
     pub(crate) prefix: String,
     pub(crate) jetstream: Context,
 }
 
-impl Place {
+impl Namespace {
     /// Names only; there is no stream.
     pub(crate) async fn bare(url: &str) -> Self {
-        Self::over(url, async_nats::connect(url).await.unwrap())
+        Self::from_client(url, async_nats::connect(url).await.unwrap())
     }
 
-    pub(crate) fn over(url: &str, client: async_nats::Client) -> Self {
+    pub(crate) fn from_client(url: &str, client: async_nats::Client) -> Self {
         let prefix = format!("t{}", Uuid::now_v7().simple());
         Self { url: url.to_owned(), prefix, jetstream: jetstream::new(client) }
     }
 
     /// With a stream that takes all subjects of the test.
     pub(crate) async fn with_stream(url: &str) -> Self {
-        let place = Self::bare(url).await;
-        place.create_stream(|_| {}).await;
-        place
+        let namespace = Self::bare(url).await;
+        namespace.create_stream(|_| {}).await;
+        namespace
     }
 
     pub(crate) async fn create_stream(&self, change: impl FnOnce(&mut Config)) {
@@ -132,7 +132,7 @@ pub(crate) fn events(count: i64) -> Vec<Envelope> {
     (1..=count).map(event).collect()
 }
 
-pub(crate) fn set(event: &mut Envelope, name: &str, value: impl Into<String>) {
+pub(crate) fn set_header(event: &mut Envelope, name: &str, value: impl Into<String>) {
     event.headers.insert(name.to_owned(), value.into());
 }
 
@@ -147,14 +147,14 @@ pub(crate) async fn publish_until_confirmed(publisher: &dyn Publisher, event: &E
 }
 
 /// Asks again and again until it is so; panics after [`PATIENCE`].
-pub(crate) async fn until<F: Future<Output = bool>>(so: impl Fn() -> F) {
-    let mut look = tokio::time::interval(LOOK_AGAIN);
-    let asked = async {
-        while !so().await {
-            look.tick().await;
+pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
+    let polling = async {
+        while !condition().await {
+            ticks.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, asked).await.expect("it never came to be so");
+    tokio::time::timeout(PATIENCE, polling).await.expect("it never came to be so");
 }
 
 pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {

@@ -5,7 +5,8 @@ use outbox_nats::NatsPublisher;
 use outbox_testkit::services::nats::Version;
 
 use crate::fixture::{
-    LINES, MAX_SUBJECT, Place, arrived_ids, assert_all_ok, error, events, ids, own_with, publish, set, url,
+    MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, own_server_with, publish,
+    set_header, url,
 };
 
 const MAX_PAYLOAD: usize = 65_536;
@@ -22,10 +23,10 @@ async fn header_bytes(publisher: &dyn Publisher, event: &Envelope) -> usize {
 /// The limit counts header bytes, and one event over it disturbs nobody.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_servers_max_payload_counts_headers_to_the_last_byte() {
-    for line in LINES {
-        let Some(server) = own_with(line, &format!("max_payload: {MAX_PAYLOAD}\n")) else { return };
-        let place = Place::with_stream(&server.url()).await;
-        let publisher = place.publisher();
+    for version in VERSIONS {
+        let Some(server) = own_server_with(version, &format!("max_payload: {MAX_PAYLOAD}\n")) else { return };
+        let namespace = Namespace::with_stream(&server.url()).await;
+        let publisher = namespace.publisher();
         let mut batch = events(53);
         let headers = header_bytes(&publisher, &batch[0]).await;
         let body = |bytes: usize| Payload::bytes(vec![b'x'; bytes], "text/plain");
@@ -33,7 +34,7 @@ async fn the_servers_max_payload_counts_headers_to_the_last_byte() {
         batch[20].payload = body(MAX_PAYLOAD - headers + 1);
         batch[20].aggregate_id = batch[0].aggregate_id.clone();
         batch[30].payload = body(MAX_PAYLOAD - 1000);
-        set(&mut batch[30], "padding", "p".repeat(1000));
+        set_header(&mut batch[30], "padding", "p".repeat(1000));
         let outcomes = publish(&publisher, &batch).await;
         for (index, outcome) in outcomes.iter().enumerate() {
             assert_eq!(outcome.is_err(), matches!(index, 20 | 30), "event {index}: {outcome:?}");
@@ -45,7 +46,7 @@ async fn the_servers_max_payload_counts_headers_to_the_last_byte() {
         assert_eq!((error(&outcomes[20]).kind(), error(&outcomes[20]).report()), (ErrorKind::Rejected, text));
         assert_eq!(error(&outcomes[30]).kind(), ErrorKind::Rejected);
         let kept: Vec<_> = batch.iter().enumerate().filter(|(index, _)| !matches!(index, 20 | 30)).collect();
-        assert_eq!(arrived_ids(&place.arrived().await), ids(kept.into_iter().map(|(_, event)| event)));
+        assert_eq!(arrived_ids(&namespace.arrived().await), ids(kept.into_iter().map(|(_, event)| event)));
         let log = std::fs::read_to_string(server.log()).unwrap();
         assert!(!log.contains("maximum payload"), "nothing too large was sent: {log}");
     }
@@ -54,20 +55,20 @@ async fn the_servers_max_payload_counts_headers_to_the_last_byte() {
 /// A limit that is lowered while we are connected costs one connection, then the event is found.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_max_payload_that_is_lowered_is_learned() {
-    let Some(mut server) = own_with(Version::New, "max_payload: 100000\n") else { return };
-    let place = Place::with_stream(&server.url()).await;
-    let publisher = place.publisher();
+    let Some(mut server) = own_server_with(Version::New, "max_payload: 100000\n") else { return };
+    let namespace = Namespace::with_stream(&server.url()).await;
+    let publisher = namespace.publisher();
     let mut batch = events(2);
     batch[0].payload = Payload::bytes(vec![b'x'; 70_000], "text/plain");
     assert_all_ok(&publish(&publisher, &events(1)).await);
     tokio::task::block_in_place(|| server.reload("max_payload: 65536\n")).unwrap();
-    let mut looks = 0;
+    let mut attempts = 0;
     loop {
-        looks += 1;
+        attempts += 1;
         let outcomes = publish(&publisher, &batch).await;
         match error(&outcomes[0]).kind() {
             ErrorKind::Rejected => break,
-            ErrorKind::Unconfirmed | ErrorKind::Unavailable => assert!(looks < 4, "{outcomes:?}"),
+            ErrorKind::Unconfirmed | ErrorKind::Unavailable => assert!(attempts < 4, "{outcomes:?}"),
             other => panic!("{other}: {outcomes:?}"),
         }
     }
@@ -77,39 +78,39 @@ async fn a_max_payload_that_is_lowered_is_learned() {
 /// The stream's own limit is smaller than the server's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_event_over_the_streams_own_limit_is_rejected_alone() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::bare(&url).await;
-        place.create_stream(|config| config.max_message_size = 5000).await;
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::bare(&url).await;
+        namespace.create_stream(|config| config.max_message_size = 5000).await;
         let mut batch = events(51);
         batch[25].payload = Payload::bytes(vec![b'x'; 5001], "text/plain");
-        let outcomes = publish(&place.publisher(), &batch).await;
+        let outcomes = publish(&namespace.publisher(), &batch).await;
         let error = error(&outcomes[25]);
         assert_eq!((error.kind(), error.topic()), (ErrorKind::Rejected, None));
         assert!(error.report().contains("(10054) (it has 5"), "{}", error.report());
         batch.remove(25);
-        assert_eq!(arrived_ids(&place.arrived().await), ids(&batch));
+        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch));
     }
 }
 
 /// Our limits are the server's: what is just within them passes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_longest_subject_and_the_largest_headers_pass() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::with_stream(&url).await;
-        let config = place.config().with_topic(format!("{}.{{header:last}}", place.prefix));
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::with_stream(&url).await;
+        let config = namespace.config().with_topic(format!("{}.{{header:last}}", namespace.prefix));
         let publisher = NatsPublisher::connect(config).unwrap();
         let mut batch = events(2);
-        set(&mut batch[0], "last", "s".repeat(MAX_SUBJECT - place.prefix.len() - 1));
-        set(&mut batch[1], "last", "x");
+        set_header(&mut batch[0], "last", "s".repeat(MAX_SUBJECT_BYTES - namespace.prefix.len() - 1));
+        set_header(&mut batch[1], "last", "x");
         // The report of one that is a kilobyte too large tells what is left.
-        set(&mut batch[1], "padding", "p".repeat(65_535));
+        set_header(&mut batch[1], "padding", "p".repeat(65_535));
         let report = error(&publish(&publisher, &batch[1..]).await[0]).report();
         let (_, rest) = report.split_once("the headers take ").unwrap();
         let bytes: usize = rest.split_once(' ').unwrap().0.parse().unwrap();
-        set(&mut batch[1], "padding", "p".repeat(65_535 - (bytes - 65_535)));
+        set_header(&mut batch[1], "padding", "p".repeat(65_535 - (bytes - 65_535)));
         assert_all_ok(&publish(&publisher, &batch).await);
-        assert_eq!(arrived_ids(&place.arrived().await), ids(&batch));
+        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch));
     }
 }

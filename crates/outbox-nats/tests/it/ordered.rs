@@ -4,32 +4,34 @@ use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher
 use outbox_testkit::services::nats::Version;
 use serde_json::{Value, json};
 
-use crate::fixture::{LINES, Place, error, events, own_with, publish, url};
+use crate::fixture::{Namespace, VERSIONS, error, events, own_server_with, publish, url};
 
 /// Events of one aggregate, with payloads of these sizes.
-fn run(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
+fn aggregate_events(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
     let sizes: Vec<usize> = sizes.into_iter().collect();
-    let mut run = events(i64::try_from(sizes.len()).unwrap());
-    for (event, bytes) in run.iter_mut().zip(sizes) {
+    let mut batch = events(i64::try_from(sizes.len()).unwrap());
+    for (event, bytes) in batch.iter_mut().zip(sizes) {
         (event.aggregate_id, event.payload) = (aggregate.to_owned(), Payload::bytes("x".repeat(bytes), "text/plain"));
     }
-    run
+    batch
 }
 
 /// Creates or updates the place's stream, with `allow_batched` unless `config` says otherwise.
-async fn set_stream(place: &Place, action: &str, mut config: Value) {
-    let defaults = json!({ "name": place.prefix, "subjects": [format!("{}.>", place.prefix)], "allow_batched": true });
+async fn set_stream(namespace: &Namespace, action: &str, mut config: Value) {
+    let defaults =
+        json!({ "name": namespace.prefix, "subjects": [format!("{}.>", namespace.prefix)], "allow_batched": true });
     for (key, value) in defaults.as_object().unwrap() {
         config.as_object_mut().unwrap().entry(key).or_insert(value.clone());
     }
-    let response: Value = place.jetstream.request(format!("STREAM.{action}.{}", place.prefix), &config).await.unwrap();
+    let response: Value =
+        namespace.jetstream.request(format!("STREAM.{action}.{}", namespace.prefix), &config).await.unwrap();
     assert!(response["error"].is_null(), "{response}");
 }
 
-async fn batching(config: Value) -> Option<Place> {
-    let place = Place::bare(&url(Version::New)?).await;
-    set_stream(&place, "CREATE", config).await;
-    Some(place)
+async fn batching(config: Value) -> Option<Namespace> {
+    let namespace = Namespace::bare(&url(Version::New)?).await;
+    set_stream(&namespace, "CREATE", config).await;
+    Some(namespace)
 }
 
 async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
@@ -52,33 +54,33 @@ async fn drain(publisher: &dyn Publisher, events: &[Envelope]) -> (usize, Option
     (calls, None)
 }
 
-async fn assert_stored(place: &Place, expected: &[Envelope]) {
-    let stored: Vec<String> = place.arrived().await.into_iter().map(|message| message.event_id).collect();
+async fn assert_stored(namespace: &Namespace, expected: &[Envelope]) {
+    let stored: Vec<String> = namespace.arrived().await.into_iter().map(|message| message.event_id).collect();
     assert_eq!(stored, expected.iter().map(|event| event.event_id.to_string()).collect::<Vec<_>>());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_call_stores_hundreds_of_events_until_batches_are_disabled() {
-    let Some(place) = batching(json!({})).await else { return };
-    let (publisher, events) = (place.publisher(), run("one", [300; 705]));
+    let Some(namespace) = batching(json!({})).await else { return };
+    let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 705]));
     assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "a trial and a batch");
     assert_eq!(publisher.unbatched_streams().await.unwrap(), [""; 0]);
 
-    set_stream(&place, "UPDATE", json!({ "allow_batched": false })).await;
+    set_stream(&namespace, "UPDATE", json!({ "allow_batched": false })).await;
     assert_eq!(drain(&publisher, &events[700..]).await, (5, None));
-    assert_stored(&place, &events).await;
+    assert_stored(&namespace, &events).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_without_batches_gets_one_event_per_call() {
-    for line in LINES {
-        let Some(url) = url(line) else { continue };
-        let place = Place::with_stream(&url).await;
-        let (publisher, events) = (place.publisher(), run("one", [300; 5]));
+    for version in VERSIONS {
+        let Some(url) = url(version) else { continue };
+        let namespace = Namespace::with_stream(&url).await;
+        let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 5]));
         assert_eq!(drain(&publisher, &events).await, (5, None));
         assert!(!publisher.can_batch_in_order(&events[0]));
-        assert_eq!(publisher.unbatched_streams().await.unwrap(), [place.prefix.as_str()]);
-        assert_stored(&place, &events).await;
+        assert_eq!(publisher.unbatched_streams().await.unwrap(), [namespace.prefix.as_str()]);
+        assert_stored(&namespace, &events).await;
     }
 }
 
@@ -88,13 +90,13 @@ async fn nothing_passes_an_event_that_the_stream_refuses() {
         (json!({ "max_msg_size": 20_000 }), ErrorKind::Rejected),
         (json!({ "max_bytes": 60_000, "discard": "new" }), ErrorKind::Throttled),
     ] {
-        let Some(place) = batching(config).await else { return };
+        let Some(namespace) = batching(config).await else { return };
         let (publisher, events) =
-            (place.publisher(), run("one", (0..40).map(|at| if at == 30 { 50_000 } else { 300 })));
+            (namespace.publisher(), aggregate_events("one", (0..40).map(|at| if at == 30 { 50_000 } else { 300 })));
         assert_eq!(drain(&publisher, &events).await, (3, Some((30, kind))));
-        assert_stored(&place, &events[..30]).await;
+        assert_stored(&namespace, &events[..30]).await;
 
-        let other = run("other", [300; 2]);
+        let other = aggregate_events("other", [300; 2]);
         let outcomes = in_order(&publisher, &[&events[30..], &other].concat()).await;
         assert!(outcomes[..10].iter().all(Result::is_err) && outcomes[10].is_ok(), "{outcomes:?}");
 
@@ -105,12 +107,12 @@ async fn nothing_passes_an_event_that_the_stream_refuses() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_that_may_have_been_sent_before_are_not_batched() {
-    let Some(place) = batching(json!({})).await else { return };
-    let (publisher, events) = (place.publisher(), run("one", [300; 20]));
+    let Some(namespace) = batching(json!({})).await else { return };
+    let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 20]));
     drain(&publisher, &events[..10]).await;
     assert_eq!(drain(&publisher, &events[..10]).await, (10, None));
-    assert_eq!(drain(&place.publisher(), &events).await, (12, None), "ten duplicates, a new event and a batch");
-    assert_stored(&place, &events).await;
+    assert_eq!(drain(&namespace.publisher(), &events).await, (12, None), "ten duplicates, a new event and a batch");
+    assert_stored(&namespace, &events).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,10 +120,10 @@ async fn user_who_may_not_receive_batch_replies_still_publishes() {
     let permissions = r#"permissions: { subscribe: ["_INBOX.*", "_INBOX.*.*"] }"#;
     let users =
         format!("no_auth_user: relay\nauthorization {{ users: [{{ user: relay, password: x, {permissions} }}] }}");
-    let Some(server) = own_with(Version::New, &users) else { return };
-    let place = Place::bare(&server.url()).await;
-    set_stream(&place, "CREATE", json!({})).await;
-    let events = run("one", [300; 5]);
-    assert_eq!(drain(&place.publisher(), &events).await, (5, None));
-    assert_stored(&place, &events).await;
+    let Some(server) = own_server_with(Version::New, &users) else { return };
+    let namespace = Namespace::bare(&server.url()).await;
+    set_stream(&namespace, "CREATE", json!({})).await;
+    let events = aggregate_events("one", [300; 5]);
+    assert_eq!(drain(&namespace.publisher(), &events).await, (5, None));
+    assert_stored(&namespace, &events).await;
 }

@@ -9,7 +9,8 @@ use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::nats::{Options, Version};
 
 use crate::fixture::{
-    LINES, Place, arrived_ids, assert_all_ok, error, events, ids, own, publish, publish_until_confirmed, until, url,
+    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, own_server, publish, publish_until_confirmed,
+    until, url,
 };
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
@@ -17,11 +18,11 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
-    for line in LINES {
-        let Some(mut server) = own(line, Options::default()) else { return };
-        let place = Place::with_stream(&server.url()).await;
+    for version in VERSIONS {
+        let Some(mut server) = own_server(version, Options::default()) else { return };
+        let namespace = Namespace::with_stream(&server.url()).await;
         let short = Duration::from_secs(2);
-        let publisher = Arc::new(NatsPublisher::connect(place.config().with_connect_timeout(short)).unwrap());
+        let publisher = Arc::new(NatsPublisher::connect(namespace.config().with_connect_timeout(short)).unwrap());
         let mut confirmed = Vec::new();
         for _ in 0..3 {
             let batch = events(500);
@@ -36,8 +37,8 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
                 match outcome {
                     Ok(_) => confirmed.push(event.clone()),
                     Err(error) => {
-                        let free = matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable);
-                        assert!(free, "{}", error.report());
+                        let is_outage = matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable);
+                        assert!(is_outage, "{}", error.report());
                     }
                 }
             }
@@ -56,8 +57,8 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
             assert_all_ok(&publish(&*publisher, &batch).await);
             confirmed.extend(batch);
         }
-        let place = Place { jetstream: Place::bare(&server.url()).await.jetstream, ..place };
-        let arrived = arrived_ids(&place.arrived().await);
+        let namespace = Namespace { jetstream: Namespace::bare(&server.url()).await.jetstream, ..namespace };
+        let arrived = arrived_ids(&namespace.arrived().await);
         let mut expected = ids(&confirmed);
         expected.dedup();
         assert_eq!(arrived, expected, "each once: the stream drops second copies");
@@ -66,10 +67,10 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn it_starts_while_the_server_is_away() {
-    let Some(mut server) = own(Version::New, Options::default()) else { return };
-    let place = Place::with_stream(&server.url()).await;
+    let Some(mut server) = own_server(Version::New, Options::default()) else { return };
+    let namespace = Namespace::with_stream(&server.url()).await;
     tokio::task::block_in_place(|| server.stop()).unwrap();
-    let publisher = place.publisher();
+    let publisher = namespace.publisher();
     let batch = events(1);
     assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
     tokio::task::block_in_place(|| server.start_again()).unwrap();
@@ -78,10 +79,10 @@ async fn it_starts_while_the_server_is_away() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_server_is_unconfirmed_in_time_and_then_goes_on() {
-    let Some(server) = own(Version::New, Options::default()) else { return };
-    let place = Place::with_stream(&server.url()).await;
+    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    let namespace = Namespace::with_stream(&server.url()).await;
     let short = Duration::from_millis(800);
-    let config = place.config().with_confirm_timeout(short).with_connect_timeout(short);
+    let config = namespace.config().with_confirm_timeout(short).with_connect_timeout(short);
     let publisher = NatsPublisher::connect(config).unwrap();
     publish_until_confirmed(&publisher, &events(1)[0]).await;
     server.pause().unwrap();
@@ -94,17 +95,17 @@ async fn a_paused_server_is_unconfirmed_in_time_and_then_goes_on() {
     for event in &batch {
         publish_until_confirmed(&publisher, event).await;
     }
-    assert_eq!(place.arrived().await.len(), 51, "second copies are dropped");
+    assert_eq!(namespace.arrived().await.len(), 51, "second copies are dropped");
 }
 
 /// A server of several is down: the others are found, also when one of them hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_next_server_of_the_list_is_taken() {
     let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
+    let namespace = Namespace::with_stream(&url).await;
     let hanging = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
     hanging.set_mode(outbox_testkit::proxy::Mode::Blackhole);
-    let mut config = place.config().with_connect_timeout(Duration::from_secs(3));
+    let mut config = namespace.config().with_connect_timeout(Duration::from_secs(3));
     config.url = format!("nats://127.0.0.1:1,{},{url}", hanging.url_for(&url));
     let publisher = NatsPublisher::connect(config).unwrap();
     let batch = events(5);
@@ -115,9 +116,9 @@ async fn the_next_server_of_the_list_is_taken() {
 /// The window is shared by all calls, and what does not get its turn was not sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_window_throttles_and_sends_nothing() {
-    let Some(server) = own(Version::New, Options::default()) else { return };
-    let place = Place::with_stream(&server.url()).await;
-    let config = place.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));
+    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    let namespace = Namespace::with_stream(&server.url()).await;
+    let config = namespace.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));
     let publisher = NatsPublisher::connect(config).unwrap();
     let all = events(200);
     // On a busy machine not all get their turn at the first try; the stream drops second copies.
@@ -126,20 +127,20 @@ async fn a_full_window_throttles_and_sends_nothing() {
     let batch = events(200);
     let outcomes = publish(&publisher, &batch).await;
     server.resume().unwrap();
-    let of = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
-    let (throttled, unconfirmed) = (of(ErrorKind::Throttled), of(ErrorKind::Unconfirmed));
+    let count = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
+    let (throttled, unconfirmed) = (count(ErrorKind::Throttled), count(ErrorKind::Unconfirmed));
     assert_eq!(throttled + unconfirmed, 200, "{outcomes:?}");
     assert!((10..=20).contains(&unconfirmed), "{unconfirmed}");
-    until(|| async { place.arrived().await.len() == 200 + unconfirmed }).await;
+    until(|| async { namespace.arrived().await.len() == 200 + unconfirmed }).await;
 }
 
 /// The client reconnects without waiting for a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cut_connection_is_mended_at_once() {
     let Some(url) = url(Version::New) else { return };
-    let place = Place::with_stream(&url).await;
+    let namespace = Namespace::with_stream(&url).await;
     let proxy = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
-    let mut config = place.config().with_confirm_timeout(HOUR).with_connect_timeout(HOUR);
+    let mut config = namespace.config().with_confirm_timeout(HOUR).with_connect_timeout(HOUR);
     config.url = proxy.url_for(&url);
     let publisher = NatsPublisher::connect(config).unwrap();
     for _ in 0..10 {
@@ -150,5 +151,5 @@ async fn a_cut_connection_is_mended_at_once() {
             publish_until_confirmed(&publisher, event).await;
         }
     }
-    assert_eq!(place.arrived().await.len(), 200);
+    assert_eq!(namespace.arrived().await.len(), 200);
 }

@@ -6,7 +6,7 @@ use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::publisher_suite::EVENT_TYPE;
 
-use crate::fixture::{LINES, assert_all_ok, error, events, own_with, publish};
+use crate::fixture::{VERSIONS, assert_all_ok, error, events, own_server_with, publish};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -37,9 +37,9 @@ fn config(url: &str) -> NatsConfig {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subject_without_permission_waits_alone_until_it_is_granted() {
-    for line in LINES {
+    for version in VERSIONS {
         let inbox = "\"_INBOX.>\"";
-        let Some(mut server) = own_with(line, &users("\"orders.>\"", inbox)) else { return };
+        let Some(mut server) = own_server_with(version, &users("\"orders.>\"", inbox)) else { return };
         create_stream(&server.url()).await;
         let publisher = NatsPublisher::connect(config(&server.url()).with_confirm_timeout(HOUR)).unwrap();
         publisher.check().await.unwrap(); // though it may not even ask JetStream
@@ -63,9 +63,9 @@ async fn a_subject_without_permission_waits_alone_until_it_is_granted() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn without_permission_to_receive_answers_the_destination_is_misconfigured_until_it_is_granted() {
-    for line in LINES {
+    for version in VERSIONS {
         let all = "\">\"";
-        let Some(mut server) = own_with(line, &users(all, "\"nothing\"")) else { return };
+        let Some(mut server) = own_server_with(version, &users(all, "\"nothing\"")) else { return };
         create_stream(&server.url()).await;
         let publisher = NatsPublisher::connect(config(&server.url())).unwrap();
         let mut batch = events(20);
@@ -87,8 +87,8 @@ async fn without_permission_to_receive_answers_the_destination_is_misconfigured_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_refused_login_is_an_outage_and_shows_no_password() {
-    for line in LINES {
-        let Some(server) = own_with(line, &users("\">\"", "\">\"")) else { return };
+    for version in VERSIONS {
+        let Some(server) = own_server_with(version, &users("\">\"", "\">\"")) else { return };
         let wrong = [
             NatsConfig::new(server.url().replace("://", "://relay:hunter2@"), "x"),
             NatsConfig::new(server.url(), "x").with_token("hunter2"),
@@ -112,8 +112,8 @@ async fn a_refused_login_is_an_outage_and_shows_no_password() {
 /// Nobody says then that no stream takes the subject: the events stay unconfirmed, their topic is paused, and nobody charged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_may_not_ask_for_the_stream_is_told_so_and_charges_nobody() {
-    for line in LINES {
-        let Some(server) = own_with(line, &users("\"orders.>\"", "\"_INBOX.>\"")) else { return };
+    for version in VERSIONS {
+        let Some(server) = own_server_with(version, &users("\"orders.>\"", "\"_INBOX.>\"")) else { return };
         let options = async_nats::ConnectOptions::with_user_and_password("admin".into(), "a".into());
         let listener = options.connect(server.url()).await.unwrap();
         let _listens = listener.subscribe("orders.>").await.unwrap();

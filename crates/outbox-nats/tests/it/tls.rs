@@ -8,15 +8,15 @@ use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
 
-use crate::fixture::{LINES, Place, assert_all_ok, error, events, own, publish};
+use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, own_server, publish};
 
 /// A timeout that outlasts the test: a call that returns did not wait for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
-fn secured(line: Version, identity: Identity, clients: Option<&Authority>) -> Option<Nats> {
+fn tls_server(version: Version, identity: Identity, clients: Option<&Authority>) -> Option<Nats> {
     let client_ca_pem = clients.map(Authority::pem);
     let tls = Some(Tls { cert_pem: identity.cert_pem, key_pem: identity.key_pem, client_ca_pem });
-    own(line, Options { tls, ..Options::default() })
+    own_server(version, Options { tls, ..Options::default() })
 }
 
 fn file(server: &Nats, name: &str, text: &str) -> std::path::PathBuf {
@@ -25,7 +25,7 @@ fn file(server: &Nats, name: &str, text: &str) -> std::path::PathBuf {
     path
 }
 
-async fn refused(config: NatsConfig, cause: &str) {
+async fn assert_unavailable(config: NatsConfig, cause: &str) {
     let publisher = NatsPublisher::connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR)).unwrap();
     let outcomes = publish(&publisher, &events(1)).await;
     let check = publisher.check().await.unwrap_err();
@@ -37,59 +37,59 @@ async fn refused(config: NatsConfig, cause: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_a_certificate_of_a_known_authority_for_this_host_that_has_not_expired_is_accepted() {
-    for line in LINES {
+    for version in VERSIONS {
         let authority = Authority::new();
-        let Some(server) = secured(line, authority.issue("localhost", Validity::Valid), None) else { return };
+        let Some(server) = tls_server(version, authority.issue("localhost", Validity::Valid), None) else { return };
         let ca = file(&server, "ca.pem", &authority.pem());
         let options = async_nats::ConnectOptions::new().add_root_certificates(ca.clone());
-        let place = Place::over(&server.url(), options.connect(server.url()).await.unwrap());
-        place.create_stream(|_| {}).await;
-        let config = place.config().with_ca_file(&ca);
+        let namespace = Namespace::from_client(&server.url(), options.connect(server.url()).await.unwrap());
+        namespace.create_stream(|_| {}).await;
+        let config = namespace.config().with_ca_file(&ca);
         let publisher = NatsPublisher::connect(config.clone()).unwrap();
         assert_all_ok(&publish(&publisher, &events(20)).await);
         publisher.check().await.unwrap();
 
-        refused(place.config(), "UnknownIssuer").await;
+        assert_unavailable(namespace.config(), "UnknownIssuer").await;
         let other = file(&server, "other.pem", &Authority::new().pem());
-        refused(place.config().with_ca_file(other), "UnknownIssuer").await;
+        assert_unavailable(namespace.config().with_ca_file(other), "UnknownIssuer").await;
         let mut by_address = config.clone();
         by_address.url = format!("tls://127.0.0.1:{}", server.port());
-        refused(by_address, "not valid for name").await;
-        refused(config.clone().with_ca_file("/nowhere/ca.pem"), "/nowhere/ca.pem").await;
+        assert_unavailable(by_address, "not valid for name").await;
+        assert_unavailable(config.clone().with_ca_file("/nowhere/ca.pem"), "/nowhere/ca.pem").await;
         let nonsense = file(&server, "nonsense.pem", "nonsense");
-        refused(config.with_ca_file(nonsense), "no certificate in PEM").await;
+        assert_unavailable(config.with_ca_file(nonsense), "no certificate in PEM").await;
 
         let expired = authority.issue("localhost", Validity::Expired);
-        let Some(server) = secured(line, expired, None) else { return };
+        let Some(server) = tls_server(version, expired, None) else { return };
         let ca = file(&server, "ca.pem", &authority.pem());
-        refused(NatsConfig::new(server.url(), "x").with_ca_file(ca), "expired").await;
+        assert_unavailable(NatsConfig::new(server.url(), "x").with_ca_file(ca), "expired").await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_certificate_is_shown_where_the_server_requires_one() {
-    for line in LINES {
+    for version in VERSIONS {
         let (authority, clients) = (Authority::new(), Authority::new());
         let identity = authority.issue("localhost", Validity::Valid);
-        let Some(server) = secured(line, identity, Some(&clients)) else { return };
+        let Some(server) = tls_server(version, identity, Some(&clients)) else { return };
         let ca = file(&server, "ca.pem", &authority.pem());
-        let own = clients.issue("relay", Validity::Valid);
-        let (cert, key) = (file(&server, "own.pem", &own.cert_pem), file(&server, "own-key.pem", &own.key_pem));
+        let client = clients.issue("relay", Validity::Valid);
+        let (cert, key) = (file(&server, "own.pem", &client.cert_pem), file(&server, "own-key.pem", &client.key_pem));
         let options = async_nats::ConnectOptions::new()
             .add_root_certificates(ca.clone())
             .add_client_certificate(cert.clone(), key.clone());
-        let place = Place::over(&server.url(), options.connect(server.url()).await.unwrap());
-        place.create_stream(|_| {}).await;
-        let config = place.config().with_ca_file(&ca);
+        let namespace = Namespace::from_client(&server.url(), options.connect(server.url()).await.unwrap());
+        namespace.create_stream(|_| {}).await;
+        let config = namespace.config().with_ca_file(&ca);
         let publisher = NatsPublisher::connect(config.clone().with_client_certificate(&cert, &key)).unwrap();
         assert_all_ok(&publish(&publisher, &events(20)).await);
 
-        refused(config.clone(), "alert").await;
-        let stranger = Authority::new().issue("relay", Validity::Valid);
-        let strange_cert = file(&server, "strange.pem", &stranger.cert_pem);
-        let strange_key = file(&server, "strange-key.pem", &stranger.key_pem);
-        refused(config.clone().with_client_certificate(strange_cert, strange_key), "alert").await;
-        refused(config.with_client_certificate(&cert, &ca), "no private key in PEM").await;
+        assert_unavailable(config.clone(), "alert").await;
+        let untrusted = Authority::new().issue("relay", Validity::Valid);
+        let untrusted_cert = file(&server, "strange.pem", &untrusted.cert_pem);
+        let untrusted_key = file(&server, "strange-key.pem", &untrusted.key_pem);
+        assert_unavailable(config.clone().with_client_certificate(untrusted_cert, untrusted_key), "alert").await;
+        assert_unavailable(config.with_client_certificate(&cert, &ca), "no private key in PEM").await;
     }
 }
 
@@ -97,22 +97,23 @@ async fn a_client_certificate_is_shown_where_the_server_requires_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_applications_crypto_provider_is_left_alone_and_none_is_installed_for_it() {
     let authority = Authority::new();
-    let Some(server) = secured(Version::New, authority.issue("localhost", Validity::Valid), None) else { return };
+    let Some(server) = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None) else { return };
     let config = NatsConfig::new(server.url(), "x").with_ca_file(file(&server, "ca.pem", &authority.pem()));
     // No stream takes the subject, which only a server tells that has let us in.
-    let is_let_in = async || {
+    let assert_connects = async || {
         let outcomes = publish(&NatsPublisher::connect(config.clone()).unwrap(), &events(1)).await;
         assert_eq!(error(&outcomes[0]).kind(), ErrorKind::Misconfigured, "{}", error(&outcomes[0]).report());
     };
-    is_let_in().await;
+    assert_connects().await;
     let provider = InstalledProvider::install();
-    is_let_in().await;
+    assert_connects().await;
     assert!(!provider.was_used());
 }
 
 /// A server that speaks no TLS gets no password and no event from a client that wants it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_tls_is_refused_by_a_client_that_wants_it() {
-    let Some(server) = own(Version::New, Options::default()) else { return };
-    refused(NatsConfig::new(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect").await;
+    let Some(server) = own_server(Version::New, Options::default()) else { return };
+    assert_unavailable(NatsConfig::new(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect")
+        .await;
 }

@@ -5,20 +5,20 @@ use outbox_core::{ErrorKind, Publisher, Receipt};
 use outbox_nats::NatsPublisher;
 
 use crate::fixture::{
-    LINES, Place, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, url,
+    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, url,
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_stream_stops_the_topic_until_it_is_created() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::bare(&url).await;
-        let publisher = place.publisher();
-        let to_one_subject = NatsPublisher::connect(place.config().with_topic(place.subject())).unwrap();
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::bare(&url).await;
+        let publisher = namespace.publisher();
+        let to_one_subject = NatsPublisher::connect(namespace.config().with_topic(namespace.subject())).unwrap();
         let batch = events(30);
         for outcome in publish(&publisher, &batch).await {
             let error = error(&outcome);
-            let subject = place.subject();
+            let subject = namespace.subject();
             assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(subject.as_str())));
             let expected = format!("no stream captures the subject `{subject}`; add it to the subjects of a stream");
             assert_eq!(error.report(), expected);
@@ -29,20 +29,20 @@ async fn a_missing_stream_stops_the_topic_until_it_is_created() {
         let check = to_one_subject.check().await.unwrap_err();
         assert_eq!((check.kind(), check.topic()), (ErrorKind::Misconfigured, None), "{}", check.report());
 
-        place.create_stream(|_| {}).await;
+        namespace.create_stream(|_| {}).await;
         to_one_subject.check().await.unwrap();
         assert_all_ok(&publish(&publisher, &batch).await);
-        assert_eq!(arrived_ids(&place.arrived().await), ids(&batch), "nothing of the first try was kept");
+        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch), "nothing of the first try was kept");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn template_without_a_matching_stream_is_reported() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::bare(&url).await;
-        let prefix = &place.prefix;
-        place.create_stream(|config| config.subjects = vec![format!("{prefix}.order.placed")]).await;
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::bare(&url).await;
+        let prefix = &namespace.prefix;
+        namespace.create_stream(|config| config.subjects = vec![format!("{prefix}.order.placed")]).await;
         for (template, missing) in [
             ("{aggregate_type}.{event_type}", None),
             ("{event_type:tokens}", None),
@@ -50,29 +50,30 @@ async fn template_without_a_matching_stream_is_reported() {
             ("{aggregate_type}.paid", Some("*.paid")),
             ("invoice.{event_type:tokens}", Some("invoice.>")),
         ] {
-            let publisher = NatsPublisher::connect(place.config().with_topic(format!("{prefix}.{template}"))).unwrap();
+            let publisher =
+                NatsPublisher::connect(namespace.config().with_topic(format!("{prefix}.{template}"))).unwrap();
             let expected = missing.map(|filter| {
                 format!("no stream captures the subject `{prefix}.{filter}`; add it to the subjects of a stream")
             });
             assert_eq!(publisher.missing_stream().await.unwrap(), expected, "{template}");
         }
-        let other = NatsPublisher::connect(place.config().with_expected_stream("OTHER")).unwrap();
+        let other = NatsPublisher::connect(namespace.config().with_expected_stream("OTHER")).unwrap();
         assert!(other.missing_stream().await.unwrap().unwrap().contains("not by `OTHER`"));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::bare(&url).await;
-        place
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::bare(&url).await;
+        namespace
             .create_stream(|config| {
                 config.max_messages = 50;
                 config.discard = async_nats::jetstream::stream::DiscardPolicy::New;
             })
             .await;
-        let publisher = place.publisher();
+        let publisher = namespace.publisher();
         let batch = events(80);
         let outcomes = publish(&publisher, &batch).await;
         let refused: Vec<_> = batch.iter().zip(&outcomes).filter(|(_, outcome)| outcome.is_err()).collect();
@@ -81,13 +82,13 @@ async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
             let error = error(outcome);
             assert_eq!(
                 (error.kind(), error.topic()),
-                (ErrorKind::Throttled, Some(&*place.subject())),
+                (ErrorKind::Throttled, Some(&*namespace.subject())),
                 "{}",
                 error.report()
             );
             assert!(error.report().contains("maximum messages exceeded (10077)"), "{}", error.report());
         }
-        place.stream().await.purge().await.unwrap();
+        namespace.stream().await.purge().await.unwrap();
         let left: Vec<_> = refused.iter().map(|(event, _)| (*event).clone()).collect();
         assert_all_ok(&publish(&publisher, &left).await);
     }
@@ -96,36 +97,36 @@ async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
 /// What the stream has dropped is never reported as a plain success.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_copy_within_the_window_is_a_duplicate_even_when_the_first_is_gone() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::with_stream(&url).await;
-        let publisher = place.publisher();
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::with_stream(&url).await;
+        let publisher = namespace.publisher();
         let batch = events(3);
         assert!(
             publish(&publisher, &batch).await.iter().all(|outcome| *outcome.as_ref().unwrap() == Receipt::confirmed())
         );
-        place.stream().await.delete_message(2).await.unwrap();
+        namespace.stream().await.delete_message(2).await.unwrap();
         let again = publish(&publisher, &batch).await;
         assert!(again.iter().all(|outcome| *outcome.as_ref().unwrap() == Receipt::duplicate()), "{again:?}");
-        assert_eq!(place.stream().await.info().await.unwrap().state.messages, 2);
+        assert_eq!(namespace.stream().await.info().await.unwrap().state.messages, 2);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_stream_than_the_expected_one_is_misconfigured() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::with_stream(&url).await;
-        let other = NatsPublisher::connect(place.config().with_expected_stream("OTHER")).unwrap();
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::with_stream(&url).await;
+        let other = NatsPublisher::connect(namespace.config().with_expected_stream("OTHER")).unwrap();
         let outcomes = publish(&other, &events(2)).await;
         let error = error(&outcomes[0]);
-        assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(place.subject().as_str())));
+        assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(namespace.subject().as_str())));
         assert!(error.report().contains("(10060) (expected_stream is `OTHER`)"), "{}", error.report());
-        let config = place.config().with_topic(place.subject());
+        let config = namespace.config().with_topic(namespace.subject());
         let check = NatsPublisher::connect(config.clone().with_expected_stream("OTHER")).unwrap().check().await;
         assert_eq!(check.unwrap_err().kind(), ErrorKind::Misconfigured);
 
-        let right = NatsPublisher::connect(config.with_expected_stream(&place.prefix)).unwrap();
+        let right = NatsPublisher::connect(config.with_expected_stream(&namespace.prefix)).unwrap();
         right.check().await.unwrap();
         assert_all_ok(&publish(&right, &events(2)).await);
     }
@@ -133,13 +134,13 @@ async fn another_stream_than_the_expected_one_is_misconfigured() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sealed_stream_is_misconfigured() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::with_stream(&url).await;
-        let mut config = place.stream().await.info().await.unwrap().config.clone();
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::with_stream(&url).await;
+        let mut config = namespace.stream().await.info().await.unwrap().config.clone();
         config.sealed = true;
-        place.jetstream.update_stream(config).await.unwrap();
-        let outcomes = publish(&place.publisher(), &events(1)).await;
+        namespace.jetstream.update_stream(config).await.unwrap();
+        let outcomes = publish(&namespace.publisher(), &events(1)).await;
         let error = error(&outcomes[0]);
         assert_eq!(error.kind(), ErrorKind::Misconfigured, "{}", error.report());
         assert!(error.topic().is_some() && error.report().contains("sealed"), "{}", error.report());
@@ -147,14 +148,14 @@ async fn a_sealed_stream_is_misconfigured() {
 }
 
 /// Listens on all subjects of the test without a stream, and answers with these words if any.
-async fn ordinary_subscriber(place: &Place, words: Option<&'static str>) -> tokio::task::JoinHandle<()> {
-    let client = async_nats::connect(&place.url).await.unwrap();
-    let mut requests = client.subscribe(format!("{}.>", place.prefix)).await.unwrap();
+async fn core_subscriber(namespace: &Namespace, reply: Option<&'static str>) -> tokio::task::JoinHandle<()> {
+    let client = async_nats::connect(&namespace.url).await.unwrap();
+    let mut requests = client.subscribe(format!("{}.>", namespace.prefix)).await.unwrap();
     client.flush().await.unwrap();
     tokio::spawn(async move {
         while let Some(request) = requests.next().await {
-            if let Some(words) = words {
-                client.publish(request.reply.unwrap(), words.into()).await.unwrap();
+            if let Some(reply) = reply {
+                client.publish(request.reply.unwrap(), reply.into()).await.unwrap();
             }
         }
     })
@@ -166,27 +167,27 @@ const SHORT: std::time::Duration = std::time::Duration::from_millis(500);
 /// no stream takes the subject.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_subject_with_an_ordinary_subscriber_instead_of_a_stream_is_misconfigured() {
-    let words = [None, Some("{\"ok\":true}"), Some(r#"{"error":{"code":400,"description":"no such order"}}"#)];
-    for (line, words) in LINES.into_iter().flat_map(|line| words.map(|words| (line, words))) {
-        let Some(url) = url(line) else { return };
-        let place = Place::bare(&url).await;
-        let subscriber = ordinary_subscriber(&place, words).await;
-        let alone = NatsPublisher::connect(place.config().with_confirm_timeout(SHORT)).unwrap();
+    let replies = [None, Some("{\"ok\":true}"), Some(r#"{"error":{"code":400,"description":"no such order"}}"#)];
+    for (version, reply) in VERSIONS.into_iter().flat_map(|version| replies.map(|reply| (version, reply))) {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::bare(&url).await;
+        let subscriber = core_subscriber(&namespace, reply).await;
+        let publisher = NatsPublisher::connect(namespace.config().with_confirm_timeout(SHORT)).unwrap();
         let mut batch = events(20);
         batch[7].event_type = "other".to_owned();
-        for (event, outcome) in batch.iter().zip(publish(&alone, &batch).await) {
-            let (error, subject) = (error(&outcome), alone.topic(event));
-            assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(&*subject)), "{words:?}");
+        for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
+            let (error, subject) = (error(&outcome), publisher.topic(event));
+            assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(&*subject)), "{reply:?}");
             let expected = format!(
                 "no acknowledgement within confirm_timeout (500ms): no stream captures the subject `{subject}`; add it to the subjects of a stream"
             );
             assert_eq!(error.report(), expected);
         }
-        alone.check().await.unwrap();
+        publisher.check().await.unwrap();
 
-        place.create_stream(|_| {}).await;
-        assert_all_ok(&publish(&place.publisher(), &batch).await);
-        assert_eq!(arrived_ids(&place.arrived().await), ids(&batch), "beside the stream it does no harm");
+        namespace.create_stream(|_| {}).await;
+        assert_all_ok(&publish(&namespace.publisher(), &batch).await);
+        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch), "beside the stream it does no harm");
         subscriber.abort();
     }
 }
@@ -194,11 +195,11 @@ async fn a_subject_with_an_ordinary_subscriber_instead_of_a_stream_is_misconfigu
 /// The relay pauses the topic: it charges no event, and others go on.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stream_that_does_not_acknowledge_is_no_events_fault() {
-    for line in LINES {
-        let Some(url) = url(line) else { return };
-        let place = Place::bare(&url).await;
-        place.create_stream(|config| config.no_ack = true).await;
-        let publisher = NatsPublisher::connect(place.config().with_confirm_timeout(SHORT)).unwrap();
+    for version in VERSIONS {
+        let Some(url) = url(version) else { return };
+        let namespace = Namespace::bare(&url).await;
+        namespace.create_stream(|config| config.no_ack = true).await;
+        let publisher = NatsPublisher::connect(namespace.config().with_confirm_timeout(SHORT)).unwrap();
         for event in events(2) {
             let outcomes = publish(&publisher, std::slice::from_ref(&event)).await;
             let error = error(&outcomes[0]);
@@ -206,9 +207,9 @@ async fn a_stream_that_does_not_acknowledge_is_no_events_fault() {
             assert_eq!(error.report(), "no acknowledgement within confirm_timeout (500ms)");
             publisher.check().await.unwrap();
         }
-        let mut config = place.stream().await.info().await.unwrap().config.clone();
+        let mut config = namespace.stream().await.info().await.unwrap().config.clone();
         config.no_ack = false;
-        place.jetstream.update_stream(config).await.unwrap();
+        namespace.jetstream.update_stream(config).await.unwrap();
         publish_until_confirmed(&publisher, &events(1)[0]).await;
         publisher.check().await.unwrap();
     }
