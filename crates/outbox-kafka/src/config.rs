@@ -1,4 +1,4 @@
-//! What can be set about the publisher, with the reason for each default.
+//! Publisher configuration, its defaults and its validation.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -11,22 +11,23 @@ use serde::Deserialize;
 use crate::converter::Converter;
 use crate::topic;
 
-/// The standard port on localhost.
+/// The default bootstrap server: the standard port on localhost.
 pub const DEFAULT_BROKER: &str = "localhost:9092";
-/// Brokers show it in their logs and can tie quotas to it.
+/// The default client ID. Brokers log the client ID and can apply quotas to it.
 pub const DEFAULT_CLIENT_ID: &str = "outbox";
-/// One topic for all events of an aggregate: Kafka keeps order within a partition of a topic, not across topics.
+/// The default topic template. It keeps an aggregate's events in one topic, because Kafka preserves order only within a
+/// partition.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}";
-/// Allows a loaded cluster several seconds to acknowledge. With three connect timeouts, it stays below the relay's 30 s
-/// publish timeout.
+/// The default acknowledgement timeout, which gives a loaded cluster several seconds. Together with three connect
+/// timeouts, it stays below the relay's publish timeout of 30 s.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(12);
-/// Allows for slow DNS resolution as well as the handshake.
+/// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// 12 bytes below the broker's default `message.max.bytes`:
+/// The default message size limit, 12 bytes below the broker's default `message.max.bytes`:
 /// <https://kafka.apache.org/documentation/#brokerconfigs_message.max.bytes>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
 
-/// What is kept of `max_message_bytes` for the batch around a message and for the names of the event.
+/// The part of `max_message_bytes` that is reserved for the record batch framing, the key and the headers.
 pub(crate) const RESERVED_BYTES: usize = 1024;
 
 const MAX_BROKERS: usize = 100;
@@ -39,7 +40,7 @@ const MAX_MESSAGE_BYTES: usize = 256 * 1024 * 1024;
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Compression {
-    /// No compression and no CPU cost. The default.
+    /// No compression, and therefore no CPU cost. The default.
     #[default]
     None,
     /// The smallest output and the highest CPU cost.
@@ -57,10 +58,10 @@ pub enum Compression {
 #[serde(rename_all = "lowercase")]
 #[non_exhaustive]
 pub enum Partitioner {
-    /// As in the Java client and Debezium. The default.
+    /// The Murmur2 hash, as used by the Java client and Debezium. The default.
     #[default]
     Murmur2,
-    /// As in librdkafka and the clients built on it.
+    /// The CRC-32 hash, as used by librdkafka and the clients built on it.
     Crc32,
 }
 
@@ -95,8 +96,8 @@ pub enum SaslMechanism {
 #[non_exhaustive]
 pub struct KafkaConfig {
     /// Bootstrap servers: 1 to 100 `host:port` pairs, as a list or a comma-separated string. One reachable broker is
-    /// enough to discover the rest. An entry may start with a listener scheme such as `SASL_SSL://`, which must agree with
-    /// `tls` and `sasl`. Default [`DEFAULT_BROKER`].
+    /// enough to discover the rest. An entry may start with a listener scheme such as `SASL_SSL://`, which must agree
+    /// with `tls` and `sasl`. Default [`DEFAULT_BROKER`].
     #[serde(deserialize_with = "units::texts")]
     pub brokers: Vec<String>,
     /// The client ID, 1 to 255 bytes. Default [`DEFAULT_CLIENT_ID`].
@@ -115,12 +116,13 @@ pub struct KafkaConfig {
     #[serde(deserialize_with = "units::duration")]
     pub connect_timeout: Duration,
     /// Maximum uncompressed message size, including key, headers and batch overhead, 2 KiB to 256 MiB. A larger event
-    /// is rejected before sending. 1 KiB is reserved for names, so the payload limit is 1 KiB lower. Must not exceed
-    /// the topic's `max.message.bytes` (the broker's `message.max.bytes`). Default [`DEFAULT_MAX_MESSAGE_BYTES`].
+    /// is rejected before sending. 1 KiB is reserved for the key, headers and overhead, so the payload limit is 1 KiB
+    /// lower. Must not exceed the topic's `max.message.bytes` (the broker's `message.max.bytes`). Default
+    /// [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
-    /// The smallest `max.message.bytes` of the topics, at least 2 KiB. It enables ordered batches where the publisher may
-    /// not read that setting. A value that is too high can break order. Default none.
+    /// The smallest `max.message.bytes` of the topics, at least 2 KiB. It enables ordered batches when the publisher
+    /// lacks permission to read that setting. A value that is too high can break order. Default none.
     #[serde(deserialize_with = "some_bytes")]
     pub topic_max_bytes: Option<usize>,
     /// How batches are compressed: `none`, `gzip`, `snappy`, `lz4` or `zstd`. Default `none`.
@@ -156,11 +158,11 @@ pub struct KafkaConfig {
     /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
-    /// An event whose header of this name is `true` is sent as a tombstone: a record with a null value, which deletes its key
-    /// from a compacted topic. Default `None`: no tombstones.
+    /// An event whose header of this name is `true` is sent as a tombstone: a record with a null value, which deletes
+    /// its key from a compacted topic. Default `None`: no tombstones.
     pub tombstone_header: Option<String>,
-    /// If an event has a header of this name, its value replaces the event ID in the record's `id` header. This preserves
-    /// source IDs that are not UUIDs. Requires [`Format::Debezium`]. Default `None`.
+    /// If an event has a header of this name, its value replaces the event ID in the record's `id` header. This
+    /// preserves source IDs that are not UUIDs. Requires [`Format::Debezium`]. Default `None`.
     pub id_header: Option<String>,
     /// Serialization of the record key. Changing it moves aggregates to other partitions. Default `string`.
     pub key_converter: Converter,
@@ -207,7 +209,7 @@ impl Default for KafkaConfig {
     }
 }
 
-/// Shows everything but the password, the user and where keys lie.
+/// Omits credentials and file paths.
 impl fmt::Debug for KafkaConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("KafkaConfig")
@@ -230,7 +232,7 @@ impl KafkaConfig {
         Self { brokers: units::split(brokers.as_ref()), ..Self::default() }
     }
 
-    /// Sets the topic's template.
+    /// Sets the topic template.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
@@ -403,12 +405,12 @@ impl KafkaConfig {
         self
     }
 
-    /// The largest payload that surely fits, names of the usual length given.
+    /// The largest payload that fits into a message, assuming a key and headers of typical size.
     pub(crate) const fn max_payload_bytes(&self) -> usize {
         self.max_message_bytes.saturating_sub(RESERVED_BYTES)
     }
 
-    /// Checks what concerns publishing and leaves out how to connect.
+    /// Validates the publishing settings and returns the parsed topic template.
     pub(crate) fn check_publishing(&self) -> Result<TopicTemplate, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut require = |ok: bool, field: &'static str, problem: String| {
@@ -449,7 +451,7 @@ impl KafkaConfig {
         }
     }
 
-    /// Checks how to connect. No error text shows a value that might hold a secret.
+    /// Validates the connection settings. Errors never contain a value that might be a secret.
     pub(crate) fn check_connecting(&self) -> Result<(), Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut require = |ok: bool, field: &'static str, problem: String| {

@@ -20,9 +20,10 @@ use crate::config::{KafkaConfig, split_scheme};
 use crate::error::closed;
 use crate::tls::{TLS_RELOAD_INTERVAL, with_client_certificate_hint};
 
-/// How to get a session, and the one there is.
+/// Holds the current session and opens a new one when necessary.
 pub(crate) struct ConnectionManager {
-    /// Present when the user brought a client: its connections are used, and only its producers are ours.
+    /// The client that the application supplied, if any. The publisher shares its connections and owns only the
+    /// producers that it creates.
     client: Option<Kafka>,
     /// Holds the caller's AWS credentials provider.
     msk_iam: Option<AuthConfig>,
@@ -32,7 +33,7 @@ pub(crate) struct ConnectionManager {
 #[derive(Default)]
 struct ManagerState {
     session: Option<Arc<Session>>,
-    /// When the last attempt failed, and how: for those who waited for it meanwhile.
+    /// The time and error of the last failed attempt, shared with the callers that waited for it.
     failed: Option<(Instant, PublishError)>,
     closed: bool,
 }
@@ -42,7 +43,7 @@ impl ConnectionManager {
         Self { client, msk_iam, state: Mutex::default() }
     }
 
-    /// The live session, or a new one. Never two attempts at once; who waits for a failing one shares its failure.
+    /// Returns the current session, connecting if necessary. Concurrent callers share one connection attempt.
     pub(crate) async fn session(&self, config: &KafkaConfig) -> Result<Arc<Session>, PublishError> {
         let requested_at = Instant::now();
         let mut state = self.state.lock().await;
@@ -83,7 +84,7 @@ impl ConnectionManager {
             .await
             .map_err(|error| with_client_certificate_hint(error, config))?;
         let remaining = limit.saturating_sub(started.elapsed());
-        // Ends before the relay's probe timeout, which equals `limit` by default and would hide the cause.
+        // Time out before the relay's probe timeout, which equals `limit` by default and would hide the cause.
         Session::open(kafka, config, remaining.min(limit * 3 / 4)).await
     }
 
@@ -102,7 +103,7 @@ impl ConnectionManager {
             .await
     }
 
-    /// Ends the session for good.
+    /// Closes the session and prevents new ones from being opened.
     pub(crate) async fn close(&self, config: &KafkaConfig) {
         let session = {
             let mut state = self.state.lock().await;
@@ -121,7 +122,7 @@ impl fmt::Debug for ConnectionManager {
     }
 }
 
-/// Lets a spent session answer what it still holds, beside whoever replaces it.
+/// Closes a broken session without delaying its replacement. Records in flight have until `limit` to complete.
 fn close_in_background(session: Arc<Session>, limit: Duration) {
     tokio::spawn(async move { session.close(limit).await });
 }

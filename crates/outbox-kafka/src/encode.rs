@@ -1,4 +1,4 @@
-//! From an envelope to a Kafka record. Pure: no clock, no connection.
+//! Encodes an event as a Kafka record. Performs no I/O and does not read the clock.
 
 use bytes::Bytes;
 use krafka::Record;
@@ -8,20 +8,21 @@ use crate::config::KafkaConfig;
 use crate::error::rejected;
 use crate::topic;
 
-/// Stands before the names of CloudEvents attributes, by section 3.2.3.1 of CloudEvents' Kafka binding.
+/// The header prefix for CloudEvents attributes, from section 3.2.3.1 of the CloudEvents Kafka binding.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "ce_";
-/// The client sends no more, so that a consumer can bound what it reads.
+/// The client library's limit on headers per record, which lets consumers bound the data that they parse.
 const MAX_HEADERS: usize = 10_000;
-/// The fixed fields of a record batch, version 2. <https://kafka.apache.org/documentation/#recordbatch>
+/// The size of the fixed fields of a version 2 record batch: <https://kafka.apache.org/documentation/#recordbatch>.
 const BATCH_OVERHEAD_BYTES: usize = 61;
-/// Of a record that is alone in its batch: attributes, and zero as difference of time and of offset.
+/// One byte each for the attributes, timestamp delta and offset delta of the only record in a batch.
 const RECORD_OVERHEAD_BYTES: usize = 3;
 
-/// Encodes one event. The record's time is left to the client, which sets that of sending: brokers refuse records and
-/// delete segments by it, so an event that waited out an outage must not look old.
+/// Encodes one event. The timestamp is left unset, so the client uses the time of sending. Brokers reject records and
+/// delete segments by timestamp, so an event that was delayed by an outage must not look old.
 ///
 /// # Errors
-/// `Rejected`, with the figures: no topic, too many headers, larger than `max_message_bytes`.
+/// Returns `Rejected` if the topic cannot be rendered, there are too many headers or the message exceeds
+/// `max_message_bytes`. The error states the actual and allowed sizes.
 pub(crate) fn encode(event: &Envelope, template: &TopicTemplate, config: &KafkaConfig) -> Result<Record, PublishError> {
     let topic = topic::render(template, event, &config.format)?;
     let mut message = config.format.render(event, ATTRIBUTE_PREFIX);
@@ -73,7 +74,8 @@ fn copy_headers<'a>(headers: &(impl Iterator<Item = (&'a str, &'a str)> + Clone)
     headers.clone().map(|(name, value)| (name.to_owned(), Some(values.split_to(value.len())))).collect()
 }
 
-/// The size of a batch with this record alone, not compressed: what a broker compares with `message.max.bytes`.
+/// Returns the uncompressed size of a batch that holds only this record. Brokers compare the batch size with
+/// `message.max.bytes`.
 pub(crate) fn batch_bytes(record: &Record) -> usize {
     let field = |bytes: Option<&Bytes>| bytes.map_or(1, |bytes| varint_bytes(bytes.len()) + bytes.len());
     let header =
@@ -87,7 +89,7 @@ pub(crate) fn batch_bytes(record: &Record) -> usize {
     BATCH_OVERHEAD_BYTES + varint_bytes(body) + body
 }
 
-/// Bytes of a length as Kafka writes it: zigzag, seven bits a byte.
+/// Returns the size of a length encoded as a zigzag varint, which holds seven bits per byte.
 fn varint_bytes(length: usize) -> usize {
     let bits = usize::BITS - (length << 1).leading_zeros();
     usize::try_from(bits.div_ceil(7).max(1)).unwrap_or(1)

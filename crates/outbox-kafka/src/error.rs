@@ -1,29 +1,29 @@
-//! Who is to blame: from what the client library or a broker said to the kind that the relay acts on.
+//! Classifies client library and broker errors into the error kinds that the relay acts on.
 
 use krafka::KrafkaError;
 use krafka::error::ErrorCode;
 use outbox_core::{ErrorKind, PublishError};
 
-/// How far an event, or a request without an event, had come when something went wrong.
+/// The operation that was in progress when a failure occurred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Stage {
-    /// The cluster was connected to, or asked for a topic or for a sign of life: nothing of an event was sent.
+    /// Connecting, fetching metadata or running a health check. No part of the event was sent.
     Preparing,
-    /// The event waited for room in the client's buffer: it was not queued, so it is never sent.
+    /// Adding the record to the client's buffer. A record that fails here is never sent.
     Queueing,
-    /// The event was queued, in a batch with others. From here on the client sends and repeats by itself.
+    /// The record was queued in a batch with other records. The client sends and retries it automatically.
     Queued,
-    /// The same, in a batch of its own: what is said of the batch is said of the event.
+    /// The record was queued in a batch of its own, so an error for the batch applies to this record.
     QueuedAlone,
 }
 
-/// What the relay should act on.
+/// The kind and scope of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
-    /// Only this event's topic is at fault, not the whole destination.
+    /// Whether the error affects only this event's topic rather than the whole destination.
     pub(crate) only_topic: bool,
-    /// The broker refused the batch that the event was in, for one of its events: only alone does it show which.
+    /// Whether the broker rejected a whole batch because of one record. Resending each record alone identifies it.
     pub(crate) resend_alone: bool,
 }
 
@@ -37,17 +37,17 @@ impl Classification {
     const TOPIC: Self = Self { kind: ErrorKind::Misconfigured, only_topic: true, resend_alone: false };
 }
 
-/// The one place where the client's errors become kinds.
+/// Maps a client error to an error kind and scope.
 ///
-/// An event that was queued may have been sent, unless the client says that it was not; and the client repeats a
-/// request by itself, so a last word like "login refused" may follow a request that arrived. Hence *unconfirmed* is
-/// the rule for queued events, and every exception is a broker's own answer.
+/// A queued record may have been sent unless the client reports otherwise. The client also retries automatically, so a
+/// final error such as failed authentication may follow a request that reached the broker. Queued records are therefore
+/// `Unconfirmed` by default, and other kinds require an explicit response from the broker.
 pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Classification {
     match error {
         KrafkaError::Broker { code, .. } => classify_code(*code, stage),
         KrafkaError::UnknownTopic { .. } => Classification::TOPIC,
         KrafkaError::DeliveryTimeout { possibly_written, message } => match (last_code(message), possibly_written) {
-            // A leader looks at its replicas before it appends. It was asked again and again and said no.
+            // The leader checks its in-sync replicas before it appends, and it rejected the retries for this reason.
             (Some("NotEnoughReplicas"), _) => Classification::UNDER_REPLICATED,
             (Some("ThrottlingQuotaExceeded"), _) => Classification::of(ErrorKind::Throttled),
             (_, true) => Classification::of(ErrorKind::Unconfirmed),
@@ -57,11 +57,11 @@ pub(crate) fn classify(error: &KrafkaError, stage: Stage) -> Classification {
         KrafkaError::Timeout { operation } if stage == Stage::Queueing && operation.contains("buffer memory") => {
             Classification::of(ErrorKind::Throttled)
         }
-        // The client refused the record itself: no repetition makes it fit.
+        // The client rejected the record itself, so a retry cannot succeed.
         KrafkaError::Config { .. } | KrafkaError::Protocol { .. } if stage == Stage::Queueing => {
             Classification::of(ErrorKind::Rejected)
         }
-        // A file that can't be read, a client whose settings contradict ours, a broker that is too old.
+        // A file is unreadable, a supplied client's settings conflict with the config, or the broker is too old.
         KrafkaError::Config { .. } if stage == Stage::Preparing => Classification::of(ErrorKind::Misconfigured),
         KrafkaError::Protocol { kind: krafka::ProtocolErrorKind::UnknownApiVersion, .. }
             if stage == Stage::Preparing =>
@@ -105,7 +105,7 @@ const fn remedy(code: ErrorCode) -> Option<&'static str> {
 fn classify_code(code: ErrorCode, stage: Stage) -> Classification {
     use ErrorCode as Code;
     match code {
-        // Of a topic that does not exist, does not let us write, or can't take what we send to it.
+        // The topic does not exist, denies writes or has settings that are incompatible with the producer.
         Code::UnknownTopicOrPartition
         | Code::UnknownTopicId
         | Code::InvalidTopic
@@ -123,7 +123,7 @@ fn classify_code(code: ErrorCode, stage: Stage) -> Classification {
         Code::MessageTooLarge | Code::RecordListTooLarge | Code::InvalidRecord => {
             classify_batch_error(ErrorKind::Rejected, stage)
         }
-        // Of the producer's own numbering, or of nothing in particular: none says whether the event was kept.
+        // These producer state, authentication and unspecified errors do not show whether the record was stored.
         Code::OutOfOrderSequenceNumber
         | Code::UnknownProducerId
         | Code::InvalidProducerEpoch
@@ -138,7 +138,7 @@ fn classify_code(code: ErrorCode, stage: Stage) -> Classification {
     }
 }
 
-/// A refusal of a batch, which is the event's own only when it was alone in it.
+/// Classifies the rejection of a batch. It is attributed to a record only if that record was alone in the batch.
 fn classify_batch_error(kind: ErrorKind, stage: Stage) -> Classification {
     match stage {
         Stage::QueuedAlone => Classification::of(kind),
@@ -154,7 +154,7 @@ const fn inconclusive(stage: Stage) -> ErrorKind {
     }
 }
 
-/// The code in `… last error: broker error: NotEnoughReplicas - …`: the client keeps it as a text alone.
+/// Extracts the code from `… last error: broker error: NotEnoughReplicas - …`. The client exposes it only as text.
 fn last_code(message: &str) -> Option<&str> {
     let (_, last) = message.rsplit_once("last error: ")?;
     last.strip_prefix("broker error: ")?.split_once(" - ").map(|(code, _)| code)

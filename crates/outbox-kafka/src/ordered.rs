@@ -1,7 +1,7 @@
-//! Decides which records may travel behind an earlier record of their aggregate. Pure.
+//! Decides which records may share a batch with an earlier record of their aggregate.
 //!
-//! Kafka stores a record batch entirely or not at all, but after a failed batch the client sends the partition's next one.
-//! A record may therefore follow its predecessor only within the same batch.
+//! Kafka stores a record batch entirely or not at all, but after a failed batch the client sends the partition's next
+//! one. A record may therefore follow its predecessor only within the same batch.
 //!
 //! The client also halves a batch that the broker finds too large, twice at most, and sends the pieces independently. A
 //! batch is kept within the topic's limit so that this does not happen. In case the limit has just been lowered, each
@@ -11,7 +11,7 @@ pub(crate) mod limits;
 
 use foldhash::HashMap;
 
-/// With framing and incompressible data, a piece stays under 128 KiB.
+/// The size limit for each quarter of a batch. With framing and incompressible data, a quarter stays under 128 KiB.
 pub(crate) const MAX_PIECE_BYTES: usize = 120 * 1024;
 
 /// A topic and a partition.
@@ -29,7 +29,8 @@ struct Batch {
 }
 
 impl<'a> Batches<'a> {
-    /// Adds a record to its partition's batch, unless the batch would exceed `limit` or have too large a piece.
+    /// Adds a record to its partition's batch and returns `true`, unless the batch would exceed `limit` or a quarter of
+    /// it could exceed [`MAX_PIECE_BYTES`].
     pub(crate) fn add(&mut self, partition: Partition<'a>, bytes: usize, limit: usize) -> bool {
         let batch = self.0.entry(partition).or_default();
         let grown = Batch { records: batch.records + 1, bytes: batch.bytes + bytes, largest: batch.largest.max(bytes) };
@@ -53,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_respects_the_topic_limit_and_the_piece_limit() {
+    fn batch_and_its_split_pieces_stay_within_size_limits() {
         let repeat = std::iter::repeat;
         assert_eq!(accepted(repeat(1_000), 50_000), 49);
         assert_eq!(accepted(repeat(1_024), 1 << 20), 480);

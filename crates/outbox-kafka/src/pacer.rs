@@ -1,7 +1,8 @@
 //! Limits the bytes handed to the client, so that records do not time out behind a quota.
 //!
-//! A broker that enforces a quota accepts a request and then stops reading from the connection. A record that is written
-//! when its delivery timeout expires becomes a duplicate. Records therefore wait here, where they can be returned unsent.
+//! A broker that enforces a quota accepts a request and then stops reading from the connection. A record that is
+//! written when its delivery timeout expires becomes a duplicate. Records therefore wait here, where they can be
+//! returned unsent.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -9,24 +10,24 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// Kafka measures quotas over about this long, and lets an idle client use a whole period's allowance at once.
+/// The approximate period over which Kafka measures quotas. An idle client may use a whole period's allowance at once.
 const QUOTA_PERIOD: Duration = Duration::from_secs(10);
 
-/// The client may hold this fraction of the bytes acknowledged in the last period. At any quota, sending them takes a little
-/// over a second.
+/// The window is the number of bytes acknowledged in the last period divided by this value. At any quota, sending a
+/// full window takes a little over a second.
 const WINDOW_DIVISOR: usize = 8;
 
-/// Takes 10 s at a quota of 50 KiB/s.
+/// The smallest window. Sending it takes 10 s at a quota of 50 KiB/s.
 const MIN_WINDOW_BYTES: usize = 512 * 1024;
 
 /// Without throttling, a record waits only this long. The window may be held by a partition whose leader is down.
 const UNTHROTTLED_WAIT: Duration = Duration::from_secs(1);
 
-/// The broker counts as throttling for this long after it last did.
+/// How long the client is considered throttled after the last observed throttle delay.
 const THROTTLE_EXPIRY: Duration = Duration::from_secs(30);
 
-/// The delay within one [`QUOTA_PERIOD`] that counts as throttling. The client also reports a delay of a few milliseconds
-/// when its thread is preempted just before a write.
+/// The delay within one [`QUOTA_PERIOD`] that counts as throttling. The client also reports a delay of a few
+/// milliseconds when its thread is preempted just before a write.
 const MIN_THROTTLE_DELAY_MS: u64 = 500;
 
 #[derive(Debug)]
@@ -35,7 +36,8 @@ struct State {
     /// Acknowledged bytes, decaying over [`QUOTA_PERIOD`].
     recent: usize,
     decayed: Instant,
-    /// The client's total throttle delay in milliseconds at the start of the current period, and that start.
+    /// The client's cumulative throttle delay in milliseconds when the current period began, and the time at which it
+    /// began.
     baseline: (u64, Instant),
     /// When the broker was last seen throttling.
     throttled: Option<Instant>,
@@ -61,7 +63,7 @@ pub(crate) struct Pacer {
     released: Notify,
 }
 
-/// Room for the first `records` of those offered. Dropping it frees the room.
+/// Space in the window for the first `records` of the offered records. Dropping the reservation releases the space.
 #[derive(Debug)]
 pub(crate) struct Reservation<'a> {
     pacer: &'a Pacer,
@@ -97,7 +99,8 @@ impl Pacer {
         state.is_throttled(now)
     }
 
-    /// Waits for room for at least one of the records with these sizes. Returns `None` at `deadline`.
+    /// Waits until the window has space for at least the first of the records with these sizes. Returns `None` at
+    /// `deadline`.
     pub(crate) async fn reserve(
         &self,
         sizes: &[usize],
@@ -173,7 +176,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn full_window_holds_records_back_only_while_throttled() {
+    async fn full_window_blocks_records_only_while_throttled() {
         let pacer = Pacer::new();
         let _full = pacer.try_reserve(&SIZES, false).unwrap();
         let deadline = || Instant::now() + QUOTA_PERIOD;

@@ -13,7 +13,7 @@ use crate::connection::{Session, with_timeout};
 /// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
 const PROBE_TOPIC: &str = "outbox-health-check";
 
-/// Asks the cluster for a sign of life, and for a topic if one is named.
+/// Describes `topic` if one is given, or else the cluster, and records in the session whether the cluster responded.
 pub(crate) async fn probe(session: &Session, topic: Option<&str>, config: &KafkaConfig) -> Result<(), PublishError> {
     let response = match topic {
         Some(topic) => {
@@ -24,7 +24,7 @@ pub(crate) async fn probe(session: &Session, topic: Option<&str>, config: &Kafka
             let options = DescribeClusterOptions::default().timeout(config.connect_timeout);
             let request = async {
                 match session.admin.describe_cluster(options).await {
-                    // Publishing does not need this permission, and the denial is a response.
+                    // Publishing does not need this permission, and the denial proves that the cluster responds.
                     Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),
                     Err(error) => {
                         session.record_error(&error);

@@ -1,4 +1,4 @@
-//! The publisher: encode, hand over, report.
+//! The public publisher, which encodes events, sends them on the worker thread and reports their outcomes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -34,9 +34,9 @@ const MAX_EXAMINED_TOPICS: usize = 20;
 pub struct KafkaPublisher {
     shared: Arc<Shared>,
     template: TopicTemplate,
-    /// The calls under way. Each is a task of its own, so that a dropped call leaves nothing half done.
+    /// The calls in progress. Each runs as a separate task, so dropping the caller's future does not interrupt it.
     calls: TaskTracker,
-    /// `None` with the caller's client.
+    /// `None` if the application supplied the client, in which case the shared worker is used.
     worker: Option<Worker>,
 }
 
@@ -65,7 +65,7 @@ impl KafkaPublisher {
     /// `aws_credentials` is called with `aws_region` for each new broker connection. Other mechanisms never call it.
     ///
     /// # Errors
-    /// Every invalid field of the config.
+    /// Returns all validation errors, each naming its field.
     pub fn connect_with<F, Fut>(config: KafkaConfig, aws_credentials: F) -> Result<Self, Errors<ConfigError>>
     where
         F: Fn(String) -> Fut + Send + Sync + 'static,
@@ -90,9 +90,9 @@ impl KafkaPublisher {
 
     /// Uses an existing client with its own TLS, credentials or proxy.
     ///
-    /// Ignores `brokers`, `client_id`, `tls` and its files, and `sasl` and its credentials. The client's `request_timeout` must be
-    /// at most `confirm_timeout`; otherwise every event is `Misconfigured`. [`Publisher::close`] closes this
-    /// publisher's producers and leaves the client open.
+    /// Ignores `brokers`, `client_id`, `tls` and its files, and `sasl` and its credentials. The client's
+    /// `request_timeout` must be at most `confirm_timeout`; otherwise every event is `Misconfigured`.
+    /// [`Publisher::close`] closes this publisher's producers and leaves the client open.
     ///
     /// # Errors
     /// Returns all validation errors, each naming its field.
@@ -111,11 +111,11 @@ impl KafkaPublisher {
         Self { shared, template, calls: TaskTracker::new(), worker }
     }
 
-    /// Describes each topic that cannot take ordered batches, with the remedy. For a template, examines up to 20 topics
-    /// that contain its literal text.
+    /// Returns a message with the cause and fix for each topic that cannot use ordered batches. For a template,
+    /// examines up to 20 topics that contain its literal text.
     ///
     /// # Errors
-    /// As [`Publisher::check`].
+    /// Returns the same errors as [`Publisher::check`].
     pub async fn unbatched_topics(&self) -> Result<Vec<String>, PublishError> {
         let template = self.template.clone();
         self.on_worker(|shared| async move {
@@ -191,7 +191,7 @@ impl KafkaPublisher {
         report
     }
 
-    /// The longest that a publish takes: connecting and finding topics, then waiting for the answers.
+    /// The maximum duration of a publish: connecting, fetching topic metadata and waiting for acknowledgements.
     fn max_publish_time(&self) -> Duration {
         let config = &self.shared.config;
         config.confirm_timeout.saturating_add(config.connect_timeout.saturating_mul(3))

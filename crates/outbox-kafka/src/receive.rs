@@ -1,13 +1,14 @@
-//! From a record back to its event, for consumers. Pure.
+//! Decodes a Kafka record into an event, for consumers.
 
 use krafka::ConsumerRecord;
 use outbox_core::wire::{Format, Received, Unreadable};
 
 use crate::encode::ATTRIBUTE_PREFIX;
 
-/// Reads a record that a relay published in this format.
+/// Decodes a record that a relay published in this format.
 ///
-/// With another client, [`Format::read`] does the same from the record's headers and value; the attribute prefix is `ce_`.
+/// With another client, [`Format::read`] does the same from the record's headers and value; the attribute prefix is
+/// `ce_`.
 ///
 /// ```no_run
 /// # async fn shows(record: krafka::ConsumerRecord) -> Result<(), Box<dyn std::error::Error>> {
@@ -41,7 +42,7 @@ mod tests {
     }
 
     #[test]
-    fn events_come_back_as_they_were() {
+    fn events_round_trip() {
         let topic = topic::parse("t").unwrap();
         round_trip::events_come_back(|format, event| {
             let sent = encode(event, &topic, &KafkaConfig::default().with_format(format.clone())).ok()?;
@@ -50,7 +51,7 @@ mod tests {
     }
 
     #[test]
-    fn foreign_records_are_read_or_refused() {
+    fn arbitrary_records_do_not_panic() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let value = |value: Vec<u8>| (!value.is_empty()).then(|| Bytes::from(value));
             let headers = headers.into_iter().map(|(name, bytes)| (name, value(bytes))).collect();

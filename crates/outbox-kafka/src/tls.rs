@@ -9,13 +9,13 @@ use outbox_core::PublishError;
 use crate::config::KafkaConfig;
 use crate::error::unavailable;
 
-/// How often certificates and authorities are read again. A broker's refusal of an old one looks like a lost connection, so
-/// the session would never end by it.
+/// The interval at which certificate and CA files are reloaded. A broker's rejection of an outdated certificate looks
+/// like a lost connection, so it would never cause the session to be replaced.
 pub(crate) const TLS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Trusts the system's CA certificates and `ca_file`. The client reads the files when it connects.
 pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
-    // Paths that are not UTF-8 were refused with the config.
+    // Config validation has already rejected paths that are not UTF-8.
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let mut tls = TlsConfig::new().with_native_roots();
     if let Some(file) = &config.ca_file {
@@ -27,8 +27,10 @@ pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
     tls
 }
 
-/// Under TLS 1.3 a broker refuses a client certificate only after the handshake. Its alert then meets the client's first
-/// request, and the client library may report no more than a closed connection.
+/// Suggests checking the client certificate when a TLS connection closes without an explanation.
+///
+/// Under TLS 1.3, a broker rejects a client certificate only after the handshake. Its alert races with the client's
+/// first request, so the client library may report only a closed connection.
 pub(crate) fn with_client_certificate_hint(error: PublishError, config: &KafkaConfig) -> PublishError {
     if config.tls && error.report().ends_with("connection closed") {
         let detail = "no connection to kafka: closed right after the TLS handshake; the client certificate may be missing or rejected";

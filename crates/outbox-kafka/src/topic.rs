@@ -1,9 +1,9 @@
-//! Topics that Kafka takes, whatever stands in the event. Pure.
+//! Renders valid Kafka topic names from templates and arbitrary event data. Performs no I/O.
 //!
-//! Kafka allows `a-z A-Z 0-9 . _ -`, so `%` can't escape here; `_` does. In data every other character, and the
-//! separator `.`, becomes `_` with two upper-case hexadecimal digits for each of its bytes. An `_` of the data stays as
-//! it is unless it could be read as such an escape, so `order_placed` stays and no two values give the same token.
-//! <https://kafka.apache.org/documentation/#topicconfigs>
+//! Kafka allows only `a-z A-Z 0-9 . _ -`, so the escape character is `_` instead of `%`. In event data, each byte of a
+//! disallowed character or of the separator `.` becomes `_` and two uppercase hexadecimal digits. An `_` is escaped
+//! only if it could be mistaken for an escape sequence, so `order_placed` is unchanged and distinct values yield
+//! distinct tokens. See <https://kafka.apache.org/documentation/#topicconfigs>.
 
 use std::fmt::Write as _;
 
@@ -12,13 +12,13 @@ use outbox_core::{Envelope, PublishError, TopicSyntax, TopicTemplate};
 
 use crate::error::rejected;
 
-/// Kafka keeps a topic's partition in a directory of its name, a dash and a number, hence a file name's 255 bytes less
-/// these. `Topic.MAX_NAME_LENGTH` of Apache Kafka.
+/// Apache Kafka's `Topic.MAX_NAME_LENGTH`. A partition's directory name consists of the topic, a dash and the partition
+/// number, and must fit into 255 bytes.
 const MAX_TOPIC_BYTES: usize = 249;
 
 const SYNTAX: TopicSyntax = TopicSyntax::new(MAX_TOPIC_BYTES).with_separator('.');
 
-/// Parses a template and checks its own text.
+/// Parses a template and validates its literal text.
 pub(crate) fn parse(template: &str) -> Result<TopicTemplate, String> {
     let parsed = TopicTemplate::parse(template, SYNTAX).map_err(|error| error.to_string())?;
     if let Some(illegal) = parsed.literals().flat_map(str::chars).find(|c| !is_legal(*c)) {
@@ -32,16 +32,17 @@ pub(crate) fn parse(template: &str) -> Result<TopicTemplate, String> {
     Ok(parsed)
 }
 
-/// The topic of one event.
+/// Renders the topic for an event.
 ///
 /// # Errors
-/// `Rejected`: a header is missing that the template names, or the topic is too long.
+/// Returns `Rejected` if the event lacks a header that the template uses, or if the topic is too long.
 pub(crate) fn render(template: &TopicTemplate, event: &Envelope, format: &Format) -> Result<String, PublishError> {
     let push = if matches!(format, Format::Debezium) { push_as_debezium } else { push_escaped };
     template.render_with(event, push).map_err(|error| rejected(error.to_string()).with_source(error))
 }
 
-/// As it is, where Kafka allows it: consumers know the topics that Debezium's router has made.
+/// Appends the value unescaped if Kafka allows it, to match the topic names that Debezium's outbox event router
+/// produces.
 fn push_as_debezium(topic: &mut String, value: &str) {
     if value.chars().all(is_legal) && !matches!(value, "." | "..") {
         topic.push_str(value);
@@ -57,7 +58,7 @@ fn push_escaped(topic: &mut String, value: &str) {
             continue;
         }
         for byte in c.encode_utf8(&mut [0; 4]).bytes() {
-            let _ = write!(topic, "_{byte:02X}"); // writing to a String can't fail
+            let _ = write!(topic, "_{byte:02X}"); // writing to a String cannot fail
         }
     }
 }
@@ -66,7 +67,8 @@ fn is_legal(c: char) -> bool {
     c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-')
 }
 
-/// Whether what follows an `_` could be read as the digits of an escape; the value's end could be followed by any text.
+/// Whether the text after an `_` could be parsed as the digits of an escape sequence. The end of the value counts as a
+/// match, because any text may follow it.
 fn may_begin_an_escape(rest: &str) -> bool {
     rest.bytes().take(2).all(|byte| matches!(byte, b'0'..=b'9' | b'A'..=b'F'))
 }
@@ -87,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn data_stays_in_its_token_and_is_always_legal() {
+    fn event_data_is_escaped_into_one_valid_token() {
         let check = |template: &str, aggregate_id: &str, topic: &str| {
             let rendered = render(&parse(template).unwrap(), &event(aggregate_id), &Format::Plain).unwrap();
             assert_eq!(rendered, topic);
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn debeziums_topics_stay_as_they_are() {
+    fn debezium_format_keeps_valid_topic_names_unescaped() {
         let template = parse("outbox.event.{aggregate_id}").unwrap();
         for (value, token) in [("USER_ACCOUNT", "USER_ACCOUNT"), ("com.acme.Order", "com.acme.Order"), ("a b", "a_20b")]
         {
@@ -117,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_values_give_the_same_token() {
+    fn distinct_values_escape_to_distinct_tokens() {
         let alphabet = ["_", "2", "E", "e", ".", "é", "-", "x"];
         let mut values = vec![String::new()];
         for _ in 0..4 {
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn bad_templates_and_events_are_named() {
+    fn invalid_templates_and_events_are_rejected_with_details() {
         let check = |template: &str, problem: &str| assert_eq!(parse(template).unwrap_err(), problem);
         check("", "`` is not a valid topic name");
         check("..", "`..` is not a valid topic name");

@@ -1,4 +1,7 @@
-//! Sends the records of one call in waves that the pacer admits, and resends rejected batches one record at a time.
+//! Sends the records of one call and waits for their acknowledgements.
+//!
+//! Records are sent in *waves*: groups of consecutive records that fit into the pacer's window. If the broker rejects a
+//! batch, its records are resent one at a time.
 
 use std::error::Error as _;
 use std::ops::Range;
@@ -19,7 +22,7 @@ use crate::ordered::limits::Limits;
 use crate::ordered::{Batches, Partition};
 use crate::probe::probe;
 
-/// The client takes 4,096 commands per turn, and may seal a batch between turns.
+/// The client's send loop handles 4,096 commands per iteration, and may seal a batch between iterations.
 const MAX_ORDERED_RECORDS: usize = 4_000;
 
 /// An encoded event.
@@ -31,7 +34,7 @@ pub(crate) struct Item {
 
 type Queued = Result<DeliveryHandle, PublishError>;
 
-/// One outcome for each record, in order. Everything has an end before `deadline`, which also bounds each wait.
+/// Sends the records and returns their outcomes in the same order. Records that are unfinished at `deadline` fail.
 pub(crate) async fn transmit(
     session: &Session,
     limits: &Limits,
@@ -40,7 +43,7 @@ pub(crate) async fn transmit(
     config: &KafkaConfig,
 ) -> Vec<Outcome> {
     let all = |error: &PublishError| vec![Err(error.clone()); items.len()];
-    // The topic is asked for below; here only whether anybody is there.
+    // Check only that the cluster responds. Each wave looks up its own topics.
     if session.needs_probe()
         && let Err(error) = probe(session, None, config).await
         && error.kind() == ErrorKind::Unavailable
@@ -68,7 +71,7 @@ pub(crate) async fn transmit(
         session.pacer.acknowledged(acknowledged.map(|(_, bytes)| bytes).sum());
         outcomes.extend(wave);
     }
-    // Keeps the pacer's measurement current.
+    // Called for its side effect, which updates the pacer's throttle measurement.
     session.is_throttled();
     call.scope_timeouts_to_topics(&mut outcomes).await;
     outcomes
@@ -79,7 +82,8 @@ fn not_sent(is_throttled: bool) -> PublishError {
     PublishError::new(ErrorKind::Throttled, format!("{cause}; nothing was sent"))
 }
 
-/// Seals the open batches, which the first poll of a flush does. Waiting would include the records of other calls.
+/// Closes the open batches so that the client sends them. The first poll of a flush does this; awaiting the flush would
+/// also wait for the records of other calls.
 fn seal(producer: &Producer) {
     let _ = producer.flush().now_or_never();
 }
@@ -93,8 +97,8 @@ struct Call<'a> {
 }
 
 impl Call<'_> {
-    /// Sends the items in `range`. `earlier` has the outcomes of all items before it, and `unusable` the topics that have
-    /// failed in this call.
+    /// Sends the items in `range`. `earlier` has the outcomes of all items before it, and `unusable` the topics that
+    /// have failed in this call.
     async fn send_wave(
         &self,
         range: Range<usize>,
@@ -131,8 +135,8 @@ impl Call<'_> {
         outcomes
     }
 
-    /// Queues one batch per partition, with as many records of each aggregate as fit. Leaves out the topics that have no
-    /// aggregate with several records. `start` is the index of the first item in the call.
+    /// Queues one batch per partition, with as many records of each aggregate as fit. Skips topics in which no
+    /// aggregate has more than one record. `start` is the index of `items[0]` within the call.
     async fn queue_ordered_batches(
         &self,
         items: &[Item],
@@ -194,7 +198,8 @@ impl Call<'_> {
             if let Err(error) = &outcome {
                 match error.kind() {
                     ErrorKind::Rejected => {}
-                    // What held one of a topic up holds all of it up: waiting again for each would take for ever.
+                    // The error applies to all records of this topic. Waiting for it again for each would take too
+                    // long.
                     ErrorKind::Misconfigured if error.topic().is_some() => {
                         unusable.insert(record.topic.clone(), error.clone());
                     }
@@ -219,7 +224,7 @@ impl Call<'_> {
         }
     }
 
-    /// The outcome of a record, and whether it has to be sent alone to know more.
+    /// Waits for a record's outcome. Also returns whether its batch was rejected, so that it must be resent alone.
     async fn await_outcome(
         &self,
         delivery: Result<DeliveryHandle, PublishError>,
@@ -249,26 +254,27 @@ impl Call<'_> {
         }
     }
 
-    /// Sends each suspect in a batch of its own, so that the broker's refusal can be tied to the event.
+    /// Resends each record of a rejected batch in a batch of its own, to identify the record that the broker rejects.
     async fn resend_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
         let alone: Vec<(&Record, ProducerKind)> =
             suspects.iter().map(|index| (&items[*index].record, ProducerKind::Single)).collect();
         let queued = self.queue(alone.iter().copied(), &mut HashMap::default()).await;
         for ((index, delivery), (record, _)) in suspects.into_iter().zip(queued).zip(alone) {
-            // One that did not even get into the buffer keeps its outcome: it was sent once already.
+            // A record that cannot be queued again keeps its earlier outcome, because it has already been sent once.
             if delivery.is_ok() {
                 outcomes[index] = self.await_outcome(delivery, record, Stage::QueuedAlone).await.0;
             }
         }
     }
 
-    /// A leader that can't be reached or does not answer is no event's fault, and no reason to keep what goes to other topics.
+    /// Restricts delivery timeouts to their topics if the cluster still responds. An unreachable or unresponsive
+    /// partition leader is not caused by an event and must not block other topics.
     async fn scope_timeouts_to_topics(&self, outcomes: &mut [Outcome]) {
         let timed_out: Vec<usize> = (0..outcomes.len()).filter(|at| is_delivery_timeout(&outcomes[*at])).collect();
         if timed_out.is_empty() {
             return;
         }
-        // Any word of the cluster's will do, a refusal too.
+        // Any response, including an error, shows that the cluster is reachable.
         match timeout_at(self.deadline, probe(self.session, None, self.config)).await {
             Err(_) => return,
             Ok(Err(error)) if error.kind() == ErrorKind::Unavailable => return,
@@ -306,14 +312,15 @@ impl Call<'_> {
             _ => format!("topic `{topic}` did not accept the event"),
         };
         let publish_error = PublishError::new(classification.kind, detail).with_source(with_remedy(error));
-        // An unknown error code may be the broker's answer to every record.
+        // The broker may return an unknown error code for every record, so it does not prove that this one is at fault.
         let publish_error =
             if classification.kind == ErrorKind::Failed { publish_error.ambiguous() } else { publish_error };
         if classification.only_topic { publish_error.with_topic(topic) } else { publish_error }
     }
 }
 
-/// Not answered in time, however often the client asked, or never sent for want of a leader.
+/// Whether the client's delivery timeout expired, because its retries got no acknowledgement or the partition had no
+/// leader.
 fn is_delivery_timeout(outcome: &Outcome) -> bool {
     outcome.as_ref().is_err_and(|error| {
         matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable)

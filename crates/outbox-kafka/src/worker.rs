@@ -1,7 +1,7 @@
 //! The thread on which a publisher's calls and its client's send loop run.
 //!
-//! Sharing one thread keeps the send loop from running while a call queues the records of an ordered batch. Otherwise the
-//! client could seal or expire the batch halfway, and store its second half without the first.
+//! Sharing one thread keeps the send loop from running while a call queues the records of an ordered batch. Otherwise
+//! the client could seal or expire the batch halfway, and store its second half without the first.
 
 use std::io;
 use std::sync::OnceLock;
@@ -12,11 +12,11 @@ use tokio::sync::oneshot;
 
 use crate::error::unavailable;
 
-/// The thread starts on first use and ends when this is dropped.
+/// A single-threaded runtime. Its thread starts on first use and ends when the worker is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct Worker(OnceLock<io::Result<(Handle, oneshot::Sender<()>)>>);
 
-/// For clients that the caller owns. Their connections must outlive the publisher that opened them.
+/// The worker for clients that the application supplies. Their connections must outlive the publisher that opened them.
 pub(crate) static SHARED: Worker = Worker(OnceLock::new());
 
 impl Worker {

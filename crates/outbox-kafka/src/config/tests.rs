@@ -7,12 +7,12 @@ fn problems(config: &KafkaConfig) -> Vec<String> {
 }
 
 #[test]
-fn the_defaults_are_valid() {
+fn default_config_is_valid() {
     assert_eq!(problems(&KafkaConfig::default()), [""; 0]);
 }
 
 #[test]
-fn each_problem_is_named_with_its_field_and_without_a_secret() {
+fn validation_errors_name_the_field_and_omit_secrets() {
     let check = |config: KafkaConfig, expected: &[&str]| {
         let found = problems(&config);
         assert_eq!(found, expected);
@@ -70,7 +70,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
 }
 
 #[test]
-fn it_reads_units_and_lists_and_refuses_unknown_keys() {
+fn deserialization_parses_units_and_lists_and_rejects_unknown_keys() {
     let read = |json: &str| serde_json::from_str::<KafkaConfig>(json);
     let config = read(
         r#"{"brokers":["a:1","b:2"],"confirm_timeout":"7s","max_message_bytes":"64KiB","sasl":"scram-sha-512",

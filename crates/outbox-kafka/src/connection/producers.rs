@@ -18,10 +18,10 @@ const MAX_BATCH_BYTES: usize = 4 * MAX_PIECE_BYTES;
 const MAX_REQUEST_BYTES: usize = 1_000_000;
 /// An allowance for the framing of a request.
 const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
-/// The limit on records in the client, or two of the largest messages if that is more. Beyond it events are throttled.
+/// The size of the producer buffer, unless two maximum-size messages need more. Events are throttled when it is full.
 const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 
-/// Which producer sends a record.
+/// Selects the producer that sends a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProducerKind {
     Batched,
@@ -32,7 +32,7 @@ pub(crate) enum ProducerKind {
 }
 
 impl ProducerKind {
-    /// Returns this lane unless a record of this size does not fit its requests.
+    /// Returns this kind, or `Large` if a record of this size does not fit into a normal request.
     pub(crate) const fn for_size(self, bytes: usize) -> Self {
         if bytes > MAX_REQUEST_BYTES - REQUEST_OVERHEAD_BYTES { Self::Large } else { self }
     }

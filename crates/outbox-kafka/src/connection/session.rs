@@ -17,17 +17,17 @@ use crate::config::KafkaConfig;
 use crate::error::{Stage, classify, unavailable, with_remedy};
 use crate::pacer::Pacer;
 
-/// A topic's partition count is read again at this age, so that no record is partitioned by one older than 5 s.
+/// The age at which a topic's partition count is refreshed, so that no record is partitioned by a count older than 5 s.
 const MAX_TOPIC_AGE: Duration = Duration::from_secs(4);
 
 pub(crate) const QUOTA_EXCEEDED: &str =
     "kafka is throttling this client because it exceeds a quota (producer_byte_rate or request_percentage)";
-/// Topics known to exist, remembered so that a batch costs no question. Beyond it all are asked for again.
+/// The size limit of the topic cache, which saves a metadata request per batch. The cache is cleared when it is full.
 const MAX_CACHED_TOPICS: usize = 10_000;
 
 pub(super) const NO_CONNECTION: &str = "no connection to kafka";
 
-/// A producer with its identity at the cluster, and what is known by way of it.
+/// A Kafka client, its idempotent producers and the topic metadata cached through it.
 pub(crate) struct Session {
     kafka: Kafka,
     pub(crate) admin: AdminClient,
@@ -35,17 +35,17 @@ pub(crate) struct Session {
     pub(crate) pacer: Pacer,
     /// When each usable topic was last described.
     described_topics: Mutex<HashMap<String, Instant>>,
-    /// Something went unanswered: a sign of life is needed before the next events are queued. Otherwise they would
-    /// wait in the client for a broker that is away, and nobody could tell whether they were sent.
+    /// Set after a request got no response. A health check must then run before more records are queued. Otherwise they
+    /// would wait in the client for an unavailable broker, and it would be unknown whether they were sent.
     probe_required: AtomicBool,
-    /// The producer, or the login, can't go on.
+    /// Set after a fatal producer or authentication error. The session must then be replaced.
     broken: AtomicBool,
 }
 
 impl Session {
     pub(super) async fn open(kafka: Kafka, config: &KafkaConfig, limit: Duration) -> Result<Self, PublishError> {
         let producers = Producers::new(kafka.clone());
-        // The producer ID is the first request to an advertised address.
+        // The request for a producer ID is the first one that goes to an advertised address.
         if let Err(error) = with_timeout(producers.get(ProducerKind::Batched, config), limit, NO_CONNECTION).await {
             return Err(with_advertised_addresses(error, &kafka).await);
         }
@@ -74,7 +74,7 @@ impl Session {
         self.pacer.observe(self.kafka.metrics().connections.throttle_delay_ms)
     }
 
-    /// Describes the topics that are new or were described too long ago, and returns the errors of unusable ones.
+    /// Fetches metadata for uncached and stale topics, and returns an error for each topic that is unusable.
     pub(crate) async fn refresh_topics<'t>(
         &self,
         topics: impl IntoIterator<Item = &'t str>,
@@ -192,8 +192,8 @@ impl Session {
         self.broken.load(Ordering::Relaxed)
     }
 
-    /// Draws conclusions from an error: a fenced producer or a refused login ends the session, so that the next one
-    /// has a new identity and reads its files anew.
+    /// Marks the session as broken after a fatal error, such as a fenced producer or failed authentication. The next
+    /// session gets a new producer ID and reloads its files.
     pub(crate) fn record_error(&self, error: &KrafkaError) {
         if error.is_fatal() {
             self.broken.store(true, Ordering::Relaxed);
@@ -249,7 +249,7 @@ async fn with_advertised_addresses(error: PublishError, kafka: &Kafka) -> Publis
     ))
 }
 
-/// Bounds a question to the cluster.
+/// Applies a timeout to a request that carries no records, and classifies its error.
 pub(crate) async fn with_timeout<T>(
     request: impl Future<Output = krafka::Result<T>>,
     limit: Duration,

@@ -28,9 +28,9 @@ fn encoded(event: &Envelope) -> Result<Record, PublishError> {
     encode(event, &topic::parse("{aggregate_type}.{event_type}").unwrap(), &config())
 }
 
-/// The contract with consumers: what stands in these files is what they read.
+/// The golden files define the wire format that consumers depend on.
 #[test]
-fn each_format_is_as_its_golden_file_says() {
+fn formats_match_golden_files() {
     let text = |bytes: &Option<Bytes>| String::from_utf8(bytes.as_ref().unwrap().to_vec()).unwrap();
     for name in FORMATS {
         let config = config().with_format(name.parse().unwrap());
@@ -38,7 +38,7 @@ fn each_format_is_as_its_golden_file_says() {
         let mut found = String::new();
         for (title, event) in golden::events() {
             let record = encode(&event, &template, &config).unwrap();
-            // The client chooses both: the partition by the key, the time when it sends.
+            // The client derives the partition from the key and sets the timestamp when it sends.
             assert_eq!((record.partition, record.timestamp), (None, None));
             let mut parts = vec![("(topic)".to_owned(), record.topic.clone()), ("(key)".to_owned(), text(&record.key))];
             parts.extend(record.headers.iter().map(|(name, value)| (name.clone(), text(value))));
@@ -49,7 +49,7 @@ fn each_format_is_as_its_golden_file_says() {
 }
 
 #[test]
-fn bytes_keep_their_content_type_and_any_text_passes_as_it_is() {
+fn binary_payload_key_and_headers_are_not_escaped() {
     let mut event = event();
     event.payload = Payload::bytes(vec![0xff, 0], "application/x-protobuf");
     event.aggregate_id = "ключ\n".into();
@@ -64,7 +64,7 @@ fn bytes_keep_their_content_type_and_any_text_passes_as_it_is() {
 }
 
 #[test]
-fn system_names_win_in_any_case() {
+fn system_headers_override_event_headers_case_insensitively() {
     let mut event = event();
     event.headers = Headers::from([
         ("Event-ID".into(), "forged".into()),
@@ -76,19 +76,19 @@ fn system_names_win_in_any_case() {
     assert_eq!(record.headers.len(), 6);
 }
 
-/// The bytes of a batch with one record, written out by hand after the message format of Kafka's documentation.
+/// The expected sizes of single-record batches are derived from the message format in Kafka's documentation.
 #[test]
-fn the_size_is_that_of_the_batch_on_the_wire() {
+fn batch_size_matches_the_wire_format() {
     let check = |key: usize, value: usize, headers: &[(usize, usize)], bytes: usize| {
         let mut record = Record::new("t", vec![0; value]).key(vec![0; key]);
         let header = |(name, value): &(usize, usize)| ("n".repeat(*name), Some(vec![0; *value].into()));
         record.headers = headers.iter().map(header).collect();
         assert_eq!(batch_bytes(&record), bytes, "{key} {value} {headers:?}");
     };
-    // 61 fixed, 1 length, 3 attributes and differences, 1 + 1 key, 1 + 1 value, 1 number of headers
+    // 61 bytes of batch header, 1 of length, 3 of attributes and deltas, 2 of key, 2 of value and 1 of header count.
     check(1, 1, &[], 70);
     check(1, 1, &[(1, 1)], 74);
-    // 63 is the last length in one byte, both of the value and of the record
+    // 63 is the largest length that fits into a one-byte varint. These cases cross it for the record and for the value.
     check(0, 57, &[], 125);
     check(0, 58, &[], 127);
     check(0, 63, &[], 132);
@@ -98,7 +98,7 @@ fn the_size_is_that_of_the_batch_on_the_wire() {
 }
 
 #[test]
-fn what_can_never_pass_is_rejected_with_the_figures() {
+fn unsendable_events_are_rejected_with_details() {
     let check = |change: &dyn Fn(&mut Envelope), report: &str| {
         let mut event = event();
         change(&mut event);
@@ -124,11 +124,11 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     assert!(encoded(&largest).is_ok());
 }
 
-/// Java's client chooses a partition by its murmur2 of the key. The values are those of its own test,
-/// `UtilsTest.testMurmur2` of Apache Kafka, and the partition is `toPositive(hash) % partitions` as in
+/// The Java client partitions by the Murmur2 hash of the key. The expected hashes come from Apache Kafka's
+/// `UtilsTest.testMurmur2`, and the partition is `toPositive(hash) % partitions` as in
 /// `BuiltInPartitioner.partitionForKey`.
 #[test]
-fn the_partition_is_the_one_that_javas_client_chooses() {
+fn murmur2_partition_matches_the_java_client() {
     let check = |key: &str, hash: i32, of_3: i32, of_12: i32| {
         let ours = krafka::producer::murmur2(key.as_bytes()).cast_signed();
         assert_eq!(ours, hash, "{key}");

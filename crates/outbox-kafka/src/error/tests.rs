@@ -8,7 +8,7 @@ use super::*;
 const STAGES: [Stage; 4] = [Preparing, Queueing, Queued, QueuedAlone];
 
 #[test]
-fn every_code_has_its_kind_at_every_stage() {
+fn broker_error_codes_map_to_expected_kind_at_each_stage() {
     let check = |codes: &[Code], kinds: [ErrorKind; 4], only_topic: bool, rejects_batch: bool| {
         for code in codes {
             for (stage, kind) in STAGES.into_iter().zip(kinds) {
@@ -60,7 +60,7 @@ fn every_code_has_its_kind_at_every_stage() {
 }
 
 #[test]
-fn every_other_error_has_its_kind_at_every_stage() {
+fn client_errors_map_to_expected_kind_at_each_stage() {
     let check = |error: KrafkaError, kinds: [ErrorKind; 4]| {
         for (stage, kind) in STAGES.into_iter().zip(kinds) {
             assert_eq!(classify(&error, stage), Classification::of(kind), "{error:?} {stage:?}");
@@ -109,10 +109,10 @@ fn every_other_error_has_its_kind_at_every_stage() {
     }
 }
 
-/// No path from a missing answer to *not sent*: whatever the client says of a queued event, only its own statement
-/// that it never left, or a broker's word about the topic, the cluster or the load, is anything but unconfirmed.
+/// A missing acknowledgement must never be reported as "not sent". A queued record is `Unconfirmed` unless the client
+/// states that it was never written, or the broker reports a topic, cluster or load problem.
 #[test]
-fn a_queued_event_is_never_called_unavailable_but_by_the_clients_own_word() {
+fn no_broker_error_marks_a_queued_record_as_unavailable() {
     for code in -1..=140 {
         let kind = classify(&KrafkaError::broker(Code::from_i16(code), "x"), Queued).kind;
         assert!(matches!(kind, Unconfirmed | Misconfigured | Throttled), "{code}: {kind}");

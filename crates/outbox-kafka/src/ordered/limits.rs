@@ -1,4 +1,5 @@
-//! The batch size that each topic accepts. Ordered batches need it, because the client splits a batch that is too large.
+//! Reads and caches the maximum batch size of each topic. Ordered batches must stay within it, because the client
+//! splits a batch that is too large.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -11,13 +12,13 @@ use crate::config::KafkaConfig;
 /// A broker rejects a batch that exceeds either setting.
 const SETTINGS: [&str; 2] = ["max.message.bytes", "segment.bytes"];
 
-/// A limit is read again at this age.
+/// The age at which a cached limit is refreshed.
 const MAX_AGE: Duration = Duration::from_secs(4);
 
-/// The delay after a failure, which is usually a missing privilege that the broker logs each time.
+/// The delay before retrying a failed lookup. The usual cause is a missing privilege, which the broker logs each time.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Beyond this, all topics are described again.
+/// The cache is cleared when it holds this many topics.
 const MAX_TOPICS: usize = 10_000;
 
 /// Each topic's limit, if known, and when to read it again.
@@ -29,7 +30,7 @@ impl Limits {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the limit could not be read recently.
+    /// Whether the topic has no known limit because a recent lookup failed.
     pub(crate) fn is_unavailable(&self, topic: &str) -> bool {
         self.topics().get(topic).is_some_and(|(limit, due)| limit.is_none() && Instant::now() < *due)
     }
@@ -49,7 +50,7 @@ impl Limits {
             if known.len() >= MAX_TOPICS {
                 known.clear();
             }
-            // A cluster that is failing over says nothing about privileges.
+            // A transient error, such as a failover, does not indicate a missing privilege, so it is retried sooner.
             let is_persistent = described.as_ref().is_err_and(|failure| !failure.is_transient);
             let previous = known
                 .insert(topic.to_owned(), (limit, Instant::now() + if is_persistent { RETRY_DELAY } else { MAX_AGE }));

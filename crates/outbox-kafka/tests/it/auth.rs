@@ -30,7 +30,7 @@ async fn oauth_client_credentials_are_exchanged_for_a_token() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rejected_oauth_client_is_an_outage() {
+async fn rejected_oauth_client_is_reported_as_unavailable() {
     let mut mock = Managed::start().await;
     let url = mock.token_endpoint(401, r#"{"error":"invalid_client"}"#).await;
     let publisher = connect(mock.config().with_oauth_client(url, "relay", "hunter2"));

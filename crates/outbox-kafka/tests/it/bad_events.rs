@@ -1,4 +1,4 @@
-//! Sizes and names at the edge of what Kafka takes.
+//! Events that exceed Kafka's limits, and keys and headers with unusual characters.
 
 use outbox_core::{ErrorKind, Headers, Payload};
 use outbox_kafka::{Compression, KafkaConfig};
@@ -6,9 +6,9 @@ use outbox_kafka::{Compression, KafkaConfig};
 use crate::conformance::{Harness, proxied};
 use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish};
 
-/// And rows 2 and 3 of what makes an event poison: one of a hundred, ninety-nine delivered.
+/// For each cause of rejection, one event in a batch of 100 is invalid, and the other 99 must be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
+async fn invalid_event_is_rejected_without_affecting_its_batch() {
     let Some(Harness { topic, proxy, config, gateway: _gateway, .. }) = proxied(Compression::None).await else {
         return;
     };
@@ -47,15 +47,15 @@ async fn one_bad_event_of_each_kind_leaves_ninety_nine() {
     check(50, Headers::new(), None, missing).await;
     let headers = Headers::from([("prefix".into(), long(240))]);
     check(51, headers, None, "the topic has 272 bytes, the broker allows 249").await;
-    assert_eq!(proxy.accepted(), connections, "nothing of this may cost a connection");
+    assert_eq!(proxy.accepted(), connections, "invalid events must not cause a reconnect");
 
     let arrived = topic.arrived(delivered.len()).await;
-    assert_eq!(arrived_ids(&arrived), ids(&delivered), "each once, and none of the bad ones");
+    assert_eq!(arrived_ids(&arrived), ids(&delivered), "only the valid events must arrive, each once");
 }
 
-/// Kafka carries any bytes in keys and headers: nothing is encoded, nothing starts another header.
+/// Kafka accepts arbitrary bytes in keys and headers, so nothing is escaped and header injection is impossible.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn any_text_in_keys_and_headers_arrives_as_it_is() {
+async fn arbitrary_keys_and_headers_arrive_unchanged() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));

@@ -1,4 +1,4 @@
-//! The conformance suite, per configuration.
+//! Runs the publisher conformance suite with and without compression.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ mod lz4 {
     outbox_testkit::publisher_suite!(super::lz4_compression);
 }
 
-/// Long enough for a healthy broker on a busy machine, short enough for the suite.
+/// A timeout that is long enough for a healthy broker on a busy machine but keeps the suite fast.
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn none() -> Option<Harness> {
@@ -34,7 +34,7 @@ async fn lz4_compression() -> Option<Harness> {
     proxied(Compression::Lz4).await
 }
 
-/// A topic on the shared broker, which publishers reach only through the proxy.
+/// Creates a topic on the shared broker, which publishers reach only through the fault proxy.
 pub(crate) async fn proxied(compression: Compression) -> Option<Harness> {
     let broker = address()?;
     let proxy = FaultProxy::start(&broker).await.unwrap();
@@ -115,7 +115,7 @@ impl PublisherHarness for Harness {
         true
     }
 
-    /// This broker keeps no users; a login and what hides its password are tested in `answers`.
+    /// The shared broker has no authentication. Password redaction is tested in `responses`.
     fn secrets(&self) -> Vec<String> {
         Vec::new()
     }

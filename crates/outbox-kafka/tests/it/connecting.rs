@@ -1,4 +1,4 @@
-//! Bootstrap servers and the addresses that they advertise.
+//! Bootstrap servers, advertised addresses and clients supplied by the application.
 
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ async fn listener_scheme_is_accepted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unreachable_advertised_address_is_named() {
+async fn error_names_the_unreachable_advertised_address() {
     let Some(address) = address() else { return };
     let closed = format!("127.0.0.1:{}", free_port().unwrap());
     let gateway = Gateway::start(&address, &closed).await.unwrap();
@@ -33,7 +33,7 @@ async fn unreachable_advertised_address_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_the_user_brings_stays_the_users() {
+async fn supplied_client_is_validated_and_left_open() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let second = Duration::from_secs(1);
@@ -48,7 +48,7 @@ async fn a_client_that_the_user_brings_stays_the_users() {
     assert_eq!(error(&publish(&publisher, &batch).await[0]).kind(), ErrorKind::Unavailable);
     let again = KafkaPublisher::from_client(supplied, options.clone()).unwrap();
     let more = events(20);
-    assert!(publish(&again, &more).await.iter().all(Result::is_ok), "the client lives on");
+    assert!(publish(&again, &more).await.iter().all(Result::is_ok), "the client must remain usable");
     assert_eq!(arrived_ids(&topic.arrived(40).await), ids(batch.iter().chain(&more)));
 
     let slow = client(Duration::from_secs(60)).await.unwrap();

@@ -1,4 +1,4 @@
-//! A topic under a name of its own, and what came into it.
+//! Shared test fixtures: uniquely named topics, sample events and polling.
 
 pub(crate) mod java_client;
 pub(crate) mod managed;
@@ -20,7 +20,8 @@ use uuid::Uuid;
 pub(crate) const PARTITIONS: i32 = 3;
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The shared broker's `host:port`, or a visible skip. It may start a broker, hence blocks.
+/// Returns the shared broker's `host:port`, or records that the test is skipped. Blocks, because it may start the
+/// broker.
 pub(crate) fn address() -> Option<String> {
     let url = tokio::task::block_in_place(shared_or_skip)?;
     Some(url.trim_start_matches("kafka://").to_owned())
@@ -48,7 +49,7 @@ impl Topic {
         Self { name, broker: broker.to_owned(), client, reader: Mutex::default() }
     }
 
-    /// A topic that exists.
+    /// Picks a name and creates the topic.
     pub(crate) async fn created(broker: &str) -> Self {
         let topic = Self::bare(broker).await;
         topic.create(&topic.name).await;
@@ -73,7 +74,7 @@ impl Topic {
         .await;
     }
 
-    /// Everything since the beginning, once there are at least `count` records; what there is after [`PATIENCE`].
+    /// Returns all records of the topic as soon as there are at least `count`, or when [`PATIENCE`] has elapsed.
     pub(crate) async fn records(&self, count: usize) -> Vec<ConsumerRecord> {
         let mut reader = self.reader.lock().await;
         let deadline = tokio::time::Instant::now() + PATIENCE;
@@ -98,7 +99,8 @@ impl Topic {
         }
         let consumer = reader.consumer.as_ref().unwrap();
         let deadline = tokio::time::Instant::now() + PATIENCE;
-        // Count again after each poll: records that arrive meanwhile must not stand in for unread ones of another partition.
+        // Count again after each poll. Otherwise new records could be mistaken for the unread records of another
+        // partition.
         while reader.records.len() < tokio::task::block_in_place(count).unwrap() {
             assert!(tokio::time::Instant::now() < deadline, "read only {} records", reader.records.len());
             reader.records.extend(consumer.poll(Duration::from_secs(1)).await.unwrap());
@@ -113,8 +115,8 @@ impl Topic {
 fn arrived(record: &ConsumerRecord) -> Arrived {
     let text = |value: &Option<bytes::Bytes>| String::from_utf8(value.as_ref().unwrap().to_vec()).unwrap();
     let headers: BTreeMap<_, _> = record.headers.iter().map(|(name, value)| (name.clone(), text(value))).collect();
-    assert_eq!(record.headers.len(), headers.len(), "no header twice");
-    assert_eq!(text(&record.key), headers["aggregate-id"], "the key is the aggregate's id");
+    assert_eq!(record.headers.len(), headers.len(), "duplicate header name");
+    assert_eq!(text(&record.key), headers["aggregate-id"], "the key must be the aggregate ID");
     Arrived { event_id: headers["event-id"].clone(), headers, body: record.value.clone().unwrap() }
 }
 
@@ -122,7 +124,7 @@ pub(crate) fn connect(config: KafkaConfig) -> KafkaPublisher {
     KafkaPublisher::connect(config).unwrap()
 }
 
-/// Events of as many aggregates.
+/// Returns `count` events, each of a different aggregate.
 pub(crate) fn events(count: i64) -> Vec<Envelope> {
     let event = |number: i64| {
         Envelope::new(
@@ -145,7 +147,7 @@ pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> V
     report.expect("publish did not return").into_outcomes(events.len())
 }
 
-/// Asks again and again until it is so; panics after [`PATIENCE`].
+/// Polls until the condition holds. Panics after [`PATIENCE`].
 pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     let polling = async {
@@ -153,7 +155,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
             ticks.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, polling).await.expect("it never came to be so");
+    tokio::time::timeout(PATIENCE, polling).await.expect("timed out waiting for the condition");
 }
 
 pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
@@ -170,5 +172,5 @@ pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
 
 #[track_caller]
 pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("it can't have been confirmed")
+    outcome.as_ref().expect_err("expected the publish to fail")
 }

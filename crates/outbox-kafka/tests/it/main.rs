@@ -1,6 +1,7 @@
-//! The publisher against a real broker, and against one that answers as told where no real one can be brought to.
+//! Integration tests of the publisher against real Kafka brokers, and against a fake broker for faults that a real one
+//! cannot produce on demand.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
 mod auth;
 mod bad_events;

@@ -1,4 +1,4 @@
-//! The oldest tested Apache Kafka.
+//! Compatibility with the oldest tested version of Apache Kafka.
 
 use outbox_core::{ErrorKind, Payload, Publisher};
 use outbox_kafka::KafkaConfig;

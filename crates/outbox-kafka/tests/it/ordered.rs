@@ -1,4 +1,4 @@
-//! Ordered batches: the broker stores a prefix of each aggregate's events, whatever fails.
+//! Ordered batches: after any failure, the broker has stored a prefix of each aggregate's events.
 
 use krafka::Kafka;
 use krafka::admin::{ConfigOp, ConfigResource};
@@ -11,7 +11,7 @@ use tokio::task::block_in_place;
 
 use crate::fixture::{PARTITIONS, Topic, address, connect, error, events, publish, until};
 
-/// Events of one aggregate, with payloads of these sizes.
+/// Returns events of one aggregate, with payloads of these sizes.
 fn aggregate_events(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
     let sizes: Vec<usize> = sizes.into_iter().collect();
     let mut batch = events(i64::try_from(sizes.len()).unwrap());
@@ -29,7 +29,7 @@ async fn in_order(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome
 #[track_caller]
 fn prefix(outcomes: &[Outcome]) -> usize {
     let length = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
-    assert!(outcomes[length..].iter().all(Result::is_err), "an event passed event {length}");
+    assert!(outcomes[length..].iter().all(Result::is_err), "a later event overtook event {length}");
     length
 }
 
@@ -63,7 +63,7 @@ async fn one_call_stores_hundreds_of_events_of_one_aggregate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_passes_an_event_above_the_topic_limit() {
+async fn later_events_do_not_overtake_an_oversized_event() {
     let Some(address) = address() else { return };
     let topic = Topic::bare(&address).await;
     let limit = [("max.message.bytes", "20000")];
@@ -75,12 +75,12 @@ async fn nothing_passes_an_event_above_the_topic_limit() {
     assert_stored(&topic, &events[..70]).await;
 
     let pipelined = publish(&publisher, &events[70..]).await;
-    assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events pass");
+    assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events overtake");
 }
 
 /// The publisher still has the old limit, so the broker rejects its batches and the client splits them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_passes_an_event_above_a_limit_that_was_just_lowered() {
+async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowered() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
@@ -105,7 +105,7 @@ async fn nothing_passes_an_event_above_a_limit_that_was_just_lowered() {
 
 /// The fake broker has no `DescribeConfigs`, like a cluster that denies it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn unknown_limit_means_one_event_per_aggregate_unless_it_is_configured() {
+async fn unreadable_topic_limit_disables_batching_unless_configured() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
     let (config, events) =

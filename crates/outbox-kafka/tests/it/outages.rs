@@ -1,4 +1,4 @@
-//! A broker that is killed while events are on their way.
+//! Broker crashes while events are in flight.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,8 +17,8 @@ const ROUNDS: i64 = 40;
 const EVENTS: usize = 20_000;
 const KILLS: usize = 3;
 
-/// What a relay does: of one aggregate the next event only when the one before it is confirmed. Twenty thousand events,
-/// three kills.
+/// Publishes 20,000 events while the broker is killed three times. Like the relay, the test sends an aggregate's next
+/// event only after the previous one is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
     let started = tokio::task::block_in_place(|| require_or_skip("kafka", Kafka::start(Options::default())));
@@ -44,7 +44,7 @@ async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
     kinds.extend(failures.keys());
     let transient = [ErrorKind::Unavailable, ErrorKind::Unconfirmed];
     assert!(kinds.iter().all(|kind| transient.contains(kind)), "unexpected kind in {kinds:?}");
-    assert!(failures.values().sum::<usize>() > 0, "the kills were felt");
+    assert!(failures.values().sum::<usize>() > 0, "no publish failed during the kills");
 
     let arrived = topic.arrived(EVENTS).await;
     let mut seen = HashSet::new();
@@ -56,12 +56,13 @@ async fn own_broker_killed_three_times_loses_nothing_and_keeps_order() {
             assert!(before.is_none_or(|before| before < number), "out of order: {number} after {before:?}");
         }
     }
-    assert_eq!(seen.len(), EVENTS, "all have arrived, {} copies beside", arrived.len() - seen.len());
-    println!("{EVENTS} events, {} copies, refusals on the way: {failures:?}", arrived.len() - EVENTS);
+    assert_eq!(seen.len(), EVENTS, "events were lost ({} duplicates)", arrived.len() - seen.len());
+    println!("{EVENTS} events, {} duplicates, failures: {failures:?}", arrived.len() - EVENTS);
     publisher.close().await;
 }
 
-/// Sends round after round until all is confirmed; returns the number of each event, and how often it failed how.
+/// Sends one event per aggregate in each round, retrying until all are acknowledged. Returns the round of each event ID
+/// and the number of failures of each kind.
 async fn send_all(
     publisher: &dyn Publisher,
     confirmed: &AtomicUsize,
@@ -86,7 +87,7 @@ async fn send_all(
             }
             remaining = retries;
             if !remaining.is_empty() {
-                // As a relay does, it waits for a sign of life.
+                // Like the relay, wait for a successful health check before retrying.
                 until(|| async { publisher.check().await.is_ok() }).await;
             }
         }

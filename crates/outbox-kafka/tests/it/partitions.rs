@@ -1,4 +1,4 @@
-//! Which partition receives an aggregate's events.
+//! Assignment of aggregates to partitions.
 
 use std::time::Duration;
 
@@ -52,9 +52,9 @@ async fn crc32_partitioner_agrees_with_librdkafka() {
     assert_eq!(partitions, checksums.map(|checksum| checksum % PARTITIONS.cast_unsigned()));
 }
 
-/// The broker puts each key where Java's client would have put it.
+/// Each record is stored in the partition that the Java client would choose for its key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_aggregate_keeps_to_the_partition_of_javas_client() {
+async fn default_partitioner_agrees_with_the_java_client() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
@@ -70,6 +70,6 @@ async fn each_aggregate_keeps_to_the_partition_of_javas_client() {
         assert_eq!(record.partition, positive % PARTITIONS);
     }
     let partition_of = |key: &[u8]| records.iter().find(|r| r.key.as_deref() == Some(key)).unwrap().partition;
-    // Hashes of Java's own test: -973932308 and 479470107.
+    // The Java client's tests give the hashes of these keys as -973932308 and 479470107.
     assert_eq!((partition_of(b"21"), partition_of(b"abc")), (0, 0));
 }

@@ -9,7 +9,7 @@ use crate::fixture::managed::Managed;
 use crate::fixture::{connect, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn denied_probe_proves_the_broker_is_up() {
+async fn health_check_succeeds_when_describe_cluster_is_denied() {
     let mock = Managed::start().await;
     mock.broker.set_api_versions(ApiKey::DescribeCluster, 0, 0);
     let publisher = connect(mock.config().with_topic("{aggregate_type}"));

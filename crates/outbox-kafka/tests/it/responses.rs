@@ -1,5 +1,5 @@
-//! Answers that no real broker here can be brought to give: lost after the append, refused by code, logins. The client
-//! library's fake broker speaks the real protocol.
+//! Responses that a real broker cannot produce on demand: lost acknowledgements, specific error codes and failed
+//! authentication. These tests use the client library's fake broker, which speaks the real protocol.
 
 use std::time::Duration;
 
@@ -11,7 +11,8 @@ use outbox_kafka::{KafkaConfig, KafkaPublisher, SaslMechanism};
 use crate::fixture::{connect, error, events, publish, until};
 
 const TOPIC: &str = "orders";
-/// For what is to fail. A busy machine may be slower: what is to succeed takes longer, or is tried again.
+/// The timeout for operations that are expected to fail. Operations that must succeed use a longer timeout or are
+/// retried, because a busy machine may exceed this one.
 const SHORT: Duration = Duration::from_secs(1);
 
 async fn broker(partitions: i32) -> FakeBroker {
@@ -24,12 +25,13 @@ fn config(broker: &FakeBroker) -> KafkaConfig {
     KafkaConfig::new(broker.bootstrap_servers()).with_topic(TOPIC)
 }
 
-/// It gives up soon.
+/// Returns a publisher whose operations time out quickly.
 fn with_short_timeouts(broker: &FakeBroker) -> KafkaPublisher {
     connect(config(broker).with_confirm_timeout(SHORT).with_connect_timeout(SHORT))
 }
 
-/// The same, and connected before anything goes wrong: a busy machine may take longer for that than it waits.
+/// Like `with_short_timeouts`, but connects before the test injects a fault. On a busy machine, connecting may take
+/// several attempts.
 async fn connected_with_short_timeouts(broker: &FakeBroker) -> KafkaPublisher {
     let publisher = with_short_timeouts(broker);
     until(|| async { publish(&publisher, &events(1)).await[0].is_ok() }).await;
@@ -45,9 +47,9 @@ fn lose_responses(broker: &FakeBroker, times: u32, fault: &Control) {
     broker.on_times(ApiKey::Produce, times, move |_| lose.clone());
 }
 
-/// The client asks again with the same sequence number, the broker knows it: kept once, and a true confirm.
+/// The client retries with the same sequence number, so the broker acknowledges the batch without storing it twice.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_that_is_lost_once_is_asked_for_again() {
+async fn lost_acknowledgement_is_retried_without_duplicates() {
     let broker = broker(1).await;
     lose_responses(&broker, 1, &Control::Disconnect);
     let outcomes = publish(&connect(config(&broker)), &events(20)).await;
@@ -56,7 +58,7 @@ async fn an_answer_that_is_lost_once_is_asked_for_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_answer_that_never_comes_is_unconfirmed_however_it_is_lost() {
+async fn missing_acknowledgement_is_unconfirmed() {
     for fault in [Control::Silence, Control::Disconnect, Control::Error(ErrorCode::RequestTimedOut)] {
         let broker = broker(1).await;
         let publisher = connected_with_short_timeouts(&broker).await;
@@ -64,22 +66,22 @@ async fn an_answer_that_never_comes_is_unconfirmed_however_it_is_lost() {
         lose_responses(&broker, 1000, &fault);
         for outcome in publish(&publisher, &events(20)).await {
             assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{fault:?}: {}", error(&outcome).report());
-            // Where the broker surely answers questions, the topic is paused and no event charged.
+            // If the broker still responds to other requests, the error must pause the topic and use no attempt.
             let must_pause = matches!(fault, Control::Error(_));
             assert!(!must_pause || error(&outcome).topic().is_some(), "{fault:?}: {}", error(&outcome).report());
         }
-        assert_eq!(stored(&broker), before + 20, "{fault:?}: it was kept, once");
+        assert_eq!(stored(&broker), before + 20, "{fault:?}: each record must be stored once");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refusal_is_called_by_its_code() {
+async fn broker_errors_are_classified_and_name_their_code() {
     use ErrorKind::{Failed, Misconfigured, Rejected, Throttled, Unconfirmed};
     let check = async |code: ErrorCode, is_stored: bool, kind: ErrorKind, only_topic: bool| {
         let broker = broker(1).await;
         let refuse = Control::Error(code);
         let refuse = if is_stored { Control::ApplyThen(Box::new(refuse)) } else { refuse };
-        // The client repeats a retriable error until the timeout. Any other error ends the call.
+        // The client retries a retriable error until the timeout. Any other error ends the call.
         let publisher =
             if code.is_retriable() { connected_with_short_timeouts(&broker).await } else { connect(config(&broker)) };
         broker.on(ApiKey::Produce, move |_| refuse.clone());
@@ -91,7 +93,7 @@ async fn a_refusal_is_called_by_its_code() {
             assert!(error.report().contains(&format!("{code:?}")), "{code:?}: {}", error.report());
         }
         broker.clear_hooks();
-        println!("{code:?}: it must go on afterwards");
+        println!("{code:?}: waiting for the publisher to recover");
         until(|| async { publish(&publisher, &events(2)).await.iter().all(Result::is_ok) }).await;
     };
     check(ErrorCode::TopicAuthorizationFailed, false, Misconfigured, true).await;
@@ -108,7 +110,7 @@ async fn a_refusal_is_called_by_its_code() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_that_vanishes_under_way_is_misconfigured_until_it_is_back() {
+async fn topic_deleted_between_publishes_is_misconfigured_until_recreated() {
     let broker = broker(3).await;
     let publisher = with_short_timeouts(&broker);
     until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
@@ -123,11 +125,12 @@ async fn a_topic_that_vanishes_under_way_is_misconfigured_until_it_is_back() {
     until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
 }
 
-/// A broker refuses a batch and does not say for which event. Sent one by one, only the culprit is refused.
+/// The broker rejects a batch without naming the invalid record. When each is resent alone, only that record is
+/// rejected.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_event_that_spoils_a_batch_is_found_among_its_neighbours() {
+async fn invalid_record_is_isolated_from_its_rejected_batch() {
     let broker = broker(1).await;
-    // The first request carries all ten; the others one each, in order.
+    // The first request carries all ten records. The following requests carry one each, in order.
     broker.on(ApiKey::Produce, |request| match request.api_call_index {
         0 | 4 => Control::Error(ErrorCode::InvalidRecord),
         _ => Control::Pass,
@@ -141,10 +144,10 @@ async fn the_event_that_spoils_a_batch_is_found_among_its_neighbours() {
     assert_eq!((stored(&broker), broker.request_count(ApiKey::Produce)), (9, 11));
 }
 
-/// Another producer with this identity, as after a restore of the cluster: the session is given up, the next one has
-/// an identity of its own.
+/// Another producer has the same producer ID, as can happen after a cluster is restored. The publisher must open a new
+/// session with a new ID.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_fenced_producer_is_replaced() {
+async fn fenced_producer_is_replaced() {
     let broker = broker(1).await;
     let publisher = connect(config(&broker));
     broker.on_times(ApiKey::Produce, 2, |_| Control::Error(ErrorCode::InvalidProducerEpoch));
@@ -157,7 +160,7 @@ async fn a_fenced_producer_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_gives_no_identity_is_misconfigured() {
+async fn denied_producer_id_request_is_misconfigured() {
     let broker = broker(1).await;
     broker.on(ApiKey::InitProducerId, |_| Control::Error(ErrorCode::ClusterAuthorizationFailed));
     let publisher = connect(config(&broker));
@@ -167,9 +170,9 @@ async fn a_cluster_that_gives_no_identity_is_misconfigured() {
     assert_eq!(stored(&broker), 0);
 }
 
-/// More than the client may hold: what finds no room is throttled, not queued without end.
+/// The batch exceeds the client's buffer. Records that do not fit must be throttled instead of waiting indefinitely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn records_behind_an_unanswered_one_are_returned_unsent() {
+async fn records_behind_an_unacknowledged_record_are_throttled() {
     let broker = broker(1).await;
     broker.on(ApiKey::Produce, |_| Control::Silence);
     let mut batch = events(40);
@@ -185,7 +188,7 @@ async fn records_behind_an_unanswered_one_are_returned_unsent() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_login_is_accepted_or_refused_with_its_cause_and_without_its_password() {
+async fn sasl_failure_names_the_cause_and_omits_the_password() {
     let broker = broker(1).await;
     broker.require_sasl_plain("relay", "right-password");
     let with = |password: &str| config(&broker).with_sasl(SaslMechanism::Plain, "relay", password);
@@ -205,9 +208,10 @@ async fn a_login_is_accepted_or_refused_with_its_cause_and_without_its_password(
     assert_eq!(stored(&broker), 3);
 }
 
-/// Our count must be the broker's: an event is refused here exactly when its batch would be larger than the limit.
+/// The publisher must compute the same size as the broker, and reject an event exactly when its batch exceeds the
+/// limit.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_largest_message_is_counted_to_the_byte() {
+async fn message_size_limit_matches_the_stored_batch_size_exactly() {
     let largest = |batch: &[Envelope], limit: usize| {
         let (broker, batch) = (broker(1), batch.to_vec());
         async move {
@@ -223,7 +227,7 @@ async fn the_largest_message_is_counted_to_the_byte() {
         let (outcome, written) = largest(&batch, 1 << 20).await;
         let (written, limit) = (written.unwrap(), written.unwrap().max(2048));
         assert!(outcome.is_ok());
-        assert!(largest(&batch, limit).await.0.is_ok(), "{written} bytes must pass");
+        assert!(largest(&batch, limit).await.0.is_ok(), "{written} bytes must be accepted");
         if limit == written {
             let (outcome, stored_bytes) = largest(&batch, written - 1).await;
             assert!(error(&outcome).report().contains(&format!("{written} bytes")), "{outcome:?}");
@@ -234,7 +238,7 @@ async fn the_largest_message_is_counted_to_the_byte() {
 
 /// `close` returns although the broker never responds.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_close_ends_while_answers_are_missing() {
+async fn close_returns_while_acknowledgements_are_outstanding() {
     let broker = broker(1).await;
     let publisher = std::sync::Arc::new(connected_with_short_timeouts(&broker).await);
     let before = broker.request_count(ApiKey::Produce);

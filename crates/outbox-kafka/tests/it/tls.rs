@@ -16,10 +16,10 @@ use tokio::task::JoinHandle;
 use crate::fixture::tls::acceptor;
 use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, until};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// A broker behind an end of TLS.
+/// The shared broker behind a TLS terminator.
 struct TlsBroker {
     address: String,
     topic: Topic,
@@ -29,7 +29,7 @@ struct TlsBroker {
 }
 
 impl TlsBroker {
-    /// `clients`: the authority whose clients alone are let in.
+    /// Starts the terminator. If `clients` is given, it requires a client certificate issued by that CA.
     async fn start(identity: &Identity, clients: Option<&Authority>) -> Option<Self> {
         let acceptor = acceptor(identity, clients);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -44,8 +44,8 @@ impl TlsBroker {
                 tokio::spawn(async move {
                     let mut client = match acceptor.accept(client).into_fallible().await {
                         Ok(client) => client,
-                        // What some of these tests want. Closed at once, with the client's first request unread, the
-                        // connection would be reset and the alert with the cause lost on the way.
+                        // Some tests expect the handshake to fail. Drain the socket, because closing it with the
+                        // client's first request unread would reset the connection and lose the TLS alert.
                         Err((_, mut socket)) => {
                             let _ = socket.shutdown().await;
                             let _ = tokio::io::copy(&mut socket, &mut tokio::io::sink()).await;
@@ -74,7 +74,7 @@ impl TlsBroker {
         self.config().with_ca_file(self.file("ca.pem", &authority.pem()))
     }
 
-    /// Events pass.
+    /// Asserts that events are delivered and the health check succeeds.
     async fn assert_publishes(&self, config: KafkaConfig) {
         let publisher = connect(config);
         let batch = events(20);
@@ -85,7 +85,7 @@ impl TlsBroker {
         assert_eq!(arrived_ids(&self.topic.arrived(20).await), ids(&batch));
     }
 
-    /// Publish and check fail with one of `causes`, without waiting for `confirm_timeout`.
+    /// Asserts that publishing and the health check fail with one of `causes`, without waiting for `confirm_timeout`.
     async fn assert_fails(&self, config: KafkaConfig, kind: ErrorKind, causes: &[&str]) {
         let publisher = connect(config.with_confirm_timeout(HOUR));
         for _ in 0..2 {
@@ -108,7 +108,7 @@ impl Drop for TlsBroker {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_of_ones_own_is_trusted_when_it_is_named() {
+async fn private_ca_is_trusted_only_when_configured() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
     let Some(server) = TlsBroker::start(&identity, None).await else { return };
@@ -120,7 +120,7 @@ async fn an_authority_of_ones_own_is_trusted_when_it_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_for_another_host_is_refused() {
+async fn reject_certificate_for_another_host() {
     let authority = Authority::new();
     let identity = authority.issue("elsewhere.test", Validity::Valid);
     let Some(server) = TlsBroker::start(&identity, None).await else { return };
@@ -130,7 +130,7 @@ async fn a_certificate_for_another_host_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_expired_certificate_is_refused() {
+async fn reject_expired_certificate() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Expired);
     let Some(server) = TlsBroker::start(&identity, None).await else { return };
@@ -138,7 +138,7 @@ async fn an_expired_certificate_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_certificate_opens_what_is_closed_without() {
+async fn mutual_tls_requires_a_trusted_client_certificate() {
     let (authority, clients) = (Authority::new(), Authority::new());
     let identity = authority.issue("localhost", Validity::Valid);
     let Some(server) = TlsBroker::start(&identity, Some(&clients)).await else { return };
@@ -146,7 +146,7 @@ async fn a_client_certificate_opens_what_is_closed_without() {
         let cert = server.file("client.pem", &identity.cert_pem);
         server.trusting(&authority).with_client_certificate(cert, server.file("client.key", &identity.key_pem))
     };
-    // The client library loses the alert now and then.
+    // The client library sometimes loses the TLS alert.
     let lost = "the client certificate may be missing or rejected";
     let required = ["CertificateRequired", lost];
     server.assert_fails(server.trusting(&authority), ErrorKind::Unavailable, &required).await;
@@ -156,9 +156,9 @@ async fn a_client_certificate_opens_what_is_closed_without() {
     server.assert_publishes(with(&clients.issue("relay", Validity::Valid))).await;
 }
 
-/// The choice of a crypto provider is the application's, before our first connection and after it.
+/// The application must be able to install its crypto provider even after the publisher's first connection.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it() {
+async fn publisher_uses_the_application_crypto_provider_and_installs_none() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
     let Some(server) = TlsBroker::start(&identity, None).await else { return };
@@ -169,9 +169,9 @@ async fn the_applications_crypto_provider_is_used_and_none_is_installed_for_it()
     assert!(provider.was_used());
 }
 
-/// A file that is not there yet is named, and read when it is there.
+/// The error names the missing file, and a later connection attempt reads it again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_file_is_named_and_used_once_it_is_there() {
+async fn missing_ca_file_is_reported_and_loaded_once_created() {
     let authority = Authority::new();
     let identity = authority.issue("localhost", Validity::Valid);
     let Some(server) = TlsBroker::start(&identity, None).await else { return };
@@ -184,9 +184,9 @@ async fn a_missing_file_is_named_and_used_once_it_is_there() {
     until(|| async { publisher.check().await.is_ok() }).await;
 }
 
-/// Nobody talks TLS at the other end.
+/// The shared broker's listener is plaintext, so the handshake must fail without waiting for `confirm_timeout`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_broker_without_tls_is_unavailable_soon() {
+async fn tls_connection_to_a_plaintext_broker_fails_fast() {
     let Some(address) = crate::fixture::address() else { return };
     let publisher = connect(KafkaConfig::new(&address).with_tls().with_confirm_timeout(HOUR));
     let check = publisher.check().await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Where events go: topics that are missing, appear and vanish, partitions, and a client that the user brings.
+//! Topics that are missing, created late or deleted.
 
 use std::time::Duration;
 
@@ -7,12 +7,12 @@ use outbox_kafka::KafkaConfig;
 
 use crate::fixture::{Topic, address, arrived_ids, connect, error, events, ids, publish, until};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
-/// The missing topic is named, holds nobody else up, and is used once it exists.
+/// The error names the missing topic, other topics are not delayed, and publishing succeeds once the topic is created.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
+async fn missing_topic_fails_only_its_events_until_created() {
     let Some(address) = address() else { return };
     let existing = Topic::created(&address).await;
     let missing = Topic::bare(&address).await;
@@ -45,9 +45,9 @@ async fn a_missing_topic_fails_alone_and_is_used_once_it_is_there() {
     assert_eq!(arrived, ids(&unroutable));
 }
 
-/// The health check detects the deletion first. Produce errors for unknown topics are covered in `answers`.
+/// The health check detects the deletion first. Produce errors for unknown topics are covered in `responses`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_topic_that_vanishes_is_misconfigured_until_it_is_back() {
+async fn deleted_topic_is_misconfigured_until_recreated() {
     let Some(address) = address() else { return };
     let topic = Topic::created(&address).await;
     let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
