@@ -1,5 +1,5 @@
-//! Who we are: a password, a token or a credentials file. Files are read at each connect, so that what was renewed is
-//! taken up without a restart.
+//! Credentials for the server: a password, token, NKey or credentials file. Files are read on every connect, so rotated
+//! credentials take effect without a restart.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -9,7 +9,7 @@ use async_nats::ConnectOptions;
 /// How the publisher authenticates.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) enum Credentials {
-    /// Without anything; a client certificate may still say who we are.
+    /// No credentials. A client certificate may still identify the publisher.
     Anonymous,
     Password {
         user: String,
@@ -21,16 +21,17 @@ pub(crate) enum Credentials {
     },
     Token(String),
     TokenFile(PathBuf),
-    /// A user's JWT with its seed, as `nsc generate creds` writes it.
+    /// A file with a user JWT and its seed, as written by `nsc generate creds`.
     CredsFile(PathBuf),
     Nkey(String),
 }
 
 impl Credentials {
-    /// Adds the login to the options, reading its file if there is one.
+    /// Adds the credentials to the options, reading them from their file if necessary.
     ///
     /// # Errors
-    /// When the file can't be read or holds no credentials; the text names the file and no secret.
+    /// Fails if the file is unreadable or contains no credentials. The error names the file and never contains a
+    /// secret.
     pub(crate) async fn apply(&self, options: ConnectOptions) -> std::io::Result<ConnectOptions> {
         Ok(match self.clone() {
             Self::Anonymous => options,
@@ -41,7 +42,7 @@ impl Credentials {
             Self::TokenFile(file) => options.token(read_line(&file).await?),
             Self::CredsFile(file) => {
                 let text = read_text(&file).await?;
-                // The library's error may quote what it read.
+                // Discard the library's error, because it may quote the file's contents.
                 options.credentials(&text).map_err(|_| {
                     let problem = format!("{} does not contain a user JWT and seed", file.display());
                     std::io::Error::new(std::io::ErrorKind::InvalidData, problem)
@@ -51,7 +52,7 @@ impl Credentials {
     }
 }
 
-/// Tells the kind and the file, never a secret.
+/// Shows the authentication method and file path, but no secret.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -66,7 +67,7 @@ impl fmt::Debug for Credentials {
     }
 }
 
-/// A secret of one line; the line's end is not part of it.
+/// Reads a single-line secret and strips the trailing newline.
 async fn read_line(file: &Path) -> std::io::Result<String> {
     Ok(read_text(file).await?.trim_end_matches(['\r', '\n']).to_owned())
 }
@@ -77,7 +78,7 @@ async fn read_text(file: &Path) -> std::io::Result<String> {
         .map_err(|_| std::io::Error::new(std::io::ErrorKind::InvalidData, format!("{}: not UTF-8", file.display())))
 }
 
-/// Reads a file off the runtime's threads; an error names the file.
+/// Reads a file on the blocking thread pool. Errors name the file.
 pub(crate) async fn read_bytes(file: &Path) -> std::io::Result<Vec<u8>> {
     let path = file.to_owned();
     tokio::task::spawn_blocking(move || outbox_tls::read(&path)).await?

@@ -1,4 +1,4 @@
-//! JetStream's fast batch protocol with gap mode `fail`, in which a stream stores a prefix of a batch. Pure.
+//! JetStream's fast batch protocol with gap mode `fail`, in which a stream stores a prefix of a batch. Performs no I/O.
 //!
 //! The protocol is specified in ADR-50 of the NATS architecture repository, and needs nats-server 2.14.
 
@@ -6,13 +6,14 @@ use serde::Deserialize;
 
 use crate::response::{ApiError, NO_RESPONDERS};
 
-/// Ends every reply subject of a batch.
+/// The last token of every reply subject in a batch.
 pub(crate) const SUFFIX: &str = "$FI";
 
-/// The stream does not have `allow_batched`.
+/// The JetStream error code for a stream that does not have `allow_batched`.
 const NOT_ENABLED: u64 = 10205;
 
-/// Messages per flow control reply. The replies are ignored, because `max_in_flight` bounds the unacknowledged messages.
+/// Messages per flow control reply. The replies are ignored, because `max_in_flight` bounds the unacknowledged
+/// messages.
 const FLOW: u16 = 1_000;
 
 /// Returns the part of a reply subject that follows the batch ID. Positions start at 1.
@@ -30,7 +31,7 @@ pub(crate) fn position(reply_subject: &str) -> Option<usize> {
     reply_subject.strip_suffix(SUFFIX)?.rsplit('.').nth(2)?.parse().ok()
 }
 
-/// What a batch revealed about its stream.
+/// Whether a stream accepts batches, as far as the replies to one batch show.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Support {
     /// The stream with this name accepts batches.
@@ -44,7 +45,7 @@ pub(crate) enum Support {
 pub(crate) struct BatchResult {
     /// The length of the prefix that is known to be stored.
     pub(crate) stored: usize,
-    /// Reported only for a batch of one message.
+    /// Whether the stream reported a duplicate, which it does only for a batch of one message.
     pub(crate) duplicate: bool,
     pub(crate) support: Support,
 }
@@ -67,11 +68,11 @@ struct BatchResponse {
     error: Option<ApiError>,
 }
 
-/// Follows the replies to one batch.
+/// Tracks the replies to one batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Progress {
     length: usize,
-    /// The number of messages before the first that was refused.
+    /// The number of messages before the first rejected one.
     before_first_error: usize,
 }
 
@@ -80,7 +81,7 @@ impl Progress {
         Self { length, before_first_error: length }
     }
 
-    /// Takes a reply to the message at `position`, and returns the result if the batch has ended.
+    /// Handles a reply to the message at `position`, and returns the result if the batch has ended.
     pub(crate) fn reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<BatchResult> {
         if status == Some(NO_RESPONDERS) {
             return self.record_error(position, Support::Unknown);
@@ -112,7 +113,8 @@ impl Progress {
         }
     }
 
-    /// The message after a refused one ends the batch with an acknowledgement, unless it is refused too.
+    /// Records a rejected message. The next message ends the batch with an acknowledgement unless it is rejected too,
+    /// so an error ends the batch only at the last position.
     fn record_error(&mut self, position: usize, support: Support) -> Option<BatchResult> {
         self.before_first_error = self.before_first_error.min(position.saturating_sub(1));
         (position == self.length).then(|| BatchResult::unacknowledged(support))
@@ -134,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_acknowledgement_with_a_sequence_confirms_a_prefix() {
+    fn batch_prefix_is_confirmed_only_by_an_ack_with_a_sequence_number() {
         let all = r#"{"stream":"S","seq":9,"batch":"b","count":5}"#;
         assert_eq!(stored(&[(1, r#"{"type":"ack","seq":3,"msgs":500}"#), (2, "{}"), (3, ERROR)]), None);
         assert_eq!(stored(&[(5, all)]), Some(5));

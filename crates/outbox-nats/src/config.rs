@@ -1,4 +1,4 @@
-//! What can be set about the publisher, with the reason for each default.
+//! Publisher configuration, its defaults and its validation.
 
 mod address;
 
@@ -13,32 +13,34 @@ use serde::Deserialize;
 use self::address::Servers;
 use crate::auth::Credentials;
 
-/// The standard port on localhost.
+/// The default server URL: the standard port on localhost.
 pub const DEFAULT_URL: &str = "nats://localhost:4222";
-/// Two tokens, so that streams and consumers can filter by aggregate type, event type or both.
+/// The default subject template. It has two tokens so that streams and consumers can filter by aggregate type, event
+/// type or both.
 pub const DEFAULT_TOPIC: &str = "{aggregate_type}.{event_type}";
-/// Allows a loaded stream several seconds to acknowledge. Twice this plus the connect timeout stays below the relay's
-/// 30 s publish timeout.
+/// The default acknowledgement timeout, which gives a loaded stream several seconds. Twice this value plus the connect
+/// timeout stays below the relay's publish timeout of 30 s.
 pub const DEFAULT_CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Allows for slow DNS resolution as well as the handshake.
+/// The default connect timeout, which allows for slow DNS resolution as well as the handshake.
 pub const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// The server's own default for `max_payload`: <https://docs.nats.io/running-a-nats-service/configuration>.
+/// The default body size limit, equal to the server's default `max_payload`:
+/// <https://docs.nats.io/running-a-nats-service/configuration>.
 pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 1024 * 1024;
-/// About one second of work for a stream that flushes each message to disk (about 1,250 messages per second).
+/// The default limit on unacknowledged events. It is about one second of work for a stream that flushes each message to
+/// disk (about 1,250 messages per second).
 pub const DEFAULT_MAX_IN_FLIGHT: usize = 1000;
 
-/// What a server reads as one line of the protocol (`max_control_line`, 4096 by default), less the reply subject and
-/// the two sizes that stand beside the subject. A longer line closes the connection.
+/// The server's protocol line limit (`max_control_line`, 4,096 bytes by default), minus space for the reply subject and
+/// two size fields. The server closes the connection on a longer line.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
-/// The client library keeps as many answers of a subscription.
 /// With the longest subject, the reply subject must still fit into the server's control line of 4,096 bytes.
 const MAX_INBOX_PREFIX_BYTES: usize = 40;
 const MAX_IN_FLIGHT: usize = 65_536;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
-/// A server takes no larger `max_payload`.
+/// The largest `max_payload` that a server accepts.
 const MAX_MESSAGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// A space ends a subject in the protocol, so it is refused in templates like a wildcard.
+/// A space ends a subject in the protocol, so templates must not contain one, just as they must not contain wildcards.
 const SUBJECT: TopicSyntax = TopicSyntax::new(MAX_SUBJECT_BYTES).with_separator('.').with_wildcards(&['*', '>', ' ']);
 
 /// NATS publisher settings. Durations and sizes are strings with units when deserialized.
@@ -46,11 +48,12 @@ const SUBJECT: TopicSyntax = TopicSyntax::new(MAX_SUBJECT_BYTES).with_separator(
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct NatsConfig {
-    /// `nats://user:password@host:port`, or `tls://` for TLS from the start; several servers of one cluster separated
-    /// by commas. User and password are URL-encoded; a name alone is a token. Default [`DEFAULT_URL`].
+    /// `nats://user:password@host:port`, or `tls://` to require TLS. Separate the URLs of several cluster nodes with
+    /// commas. The user and password are URL-encoded, and a user without a password is treated as a token. Default
+    /// [`DEFAULT_URL`].
     pub url: String,
-    /// Template of the subject, at most 4000 bytes when rendered. A stream must capture it: the publisher never
-    /// declares any. Default [`DEFAULT_TOPIC`].
+    /// Subject template, at most 4,000 bytes when rendered. An existing stream must capture the subject: the publisher
+    /// never creates streams. Default [`DEFAULT_TOPIC`].
     pub topic: String,
     /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
@@ -59,13 +62,13 @@ pub struct NatsConfig {
     pub expected_stream: Option<String>,
     /// File with a user's JWT and seed (`nsc generate creds`), reloaded on every connect. Default none.
     pub creds_file: Option<PathBuf>,
-    /// User; requires `password` or `password_file`. Default none.
+    /// The username. Requires `password` or `password_file`. Default none.
     pub user: Option<String>,
-    /// Its password. Default none.
+    /// The password for `user`. Default none.
     pub password: Option<String>,
     /// File that holds the password, reloaded on every connect. Default none.
     pub password_file: Option<PathBuf>,
-    /// Token instead of a user. Default none.
+    /// An authentication token, as an alternative to `user`. Default none.
     pub token: Option<String>,
     /// File that holds the token, reloaded on every connect. Default none.
     pub token_file: Option<PathBuf>,
@@ -125,7 +128,7 @@ impl Default for NatsConfig {
     }
 }
 
-/// Shows everything but the URL, the user, the password and the token.
+/// Omits the URL, credentials and other connection settings.
 impl fmt::Debug for NatsConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NatsConfig")
@@ -140,7 +143,7 @@ impl fmt::Debug for NatsConfig {
     }
 }
 
-/// How to connect, as far as the config alone says it.
+/// The validated server addresses and credentials.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ConnectParams {
     pub(crate) servers: Servers,
@@ -153,7 +156,7 @@ impl NatsConfig {
         Self { url: url.into(), topic: topic.into(), ..Self::default() }
     }
 
-    /// Sets the subject's template.
+    /// Sets the subject template.
     #[must_use]
     pub fn with_topic(mut self, topic: impl Into<String>) -> Self {
         self.topic = topic.into();
@@ -275,7 +278,7 @@ impl NatsConfig {
         self
     }
 
-    /// Checks what concerns publishing and leaves out how to connect.
+    /// Validates the publishing settings and returns the parsed subject template.
     pub(crate) fn check_publishing(&self) -> Result<TopicTemplate, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut require = |ok: bool, field: &'static str, problem: String| {
@@ -320,7 +323,7 @@ impl NatsConfig {
         }
     }
 
-    /// Checks how to connect. No error text shows a URL or a secret.
+    /// Validates the connection settings. Errors never contain a URL or a secret.
     pub(crate) fn check_connecting(&self) -> Result<ConnectParams, Vec<ConfigError>> {
         let mut errors = Vec::new();
         let mut reject = |field: &'static str, problem: &str| {
@@ -360,7 +363,7 @@ impl NatsConfig {
         }
     }
 
-    /// The one way to log in that the config names.
+    /// Returns the configured credentials, or an error if more than one authentication method is set.
     fn credentials(&self, in_url: Option<Credentials>) -> Result<Credentials, (&'static str, String)> {
         let user = match (&self.user, &self.password, &self.password_file) {
             (None, None, None) => None,
@@ -388,7 +391,7 @@ impl NatsConfig {
         match given.as_slice() {
             [] => Ok(Credentials::Anonymous),
             [_] => Ok(given.remove(0).1),
-            // The first of them is a field of its own: only one can stand in the URL.
+            // The URL's credentials are listed last, so the first of several entries is always a field name.
             [(first, _), others @ ..] => {
                 let others: Vec<_> = others.iter().map(|(name, _)| *name).collect();
                 Err((first, format!("conflicts with {}; use one authentication method", others.join(" and "))))
@@ -397,7 +400,7 @@ impl NatsConfig {
     }
 }
 
-/// Fields of events are never empty, so only the template's own text can make an empty token.
+/// Event fields are never empty, so only the template's literal text can produce an empty token.
 fn has_no_empty_token(template: &str) -> bool {
     let (mut plain, mut inside) = (String::new(), false);
     for c in template.chars() {

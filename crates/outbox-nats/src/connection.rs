@@ -1,8 +1,8 @@
-//! One session at a time, opened on demand.
+//! Holds one session at a time, opened on demand.
 //!
-//! The client reconnects by itself a few times at once, which mends a cut connection in milliseconds. When that fails
-//! it ends, and the next call opens a new one: so credentials and certificates are read again, the cause of a failure
-//! is known, and nothing that was handed to a dead connection is sent hours later.
+//! The client makes a few immediate reconnection attempts, which restore a dropped connection within milliseconds. If
+//! they fail, the client closes and the next call opens a new session. This reloads credentials and certificates,
+//! exposes the cause of the failure, and prevents messages buffered for a dead connection from being sent hours later.
 
 mod monitor;
 mod pending;
@@ -25,18 +25,18 @@ pub(crate) use self::session::Session;
 use crate::config::{ConnectParams, NatsConfig};
 use crate::error::unavailable;
 
-/// What the server shows for this connection.
+/// The name under which the connection appears in server monitoring.
 const CONNECTION_NAME: &str = "outbox";
-/// Attempts of the client to reconnect by itself, beyond one for each server, for those that a cluster has told it.
+/// Reconnection attempts in addition to one per configured server, to allow for servers discovered through the cluster.
 const EXTRA_RECONNECTS: usize = 4;
-/// A dead peer is noticed after two of them; each costs two small packets.
+/// The keepalive interval. A dead peer is detected after two intervals, and each interval costs two small packets.
 const PING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The way to the servers: the live session, or how to get one.
+/// Holds the current session and opens a new one when necessary.
 pub(crate) struct ConnectionManager {
-    /// Absent when the user brought a client: then there is no way to open another.
+    /// `None` if the application supplied the client, in which case the publisher cannot open another connection.
     params: Option<ConnectParams>,
-    /// The client that the user brought.
+    /// The client that the application supplied, if any.
     supplied_client: Option<Client>,
     state: Mutex<ManagerState>,
 }
@@ -44,7 +44,7 @@ pub(crate) struct ConnectionManager {
 #[derive(Default)]
 struct ManagerState {
     session: Option<Arc<Session>>,
-    /// When the last attempt failed, and how: for those who waited for it meanwhile.
+    /// The time and error of the last failed attempt, shared with the callers that waited for it.
     failed: Option<(Instant, PublishError)>,
 }
 
@@ -57,7 +57,7 @@ impl ConnectionManager {
         Self { params: None, supplied_client: Some(client), state: Mutex::default() }
     }
 
-    /// The live session, connecting if need be. One attempt at a time; the others share its outcome.
+    /// Returns the current session, connecting if necessary. Concurrent callers share one connection attempt.
     pub(crate) async fn session(&self, config: &NatsConfig) -> Result<Arc<Session>, PublishError> {
         let requested_at = Instant::now();
         let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await else {
@@ -78,7 +78,7 @@ impl ConnectionManager {
                 return Ok(session);
             }
             if session.alive() {
-                // The user's own client goes on by itself; ours is replaced by the next call.
+                // A supplied client keeps reconnecting. The publisher's own client is replaced by the next call.
                 if self.params.is_some() {
                     session.abandon();
                 }
@@ -97,9 +97,10 @@ impl ConnectionManager {
         Ok(session)
     }
 
-    /// Drops the live session, if any. A client that the user brought stays open.
+    /// Drops the current session, if any. A client that the application supplied stays open.
     pub(crate) async fn close(&self, config: &NatsConfig) {
-        // Still connecting: the session is dropped with its caller, and the publisher is closed.
+        // If the lock times out, a call is still connecting. The publisher is closed, so no later call uses that
+        // session.
         if let Ok(mut state) = timeout(config.connect_timeout, self.state.lock()).await
             && let Some(session) = state.session.take()
         {
@@ -139,10 +140,11 @@ enum OpenError {
 }
 
 async fn connect(params: &ConnectParams, config: &NatsConfig) -> Result<Session, OpenError> {
-    // A name may stand for several nodes: one that is gone must not take the time of the others.
+    // A hostname may resolve to several nodes. Divide the timeout among them, so that one unreachable node cannot use
+    // all of it.
     let mut nodes = 0_u32;
     for server in &params.servers.addresses {
-        // What can't be resolved is told by the client.
+        // Ignore DNS errors here, because the client reports them when it connects.
         nodes =
             nodes.saturating_add(server.socket_addrs().await.map_or(1, |found| found.count().try_into().unwrap_or(1)));
     }
@@ -166,7 +168,7 @@ async fn connect(params: &ConnectParams, config: &NatsConfig) -> Result<Session,
     Session::open(client, monitor).await.map_err(OpenError::Subscribe)
 }
 
-/// A session over the user's client, once that is connected.
+/// Waits until the supplied client is connected, then opens a session on it.
 async fn open_with_client(client: Client, config: &NatsConfig) -> Result<Session, PublishError> {
     let opened = async {
         let mut ticks = interval(POLL_INTERVAL);

@@ -1,4 +1,4 @@
-//! From an envelope to a NATS message. Pure: no clock, no connection.
+//! Encodes an event as a NATS message. Performs no I/O and does not read the clock.
 
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
@@ -8,24 +8,26 @@ use outbox_core::{Envelope, PublishError, TopicTemplate};
 use crate::config::NatsConfig;
 use crate::error::rejected;
 
-/// CloudEvents' binding for NATS: <https://github.com/cloudevents/spec/blob/main/cloudevents/bindings/nats-protocol-binding.md>.
+/// The header prefix for attributes in the CloudEvents NATS binding:
+/// <https://github.com/cloudevents/spec/blob/main/cloudevents/bindings/nats-protocol-binding.md>.
 pub(crate) const ATTRIBUTE_PREFIX: &str = "ce-";
-/// The content type where that binding has it; beside `content-type`, where everyone else looks.
+/// The content type header of the CloudEvents binding. It is sent in addition to `content-type`, which other consumers
+/// read.
 const DATA_CONTENT_TYPE: &str = "ce-datacontenttype";
-/// The header by which a stream drops second copies.
+/// The header that a stream uses for deduplication.
 const MESSAGE_ID: &str = "Nats-Msg-Id";
-/// The header by which a message names the only stream that may take it.
+/// The header that names the only stream allowed to store the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
-/// In any letter case within a header's name it makes the header the server's own. Not only at the start: older servers
-/// found their headers by the name's end.
+/// A header whose name contains this text, in any case, is reserved for the server. Checking only the prefix is not
+/// enough, because older servers matched header names by suffix.
 pub(crate) const CONTROL_HEADER_MARKER: &str = "nats-";
-/// JetStream keeps the length of a message's headers in 16 bits (error 10097).
+/// JetStream stores the length of a message's headers in 16 bits, and rejects longer headers with error 10097.
 pub(crate) const MAX_HEADER_BYTES: usize = 65_535;
-/// `NATS/1.0`, a line's end, and the empty line after the headers.
+/// The size of the `NATS/1.0` version line and the empty line after the headers, each with its CRLF.
 const HEADER_OVERHEAD_BYTES: usize = 12;
-/// A colon, a space and a line's end for each header.
+/// The size of the colon, space and CRLF in each header line.
 const PER_HEADER_BYTES: usize = 4;
-/// Of a name that is shown in an error.
+/// The number of characters of a header name or subject that an error message quotes.
 const MAX_EXCERPT_CHARS: usize = 40;
 
 /// A message ready to be sent.
@@ -33,19 +35,19 @@ const MAX_EXCERPT_CHARS: usize = 40;
 pub(crate) struct Message {
     pub(crate) subject: String,
     pub(crate) headers: HeaderMap,
-    /// What the headers take on the wire.
+    /// The encoded size of the headers.
     pub(crate) header_bytes: usize,
     pub(crate) body: Bytes,
 }
 
 impl Message {
-    /// What counts against the server's `max_payload`.
+    /// The size that the server compares with `max_payload`.
     pub(crate) fn bytes(&self) -> usize {
         self.header_bytes + self.body.len()
     }
 }
 
-/// What all events of a publisher have in common.
+/// Encodes events with the settings of one publisher.
 #[derive(Debug, Clone)]
 pub(crate) struct Encoder {
     topic: TopicTemplate,
@@ -71,8 +73,8 @@ impl Encoder {
     /// Encodes one event.
     ///
     /// # Errors
-    /// `Rejected`, with the figures: no subject, or one that belongs to the server; a header name that NATS can't carry;
-    /// a body over `max_message_bytes`, headers over 64 KiB.
+    /// Returns `Rejected` if the subject cannot be rendered or is reserved, a header name is invalid in NATS, the body
+    /// exceeds `max_message_bytes` or the headers exceed 64 KiB. The error states the actual and allowed sizes.
     pub(crate) fn encode(&self, event: &Envelope) -> Result<Message, PublishError> {
         let subject = self.topic.render(event).map_err(|error| rejected(error.to_string()).with_source(error))?;
         if is_reserved(&subject) && !is_reserved(self.topic.as_str()) {
@@ -92,7 +94,7 @@ impl Encoder {
         }
         let is_attribute = matches!(self.format, Format::CloudEvents(_));
         for (name, value) in &rendered.system {
-            // The binding encodes an attribute as HTTP's does; other headers keep their blanks and quotation marks.
+            // CloudEvents attributes are percent-encoded as in the HTTP binding. Other headers keep spaces and quotes.
             match is_attribute {
                 true => headers.add_encoded(name, &percent_encode(value, is_plain_in_http))?,
                 false => headers.add(name, value)?,
@@ -116,7 +118,7 @@ impl Encoder {
     }
 }
 
-/// Subjects by which the server is asked and commanded, and those of answers.
+/// Whether the subject is reserved for server APIs or reply inboxes.
 fn is_reserved(subject: &str) -> bool {
     subject.starts_with('$') || subject.starts_with("_INBOX")
 }
@@ -135,12 +137,13 @@ impl Default for Headers {
 
 impl Headers {
     fn add(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
-        // Readers strip blanks at the ends; where there are any, all are encoded.
+        // Parsers trim leading and trailing spaces, so a value that has any gets all of its spaces encoded.
         let at_ends = value.starts_with(' ') || value.ends_with(' ');
         self.add_encoded(name, &encode_header(name, value, |c| c.is_ascii_graphic() || (c == ' ' && !at_ends)))
     }
 
-    /// The conversions from texts to names and values panic for some; here only those that return an error are used.
+    /// Adds a header whose value is already encoded. Uses `parse`, because the client's other conversions panic on
+    /// invalid input.
     fn add_encoded(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
         let bad = name.char_indices().find(|(_, c)| !c.is_ascii_graphic() || *c == ':');
         if let Some((at, c)) = bad {

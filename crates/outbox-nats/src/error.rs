@@ -1,43 +1,43 @@
-//! Who is to blame: from what the server or the client library said to the kind that the relay acts on.
+//! Classifies client library and server errors into the error kinds that the relay acts on.
 
 use outbox_core::{ErrorKind, PublishError};
 
 use crate::response::ApiError;
 
-/// What happened instead of a confirm.
+/// The reason that a message was not acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault<'a> {
-    /// No connection, or none that could be logged in: nothing was sent.
+    /// The connection is down or authentication failed. Nothing was sent.
     Unreachable,
-    /// Others are in flight up to `max_in_flight` and were not answered in time: nothing was sent.
+    /// `max_in_flight` messages remained unacknowledged until the timeout. Nothing was sent.
     WindowFull,
-    /// The connection took nothing in time: nothing was sent.
+    /// The client did not accept the message before the timeout. Nothing was sent.
     WriteBlocked,
-    /// Sent, and no answer within the time-out.
+    /// The message was sent, but no acknowledgement arrived before the timeout.
     TimedOut,
-    /// Sent, and the connection broke before the answer.
+    /// The message was sent, but the connection was lost before the acknowledgement.
     Lost,
-    /// Nobody listens on the subject.
+    /// No stream captures the subject.
     NoStream,
-    /// JetStream's own refusal.
+    /// JetStream rejected the message with this error.
     JetStream(&'a ApiError),
-    /// The server does not let us publish on this subject.
+    /// The server denied publishing on this subject.
     PublishDenied,
-    /// The server does not let us receive answers.
+    /// The server denied the subscription to the reply inbox.
     RepliesDenied,
-    /// The client library finds the message larger than the server's `max_payload`.
+    /// The client rejected the message because it exceeds the server's `max_payload`.
     TooLarge,
 }
 
-/// What the relay should act on.
+/// The kind and scope of an error.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Classification {
     pub(crate) kind: ErrorKind,
-    /// Only this event's subject is at fault, not the whole destination.
+    /// Whether the error affects only this event's subject rather than the whole destination.
     pub(crate) only_topic: bool,
 }
 
-/// The one place where faults become kinds.
+/// Maps a fault to an error kind and scope.
 pub(crate) fn classify(fault: Fault<'_>) -> Classification {
     let all = |kind| Classification { kind, only_topic: false };
     let topic = Classification { kind: ErrorKind::Misconfigured, only_topic: true };
@@ -49,16 +49,16 @@ pub(crate) fn classify(fault: Fault<'_>) -> Classification {
         Fault::RepliesDenied => all(ErrorKind::Misconfigured),
         Fault::TooLarge => all(ErrorKind::Rejected),
         Fault::JetStream(api_error) => match api_error.err_code {
-            // Larger than the stream's max_msg_size; headers over 64 KiB.
+            // The message exceeds the stream's `max_msg_size`, or its headers exceed 64 KiB.
             10054 | 10097 => all(ErrorKind::Rejected),
-            // No JetStream for this account, or on this server.
+            // JetStream is not enabled for this account or server.
             10035 | 10039 | 10076 => all(ErrorKind::Misconfigured),
-            // Stream gone, another than expected, sealed, offline; one that takes only counters.
+            // The stream is missing, sealed, offline or not the expected one, or it accepts only counters.
             10056 | 10059 | 10060 | 10109 | 10118 | 10169 | 10185 | 10194 => topic,
-            // A limit of the account or the server, or JetStream as a whole is unavailable.
+            // An account or server limit was reached, or JetStream as a whole is unavailable.
             10002 | 10008 | 10023 | 10028 | 10047 => all(ErrorKind::Throttled),
-            // A message with this id is still being replicated. Server 2.11 also reports this, for the whole duplicate
-            // window, about an id that a full stream refused.
+            // A message with this ID is still being replicated. Server 2.11 also returns this error, for the whole
+            // duplicate window, for an ID that a full stream rejected.
             10158 => Classification { kind: ErrorKind::Unconfirmed, ..topic },
             _ => match api_error.code {
                 401 | 403 | 404 => topic,
@@ -71,21 +71,21 @@ pub(crate) fn classify(fault: Fault<'_>) -> Classification {
     }
 }
 
-/// What a server's error line (`-ERR`) means for those who wait.
+/// A permission violation reported in a server's `-ERR` line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Denial<'a> {
-    /// Publishing on this subject.
+    /// Publishing on this subject was denied.
     Publish(&'a str),
-    /// Receiving on this subject.
+    /// Subscribing to this subject was denied.
     Subscription(&'a str),
 }
 
-/// Reads `Permissions Violation for Publish to "billing.y"` (2.9 to 2.15).
+/// Parses an error such as `Permissions Violation for Publish to "billing.y"`, as sent by servers 2.9 to 2.15.
 pub(crate) fn parse_denial(server_error: &str) -> Option<Denial<'_>> {
     let at = server_error.to_ascii_lowercase().find("permissions violation for ")?;
     let rest = &server_error[at + "permissions violation for ".len()..];
     let (operation, rest) = rest.split_once(" to \"")?;
-    // A subject can hold a quotation mark, and only a queue's name may follow it.
+    // A subject may contain quotation marks, so search from the end. Only a queue name can follow the subject.
     let end = rest.rfind("\" using queue \"").or_else(|| rest.rfind('"'))?;
     let subject = &rest[..end];
     match operation.to_ascii_lowercase().as_str() {
@@ -117,7 +117,7 @@ mod tests {
     };
 
     #[test]
-    fn every_fault_has_its_kind() {
+    fn faults_map_to_expected_kind_and_scope() {
         fn check(fault: Fault<'_>, kind: ErrorKind, only_topic: bool) {
             assert_eq!(classify(fault), Classification { kind, only_topic }, "{fault:?}");
         }
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_denial_names_what_and_where() {
+    fn permission_violation_is_parsed_into_operation_and_subject() {
         let check = |server_error: &str, expected| assert_eq!(parse_denial(server_error), expected, "{server_error}");
         check(r#"Permissions Violation for Publish to "billing.y""#, Some(Denial::Publish("billing.y")));
         check(r#"permissions violation for publish to "a"b""#, Some(Denial::Publish("a\"b")));

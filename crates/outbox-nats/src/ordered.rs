@@ -1,6 +1,7 @@
 //! Publishes several events of an aggregate at once, as one [batch](crate::batch) per stream.
 //!
-//! An aggregate's first event that a batch did not store is sent again as an ordinary message, which yields its exact error.
+//! If a batch does not store an aggregate's first event, that event is resent as a single message to obtain its exact
+//! error.
 
 mod aggregates;
 mod streams;
@@ -60,7 +61,7 @@ impl BatchState {
 struct Item {
     index: usize,
     message: Message,
-    /// Whether it is its aggregate's first event in the call.
+    /// Whether this is the first event of its aggregate in the call.
     is_first: bool,
 }
 
@@ -68,7 +69,7 @@ struct Item {
 struct Plan {
     ordinary: Vec<(usize, Message)>,
     batches: HashMap<Arc<str>, Vec<Item>>,
-    /// Batches of one message, which find out whether a subject's stream accepts batches.
+    /// Batches of one message, which test whether a subject's stream accepts batches.
     trials: Vec<Vec<Item>>,
 }
 
@@ -81,7 +82,7 @@ pub(crate) struct OrderedCall<'a> {
     pub(crate) state: &'a BatchState,
     pub(crate) session: &'a Session,
     pub(crate) events: &'a [Envelope],
-    /// No message is sent after this.
+    /// The deadline for starting to send a message.
     pub(crate) send_by: Instant,
 }
 
@@ -100,11 +101,11 @@ impl OrderedCall<'_> {
         report
     }
 
-    /// Decides how each event is sent, and reports those that are not.
+    /// Decides how each event is sent. Events that are invalid or deferred are written to `report` instead.
     fn plan(self, report: &mut PublishReport) -> Plan {
         let Self { config, encoder, state, session, events, .. } = self;
         let mut plan = Plan::default();
-        // The stream whose batch an aggregate's next event may join.
+        // For each aggregate, the stream whose batch its next event may join.
         let mut streams: HashMap<_, Option<Arc<str>>> = HashMap::new();
         for (index, event) in events.iter().enumerate() {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
@@ -144,7 +145,7 @@ impl OrderedCall<'_> {
         let result = self.send_batch(&mut items).await;
         let BatchResult { stored, duplicate, support } =
             result.clone().unwrap_or(BatchResult::unacknowledged(Support::Unknown));
-        // A batch that ends early may have met a subject that has moved to another stream.
+        // A batch may end early because a subject has moved to another stream, so forget that subject's stream.
         if items.len() == 1 || !matches!(support, Support::Stream(_)) {
             items.iter().for_each(|item| state.batch_streams.record(&item.message.subject, &support));
         } else if let Some(item) = items.get(stored).filter(|_| stored > 0) {
@@ -158,7 +159,7 @@ impl OrderedCall<'_> {
                 Err(Fault::TimedOut) => SendResult::TimedOut(message),
                 Err(fault) => transmitter.failure(fault, &message, session),
                 Ok(_) if !is_first => SendResult::Completed(Err(PublishError::deferred())),
-                // Another attempt would exceed the duration of a call.
+                // Resending the event would exceed the time limit of the call.
                 Ok(_) if Instant::now() > send_by => SendResult::TimedOut(message),
                 Ok(_) => {
                     resend.extend(encoder.encode(&events[index]).map(|message| (index, message)));

@@ -1,4 +1,4 @@
-//! Whether the destination can be reached: one question to JetStream, no event.
+//! The health check and stream lookups, which query the JetStream API without publishing an event.
 
 use bytes::Bytes;
 use outbox_core::PublishError;
@@ -12,40 +12,40 @@ use crate::error::{Fault, classify, unavailable};
 use crate::response::ApiError;
 use crate::topic::subject_filter;
 
-/// Which streams take a subject.
+/// The API subject that lists the streams capturing a subject.
 const STREAM_NAMES: &str = "$JS.API.STREAM.NAMES";
-/// Whether this account has JetStream.
+/// The API subject that returns the account's JetStream information.
 const ACCOUNT_INFO: &str = "$JS.API.INFO";
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct StreamNames {
     error: Option<ApiError>,
-    /// Stands in every answer about streams.
+    /// Present in every successful response to a stream lookup.
     total: Option<u64>,
-    /// `null` when there are none.
+    /// The names of the matching streams, or `null` if there are none.
     streams: Option<Vec<String>>,
 }
 
-/// Asks JetStream which stream takes the subject, or without one whether it is there at all.
+/// Checks that a stream captures `subject` or, without a subject, that the server responds.
 ///
-/// A user who may not ask is no problem: the refusal shows that the server is there, and publishing will tell the rest.
+/// A permission error counts as success: it proves that the server is reachable, and publishing reveals other problems.
 ///
 /// # Errors
-/// `Unavailable` when the connection is silent, `Misconfigured` when no stream takes the subject or no answer may be
-/// received.
+/// Returns `Unavailable` if the server does not respond, and `Misconfigured` if no stream captures the subject or the
+/// user lacks permission to receive replies.
 pub(crate) async fn probe(session: &Session, subject: Option<&str>, config: &NatsConfig) -> Result<(), PublishError> {
     let deadline = Instant::now() + config.connect_timeout;
     let halfway = Instant::now() + config.connect_timeout / 2;
     let api_call = match subject {
-        // A subject may hold a quotation mark or a backslash.
+        // Serialize as JSON, because a subject may contain quotation marks or backslashes.
         Some(subject) => (STREAM_NAMES, serde_json::json!({ "subject": subject }).to_string()),
         None => (ACCOUNT_INFO, String::new()),
     };
     match request(session, api_call.0, Bytes::from(api_call.1), halfway).await? {
         Some(reply) => check_stream_names(reply, subject, session, config),
-        // JetStream is silent, as in a cluster that elects its leader, while streams may be well. An echo of our own
-        // tells whether the connection is.
+        // The JetStream API does not respond during a leader election, although streams may be healthy. An echo through
+        // the inbox shows whether the connection works.
         None => match echo(session, deadline).await? {
             Some(_) => Ok(()),
             None => {
@@ -57,19 +57,19 @@ pub(crate) async fn probe(session: &Session, subject: Option<&str>, config: &Nat
     }
 }
 
-/// What is known about an event that was sent and not acknowledged while the connection is well.
+/// The likely reason that a message was not acknowledged although the connection is up.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Diagnosis {
-    /// JetStream says that no stream takes its subject, so somebody else listens there; the problem in words.
+    /// No stream captures the subject, so a core NATS subscriber received the message. Holds the error text.
     NoStream(String),
-    /// JetStream answers; a stream that takes the subject has no leader, say, or acknowledges nothing. More words for the
-    /// operator, or none.
+    /// The server responds but the stream does not, for example because it has no leader or has acknowledgements
+    /// disabled. Holds a hint for the operator, which may be empty.
     StreamUnresponsive(&'static str),
-    /// JetStream is silent too.
+    /// The stream lookup also failed or timed out.
     Inconclusive,
 }
 
-/// Asks JetStream why a subject may have been silent.
+/// Looks up the subject's stream to find out why an acknowledgement timed out.
 pub(crate) async fn diagnose_timeout(
     session: &Session,
     subject: &str,
@@ -108,11 +108,11 @@ async fn request(
     }
 }
 
-/// Sends a message to our own inbox; a refusal is an answer as well.
+/// Sends a message to the session's own inbox to test the connection. A permission error also counts as a response.
 async fn echo(session: &Session, deadline: Instant) -> Result<Option<Reply>, PublishError> {
     let mut waiter = session.register("", Expected::AnyMessage);
     let inbox = session.reply_subject(&waiter);
-    // A refusal names this subject, so that is where it must be waited for.
+    // A permission error names the inbox subject, so a second waiter is registered under that subject.
     let mut denied = session.register(&inbox, Expected::AnyMessage);
     match timeout_at(deadline, session.send_request(&inbox, Bytes::new(), &denied)).await {
         Ok(Ok(())) => {}
@@ -128,7 +128,7 @@ async fn echo(session: &Session, deadline: Instant) -> Result<Option<Reply>, Pub
     Ok(timeout_at(deadline, either).await.ok().flatten())
 }
 
-/// What is wrong, and who can mend it.
+/// Returns the error text, including the fix, for a subject that no stream captures.
 pub(crate) fn no_stream(subject: &str) -> String {
     format!("no stream captures the subject `{subject}`; add it to the subjects of a stream")
 }
@@ -141,8 +141,10 @@ fn connection_error(fault: Fault<'_>, session: &Session) -> PublishError {
     PublishError::new(classify(fault).kind, format!("{context}{}", session.server_error_suffix()))
 }
 
-/// Only what JetStream says about the subject counts. An account without JetStream may still reach a stream of another
-/// one, and a question that JetStream can't answer now says nothing about events.
+/// Fails if a stream lookup proves that no stream, or not the expected one, captures the subject.
+///
+/// API errors are ignored. An account without JetStream may still publish to another account's stream, and a temporary
+/// API failure does not imply that publishing fails.
 fn check_stream_names(
     reply: Reply,
     subject: Option<&str>,
@@ -168,7 +170,7 @@ fn check_stream_names(
     Err(PublishError::new(classify(Fault::NoStream).kind, problem))
 }
 
-/// Describes the problem if no stream, or not the expected one, captures any of the template's subjects.
+/// Returns an error text if no stream, or not the expected one, captures any of the template's subjects.
 pub(crate) async fn missing_stream(session: &Session, config: &NatsConfig) -> Result<Option<String>, PublishError> {
     let subject = subject_filter(&config.topic);
     let body = Bytes::from(serde_json::json!({ "subject": subject }).to_string());
@@ -178,14 +180,14 @@ pub(crate) async fn missing_stream(session: &Session, config: &NatsConfig) -> Re
         .map(|problem| problem.report()))
 }
 
-/// Names the streams that capture any of the template's subjects and have interest retention and no consumer.
+/// Lists the streams that capture any of the template's subjects and have interest retention and no consumer.
 pub(crate) async fn discarding_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
     let discards =
         |stream: &Value| stream["config"]["retention"] == "interest" && stream["state"]["consumer_count"] == 0;
     streams_where(session, config, discards).await
 }
 
-/// Names the streams that capture any of the template's subjects and do not accept batches.
+/// Lists the streams that capture any of the template's subjects and do not accept batches.
 pub(crate) async fn unbatched_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
     streams_where(session, config, |stream| stream["config"]["allow_batched"] != true).await
 }

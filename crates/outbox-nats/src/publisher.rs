@@ -1,4 +1,4 @@
-//! The publisher: encode, keep the window, send, wait, report.
+//! The public publisher, which encodes events, sends them singly or in ordered batches and reports their outcomes.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -64,31 +64,31 @@ impl NatsPublisher {
         Self { config, encoder, connection, transmitter, batch_state: BatchState::default() }
     }
 
-    /// Names the streams that may receive this publisher's events and would acknowledge them without storing them, because they
-    /// have interest retention and no consumer. Empty if the user may not list streams.
+    /// Lists the streams that may receive this publisher's events and would acknowledge them without storing them,
+    /// because they have interest retention and no consumer. Empty if the user lacks permission to list streams.
     ///
     /// # Errors
-    /// As [`Publisher::check`].
+    /// Returns the same errors as [`Publisher::check`].
     pub async fn discarding_streams(&self) -> Result<Vec<String>, PublishError> {
         probe::discarding_streams(&*self.session().await?, &self.config).await
     }
 
-    /// Names the streams that may receive this publisher's events and lack `allow_batched`, so that each aggregate
-    /// delivers one event per round trip. Empty if the user may not list streams.
+    /// Lists the streams that may receive this publisher's events and lack `allow_batched`, which limits each aggregate
+    /// to one event per round trip. Empty if the user lacks permission to list streams.
     ///
     /// # Errors
-    /// As [`Publisher::check`].
+    /// Returns the same errors as [`Publisher::check`].
     pub async fn unbatched_streams(&self) -> Result<Vec<String>, PublishError> {
         probe::unbatched_streams(&*self.session().await?, &self.config).await
     }
 
-    /// Describes the problem if no stream, or not `expected_stream`, captures any subject that the topic template can
-    /// render. Placeholders appear as wildcards in the text. `None` if the user may not look up streams.
+    /// Returns an error text if no stream, or not `expected_stream`, captures any subject that the topic template can
+    /// render. Placeholders appear as wildcards in the text. `None` if the user lacks permission to look up streams.
     ///
     /// The lookup does not see streams of other accounts, so treat the result as a warning.
     ///
     /// # Errors
-    /// As [`Publisher::check`].
+    /// Returns the same errors as [`Publisher::check`].
     pub async fn missing_stream(&self) -> Result<Option<String>, PublishError> {
         probe::missing_stream(&*self.session().await?, &self.config).await
     }

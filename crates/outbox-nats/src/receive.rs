@@ -1,4 +1,4 @@
-//! From a message back to its event, for consumers. Pure.
+//! Decodes a NATS message into an event, for consumers.
 
 use async_nats::Message;
 use async_nats::header::HeaderMap;
@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn events_come_back_as_they_were() {
+    fn events_round_trip() {
         round_trip::events_come_back(|format, event| {
             let config = NatsConfig::new("nats://localhost", "t").with_format(format.clone());
             let sent = Encoder::new(config.check_publishing().unwrap(), &config).encode(event).ok()?;
@@ -57,11 +57,11 @@ mod tests {
     }
 
     #[test]
-    fn foreign_messages_are_read_or_refused() {
+    fn arbitrary_messages_do_not_panic() {
         round_trip::foreign_messages_do_no_harm(|format, headers, body| {
             let mut map = HeaderMap::new();
             for (name, value) in headers {
-                // What the client itself can't hold never gets here.
+                // Skip headers that the client cannot represent, because they never reach `receive`.
                 let value = String::from_utf8_lossy(&value).parse::<HeaderValue>();
                 if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), value) {
                     map.insert(name, value);

@@ -1,29 +1,30 @@
-//! What JetStream answers to a published message. Pure.
+//! Parses JetStream's response to a published message. Performs no I/O.
 
 use serde::Deserialize;
 
-/// The status of a message that tells that nobody listens on a subject: no stream takes it.
+/// The "no responders" status, which the server returns when a subject has neither a stream nor a subscriber.
 pub(crate) const NO_RESPONDERS: u16 = 503;
 
-/// An answer that speaks about the message.
+/// The server's response to a published message.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Response {
-    /// A stream has it. `duplicate`: it had a message with this id already, within its window.
+    /// A stream has stored the message. `duplicate` is set if it had already seen the ID within its duplicate window.
     Stored {
         duplicate: bool,
     },
     Error(ApiError),
-    /// No stream takes the subject.
+    /// No stream captures the subject.
     NoStream,
 }
 
-/// JetStream's error: <https://github.com/nats-io/nats-server/blob/main/server/errors.json> lists them.
+/// A JetStream API error. The codes are listed in
+/// <https://github.com/nats-io/nats-server/blob/main/server/errors.json>.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ApiError {
-    /// As in HTTP.
+    /// The error category, as an HTTP status code.
     pub(crate) code: u16,
-    /// Which error it is, exactly.
+    /// The JetStream code that identifies the specific error.
     pub(crate) err_code: u64,
     pub(crate) description: String,
 }
@@ -39,15 +40,15 @@ struct Ack {
     error: Option<ApiError>,
 }
 
-/// Reads an answer; `None` when it is none of JetStream's: an ordinary subscriber may answer as well, and its words
-/// confirm nothing.
+/// Parses a reply. Returns `None` if it is not from JetStream, because a core NATS subscriber may also reply and its
+/// reply is not an acknowledgement.
 pub(crate) fn parse(status: Option<u16>, payload: &[u8]) -> Option<Response> {
     if status == Some(NO_RESPONDERS) && payload.is_empty() {
         return Some(Response::NoStream);
     }
     let ack: Ack = serde_json::from_slice(payload).ok()?;
     match ack.error {
-        // JetStream always numbers its errors; a service of somebody's may word its own like them.
+        // JetStream always sets `err_code`. An error without one comes from another service that uses the same format.
         Some(api_error) if api_error.err_code == 0 => None,
         Some(api_error) => Some(Response::Error(api_error)),
         None => (!ack.stream.is_empty() && ack.seq > 0).then_some(Response::Stored { duplicate: ack.duplicate }),
@@ -59,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_an_acknowledgement_confirms() {
+    fn only_jetstream_replies_are_parsed_as_responses() {
         let check =
             |status, payload: &str, expected| assert_eq!(parse(status, payload.as_bytes()), expected, "{payload}");
         let stored = |duplicate| Some(Response::Stored { duplicate });

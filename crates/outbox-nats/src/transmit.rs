@@ -19,14 +19,16 @@ use crate::response::Response;
 
 /// Timeout for the stream lookup that diagnoses missing acknowledgements. It adds to the duration of a publish with
 /// unacknowledged events. A healthy server responds within milliseconds.
+#[doc(alias = "stream_lookup_timeout")]
 pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
-/// So many subjects of one publish are asked about. The events of others are sent again, in the end each one alone.
+/// The maximum number of subjects that one publish looks up. Events on other subjects are retried, eventually one at a
+/// time.
 const MAX_STREAM_LOOKUPS: usize = 32;
 
-/// How an event's sending ended.
+/// The result of sending one message.
 pub(crate) enum SendResult {
     Completed(Outcome),
-    /// It was sent, the connection is well, and no answer came in time.
+    /// The message was sent and the connection is up, but no acknowledgement arrived in time.
     TimedOut(Message),
 }
 
@@ -47,7 +49,8 @@ impl Transmitter {
     /// Stops sending and waits a limited time for the messages in flight.
     pub(crate) async fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
-        // All permits: nothing is in flight any more. An event that gets its turn meanwhile sees that we are closed.
+        // Acquiring all permits means that nothing is in flight. A message that gets a permit meanwhile sees the
+        // `closed` flag and is not sent.
         let all = u32::try_from(self.config.max_in_flight).unwrap_or(u32::MAX);
         if !self.window.is_closed() && timeout(self.max_publish_time(), self.window.acquire_many(all)).await.is_err() {
             tracing::warn!("closing the connection to nats while acknowledgements are outstanding");
@@ -73,12 +76,12 @@ impl Transmitter {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// The longest that an event takes once there is a connection: its turn, then its answer.
+    /// The maximum time to publish an event once connected: waiting for the window, then for the acknowledgement.
     fn max_publish_time(&self) -> Duration {
         self.config.confirm_timeout.saturating_mul(2)
     }
 
-    /// Sends ordinary messages, in order.
+    /// Sends the messages in order, without the batch protocol, and waits for their acknowledgements.
     pub(crate) async fn publish_each(
         &self,
         session: &Session,
@@ -108,7 +111,7 @@ impl Transmitter {
         }
     }
 
-    /// Sends one event when the window has room, and waits for its answer.
+    /// Sends one message as soon as the window has space, and waits for its acknowledgement.
     async fn publish_one(&self, session: &Session, mut message: Message, send_by: Instant) -> SendResult {
         let max_payload = session.max_payload();
         if message.bytes() > max_payload {
@@ -143,14 +146,16 @@ impl Transmitter {
                 Err(classified_error(Fault::PublishDenied, &message, detail))
             }
             Reply::RepliesDenied(_) => Err(self.error_for(Fault::RepliesDenied, &message, session)),
-            // These are never sent to a wait for a single event.
+            // A waiter for a single event never receives these replies.
             Reply::Raw { .. } | Reply::Batch(_) => Err(self.error_for(Fault::TimedOut, &message, session)),
         };
         SendResult::Completed(outcome)
     }
 
-    /// Finds out why events were not answered. A subject that only an ordinary subscriber listens on is silent for
-    /// ever, and looks like a lost answer: without a stream it waits for one, and no event is to blame.
+    /// Looks up the streams of messages whose acknowledgements timed out, and reports the resulting errors.
+    ///
+    /// A subject with a core NATS subscriber but no stream is never acknowledged, which looks like a lost
+    /// acknowledgement. Its events are not at fault and must wait until a stream is created.
     async fn diagnose_timeouts(&self, session: &Session, timed_out: Vec<(usize, Message)>, report: &mut PublishReport) {
         let deadline = Instant::now() + QUESTION_TIMEOUT;
         let mut subjects: Vec<_> = timed_out.iter().map(|(_, message)| message.subject.clone()).collect();
@@ -163,7 +168,7 @@ impl Transmitter {
         };
         let diagnoses: HashMap<_, _> =
             subjects.into_iter().map(diagnose).collect::<FuturesUnordered<_>>().collect().await;
-        // JetStream answers: what holds for those subjects that it was asked about is likely for the others.
+        // If the server responded to a lookup, assume the same diagnosis for subjects that were not looked up.
         let fallback = diagnoses.values().find(|diagnosis| matches!(diagnosis, Diagnosis::StreamUnresponsive(_)));
         for (index, message) in timed_out {
             let mut error = self.error_for(Fault::TimedOut, &message, session);
@@ -172,7 +177,7 @@ impl Transmitter {
                     let detail = format!("{}: {problem}", error.report());
                     error = classified_error(Fault::NoStream, &message, detail);
                 }
-                // No event's fault, and no reason to keep what goes to other streams.
+                // The event is not at fault, and other streams are unaffected, so restrict the error to this subject.
                 Some(Diagnosis::StreamUnresponsive(hint)) => {
                     error = classified_error(Fault::TimedOut, &message, format!("{}{hint}", error.report()));
                     error = error.with_topic(message.subject.as_str());

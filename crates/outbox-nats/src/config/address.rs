@@ -1,4 +1,4 @@
-//! The servers of a URL list, and the login that stands in it. Pure.
+//! Parses a list of server URLs into addresses and credentials. Performs no I/O.
 
 use std::borrow::Cow;
 
@@ -6,29 +6,29 @@ use async_nats::ServerAddr;
 
 use crate::auth::Credentials;
 
-/// Where to connect. The addresses hold no user and no password, so that nobody can log them.
+/// The servers to connect to. Credentials are stripped from the addresses so that they cannot be logged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Servers {
     pub(crate) addresses: Vec<ServerAddr>,
-    /// All of them are `tls://`.
+    /// Whether the URLs use `tls://`. Schemes cannot be mixed.
     pub(crate) tls: bool,
 }
 
 impl Servers {
-    /// Hosts and ports for people.
+    /// Formats the hosts and ports for logs and error messages.
     pub(crate) fn describe(&self) -> String {
         let host_and_port = |address: &ServerAddr| format!("{}:{}", address.host(), address.port());
         self.addresses.iter().map(host_and_port).collect::<Vec<_>>().join(", ")
     }
 }
 
-/// What is expected of the field; names no part of the URL.
+/// The error text for a malformed URL. It does not quote the URL, which may contain a password.
 const EXPECTED: &str = "must look like nats://user:password@host:4222 or tls://host:4222, several separated by commas";
 
-/// Reads `nats://user:password@host:port`, `tls://…`, several separated by commas.
+/// Parses a comma-separated list of `nats://user:password@host:port` or `tls://…` URLs.
 ///
 /// # Errors
-/// What is wrong, without the URL.
+/// Returns a description of the problem that does not contain the URL.
 pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Credentials>), String> {
     let (mut addresses, mut schemes, mut credentials) = (Vec::new(), Vec::new(), None);
     for url in urls.split(',').map(str::trim) {
@@ -67,7 +67,7 @@ fn credentials_of(address: &ServerAddr) -> Result<Option<Credentials>, String> {
     Ok(match (address.username(), address.password()) {
         (None, None) => None,
         (None, Some(_)) => return Err("has a password without a user".to_owned()),
-        // As the tools of NATS read it: a name alone is a token.
+        // Like the NATS tools, treat a user without a password as a token.
         (Some(token), None) => Some(Credentials::Token(decode(token)?)),
         (Some(user), Some(password)) => {
             Some(Credentials::Password { user: decode(user)?, password: decode(password)? })
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_lose_their_login() {
+    fn credentials_are_stripped_from_addresses() {
         let check = |urls: &str, hosts: &str, tls: bool, credentials: Option<Credentials>| {
             let (servers, found) = parse(urls).unwrap();
             assert_eq!((servers.describe().as_str(), servers.tls, found), (hosts, tls, credentials), "{urls}");
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_without_showing_it() {
+    fn invalid_url_is_rejected_without_quoting_it() {
         let check = |urls: &str, problem: &str| assert_eq!(parse(urls).unwrap_err(), problem, "{urls}");
         for urls in ["", "localhost:4222", "http://a", "ws://a", "nats://", "nats://a/x", "nats://a?b=c", "nats://a,"] {
             check(urls, EXPECTED);
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_escapes_are_decoded() {
+    fn only_complete_percent_escapes_are_decoded() {
         let check = |text: &str, plain: Option<&str>| assert_eq!(percent_decoded(text).as_deref(), plain);
         check("a%2Fb%20", Some("a/b "));
         check("100%", Some("100%"));

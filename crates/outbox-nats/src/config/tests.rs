@@ -7,12 +7,12 @@ fn problems(config: &NatsConfig) -> Vec<String> {
 }
 
 #[test]
-fn the_defaults_are_valid() {
+fn default_config_is_valid() {
     assert_eq!(problems(&NatsConfig::default()), [""; 0]);
 }
 
 #[test]
-fn each_problem_is_named_with_its_field_and_without_a_secret() {
+fn validation_errors_name_the_field_and_omit_secrets() {
     let url = "nats://relay:hunter2@server:4222";
     let check = |config: NatsConfig, expected: &[&str]| {
         let found = problems(&config);
@@ -55,7 +55,7 @@ fn each_problem_is_named_with_its_field_and_without_a_secret() {
 }
 
 #[test]
-fn a_subject_has_no_empty_token_and_no_blank() {
+fn reject_subject_with_empty_token_space_or_excess_length() {
     let check = |topic: &str, ok: bool| assert_eq!(problems(&NatsConfig::new(DEFAULT_URL, topic)).is_empty(), ok);
     check("orders", true);
     check("{aggregate_type}.{header:a.b}.x", true);
@@ -71,7 +71,7 @@ fn a_subject_has_no_empty_token_and_no_blank() {
 }
 
 #[test]
-fn each_way_to_log_in_is_taken() {
+fn each_authentication_method_is_accepted() {
     let check =
         |config: NatsConfig, credentials| assert_eq!(config.check_connecting().unwrap().credentials, credentials);
     let owned = |text: &str| text.to_owned();
@@ -94,7 +94,7 @@ fn each_way_to_log_in_is_taken() {
 }
 
 #[test]
-fn it_reads_units_and_refuses_unknown_keys() {
+fn deserialization_parses_units_and_rejects_unknown_keys() {
     let read = |json: &str| serde_json::from_str::<NatsConfig>(json);
     let config = read(r#"{"topic":"orders","confirm_timeout":"2s","max_message_bytes":"64KiB"}"#).unwrap();
     assert_eq!((config.confirm_timeout, config.max_message_bytes), (Duration::from_secs(2), 65_536));

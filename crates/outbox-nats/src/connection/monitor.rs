@@ -9,26 +9,25 @@ use super::pending::PendingReplies;
 use crate::batch;
 use crate::error::{Denial, parse_denial};
 
-/// What is known about a connection beside its state. Fed by the client's events; of a client that the user brought
-/// there are none.
+/// Connection health derived from the client's events. A client that the application supplied provides no events.
 #[derive(Debug, Default)]
 pub(super) struct Monitor {
     pub(super) pending: Arc<PendingReplies>,
-    /// The client has given up, or we have.
+    /// Set when the client has stopped reconnecting or the publisher has abandoned the session.
     ended: AtomicBool,
-    /// The server does not deliver answers on this connection.
+    /// Set when the server has denied the subscription to the reply inbox.
     replies_denied: AtomicBool,
-    /// The same for the replies to batches, whose subjects have more tokens.
+    /// Set when the server has denied the subscription to batch replies, whose subjects have more tokens.
     batch_replies_denied: AtomicBool,
-    /// The server's last words, to explain a loss.
+    /// The most recent server error, which may explain a later failure.
     last_server_error: Mutex<Option<String>>,
 }
 
 impl Monitor {
-    /// Takes one event of the client.
+    /// Handles a connection event from the client.
     pub(super) fn on_event(&self, event: &Event) {
         match event {
-            // What was in flight on the old connection gets no answer on the next one.
+            // Messages in flight on the old connection will not be acknowledged on the new one.
             Event::Disconnected => self.pending.fail_all(),
             Event::Closed | Event::ClientError(ClientError::MaxReconnects) => self.end(),
             Event::ServerError(ServerError::Other(server_error)) => match parse_denial(server_error) {
@@ -38,7 +37,7 @@ impl Monitor {
                     self.pending.deny_batches();
                 }
                 Some(Denial::Subscription(_)) => {
-                    // The subscription stays refused on this connection, whatever is granted later.
+                    // A denied subscription stays inactive even if permission is granted later, so end the session.
                     self.record_error(server_error);
                     self.replies_denied.store(true, Ordering::Relaxed);
                     self.pending.deny_replies(server_error);

@@ -1,4 +1,4 @@
-//! What waits for an answer: one entry for each message in flight, found again by the token in its reply subject.
+//! Matches replies to the messages in flight, using the token in each reply subject.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -9,31 +9,31 @@ use tokio::sync::oneshot;
 use crate::batch::{BatchResult, Progress, Support};
 use crate::response::{self, Response};
 
-/// What came back.
+/// The reply to a message, or the server error that prevents one.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Reply {
-    /// JetStream's answer to an event.
+    /// JetStream's response to a single event.
     Event(Response),
     Batch(BatchResult),
-    /// Whatever came to a question.
+    /// The unparsed reply to an API request or an echo message.
     Raw {
         status: Option<u16>,
         payload: Bytes,
     },
-    /// The server does not let us publish on this subject; its words.
+    /// The server denied publishing on this subject. Holds the server's error text.
     PublishDenied(String),
-    /// The server does not let us receive answers; its words.
+    /// The server denied the subscription to the reply inbox. Holds the server's error text.
     RepliesDenied(String),
 }
 
-/// What an entry takes for its answer.
+/// The kind of reply that completes an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Expected {
-    /// An answer of JetStream; anything else is passed over.
+    /// A JetStream response. Other replies are ignored.
     Ack,
-    /// The end of a batch.
+    /// The final reply to a batch.
     Batch(Progress),
-    /// Any message.
+    /// Any message on the reply subject.
     AnyMessage,
 }
 
@@ -44,7 +44,8 @@ struct Entry {
     sender: oneshot::Sender<Reply>,
 }
 
-/// The entries of one session. Bounded by `max_in_flight`, and an entry goes with whoever waits for it.
+/// The replies that one session is waiting for. `max_in_flight` bounds the number of entries for events, and each entry
+/// is removed when its waiter is dropped.
 #[derive(Debug, Default)]
 pub(crate) struct PendingReplies {
     state: Mutex<State>,
@@ -56,7 +57,7 @@ struct State {
     entries: HashMap<u64, Entry>,
 }
 
-/// A wait for one answer; dropping it forgets the entry.
+/// Waits for one reply. Dropping the waiter removes its entry.
 #[derive(Debug)]
 pub(crate) struct Waiter {
     pending: Arc<PendingReplies>,
@@ -69,7 +70,7 @@ impl PendingReplies {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Begins to wait, before anything is sent.
+    /// Registers an expected reply. Call this before sending the message.
     pub(crate) fn register(self: &Arc<Self>, subject: &str, expects: Expected) -> Waiter {
         let (sender, receiver) = oneshot::channel();
         let mut state = self.lock();
@@ -79,7 +80,7 @@ impl PendingReplies {
         Waiter { pending: Arc::clone(self), token, receiver }
     }
 
-    /// A message came to a token. Late ones, and ones that are no answer, are passed over.
+    /// Delivers a reply to its waiter. Late replies and replies of an unexpected kind are ignored.
     pub(crate) fn deliver(&self, token: u64, status: Option<u16>, payload: Bytes) {
         let mut state = self.lock();
         let Some(entry) = state.entries.get(&token) else { return };
@@ -94,7 +95,7 @@ impl PendingReplies {
         Self::resolve(&mut state, token, reply);
     }
 
-    /// Takes a reply to the message at `position` of a batch.
+    /// Handles a reply to the message at `position` of a batch.
     pub(crate) fn deliver_batch(&self, token: u64, position: usize, status: Option<u16>, payload: &[u8]) {
         let mut state = self.lock();
         if let Some(Entry { expects: Expected::Batch(progress), .. }) = state.entries.get_mut(&token)
@@ -112,8 +113,8 @@ impl PendingReplies {
         }
     }
 
-    /// The server refuses what is published on this subject. It does not say which message it means, so all that wait
-    /// there are told: none of them can have been taken since.
+    /// Fails all entries for a subject on which the server has denied publishing. The error does not identify a
+    /// message, and no later message on that subject can have been accepted.
     pub(crate) fn deny_publish(&self, subject: &str, server_error: &str) {
         let mut state = self.lock();
         let on_subject = |(token, entry): (&u64, &Entry)| (entry.subject == subject).then_some(*token);
@@ -123,7 +124,7 @@ impl PendingReplies {
         }
     }
 
-    /// The server refuses to deliver answers.
+    /// Fails all entries, because the server has denied the subscription to the reply inbox.
     pub(crate) fn deny_replies(&self, server_error: &str) {
         let mut state = self.lock();
         let tokens: Vec<u64> = state.entries.keys().copied().collect();
@@ -132,26 +133,26 @@ impl PendingReplies {
         }
     }
 
-    /// The connection broke: no answer will come any more.
+    /// Fails all entries, because the connection was lost and their replies will never arrive.
     pub(crate) fn fail_all(&self) {
         self.lock().entries.clear();
     }
 
     fn resolve(state: &mut State, token: u64, reply: Reply) {
         if let Some(entry) = state.entries.remove(&token) {
-            // Whoever waited may have gone in this moment.
+            // Sending fails only if the waiter is being dropped concurrently.
             let _ = entry.sender.send(reply);
         }
     }
 }
 
 impl Waiter {
-    /// Stands at the end of the reply subject.
+    /// The token that identifies this waiter in the reply subject.
     pub(crate) fn token(&self) -> u64 {
         self.token
     }
 
-    /// The answer; `None` when the connection broke before it came.
+    /// Waits for the reply. Returns `None` if the connection is lost first.
     pub(crate) async fn reply(&mut self) -> Option<Reply> {
         (&mut self.receiver).await.ok()
     }
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_finds_its_message_and_nothing_else_counts() {
+    async fn replies_reach_their_waiters_and_unexpected_replies_are_ignored() {
         let pending = Arc::new(PendingReplies::default());
         let mut first = pending.register("a", Expected::Ack);
         let mut second = pending.register("a", Expected::Ack);
@@ -190,7 +191,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_denial_meets_its_subject_and_a_loss_meets_all() {
+    async fn publish_denial_fails_one_subject_and_disconnect_fails_all() {
         let pending = Arc::new(PendingReplies::default());
         let mut denied = [pending.register("a", Expected::Ack), pending.register("a", Expected::Ack)];
         let mut other = pending.register("b", Expected::Ack);
@@ -207,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_abandoned_wait_leaves_nothing_behind() {
+    fn dropped_waiter_removes_its_entry() {
         let pending = Arc::new(PendingReplies::default());
         drop(pending.register("a", Expected::Ack));
         assert_eq!(entry_count(&pending), 0);

@@ -1,4 +1,4 @@
-//! A live connection: the client, the inbox that answers come to, and what the server said meanwhile.
+//! A connected client and the inbox on which it receives replies.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use crate::batch;
 use crate::encode::Message;
 use crate::error::Fault;
 
-/// How often the state of a connection that is being mended is looked at.
+/// The interval at which the connection state is polled while the client reconnects.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
-/// A connection with its inbox. Dropping it ends what belongs to it.
+/// A client and its reply inbox. Dropping the session stops the reader task and fails all pending replies.
 pub(crate) struct Session {
     client: Client,
     inbox: String,
@@ -29,7 +29,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Opens the inbox. The server's answer to that is not waited for: there is none unless it refuses.
+    /// Subscribes to the inbox. Does not wait for confirmation, because the server responds only to deny a
+    /// subscription.
     pub(super) async fn open(client: Client, monitor: Arc<Monitor>) -> Result<Self, async_nats::SubscribeError> {
         let inbox = client.new_inbox();
         let replies = client.subscribe(format!("{inbox}.*")).await?;
@@ -38,7 +39,7 @@ impl Session {
         Ok(Self { client, inbox, monitor, reader })
     }
 
-    /// Whether it can still be used, now or once the client has reconnected.
+    /// Whether the session is usable, either now or after the client has reconnected.
     pub(crate) fn alive(&self) -> bool {
         !self.monitor.has_ended()
     }
@@ -47,7 +48,7 @@ impl Session {
         self.alive() && self.client.connection_state() == State::Connected
     }
 
-    /// Waits while the client reconnects; `false` when it has not within the limit, or never will.
+    /// Waits for the client to reconnect. Returns `false` if `limit` elapses or the session has ended.
     pub(crate) async fn until_connected(&self, limit: Duration) -> bool {
         let connected = async {
             let mut ticks = interval(POLL_INTERVAL);
@@ -58,35 +59,35 @@ impl Session {
         timeout(limit, connected).await.is_ok() && self.connected()
     }
 
-    /// Ends it for all: whatever waits is lost, and the next call opens another one.
+    /// Ends the session and fails all pending replies. The next call opens a new session.
     pub(crate) fn abandon(&self) {
         self.monitor.end();
     }
 
-    /// What the server takes at most, headers included.
+    /// The server's message size limit, which includes headers.
     pub(crate) fn max_payload(&self) -> usize {
         self.client.max_payload()
     }
 
-    /// The server's last words, as the end of a sentence.
+    /// Formats the most recent server error for appending to an error message. Empty if there is none.
     pub(crate) fn server_error_suffix(&self) -> String {
         self.monitor
             .last_server_error()
             .map_or_else(String::new, |server_error| format!("; server error: {server_error}"))
     }
 
-    /// Begins to wait for an answer to what is sent next on a subject.
+    /// Registers a waiter for the reply to a message that is about to be sent on `subject`.
     pub(crate) fn register(&self, subject: &str, expects: Expected) -> Waiter {
         self.monitor.pending.register(subject, expects)
     }
 
-    /// Hands an event to the connection, which takes its headers.
+    /// Queues a message on the connection. The headers are moved out of `message`.
     ///
     /// # Errors
-    /// Why nothing was sent.
+    /// Returns the reason that nothing was sent.
     ///
     /// # Cancel safety
-    /// Dropped, it has sent the whole message or nothing.
+    /// If the future is dropped, either the whole message or none of it has been queued.
     pub(crate) async fn send(&self, message: &mut Message, waiter: &Waiter) -> Result<(), Fault<'static>> {
         self.send_with_reply(message, self.reply_subject(waiter)).await
     }
@@ -117,10 +118,10 @@ impl Session {
         sent.map_err(|error| self.not_sent(&error))
     }
 
-    /// Asks something that is no event.
+    /// Sends a request that is not an event, such as a JetStream API call.
     ///
     /// # Errors
-    /// Why nothing was sent.
+    /// Returns the reason that nothing was sent.
     pub(crate) async fn send_request(
         &self,
         subject: &str,
@@ -132,7 +133,8 @@ impl Session {
         sent.map_err(|error| self.not_sent(&error))
     }
 
-    /// Without a connection the client would keep what it is given and send it whenever it has one again.
+    /// Fails if the session cannot send. A disconnected client would buffer the message and send it whenever it
+    /// reconnects.
     fn ensure_connected(&self) -> Result<(), Fault<'static>> {
         if self.monitor.are_replies_denied() {
             return Err(Fault::RepliesDenied);
@@ -140,7 +142,7 @@ impl Session {
         if self.connected() { Ok(()) } else { Err(Fault::Unreachable) }
     }
 
-    /// Where the answer to a wait goes.
+    /// Returns the reply subject for a waiter.
     pub(crate) fn reply_subject(&self, waiter: &Waiter) -> String {
         format!("{}.{}", self.inbox, waiter.token())
     }
@@ -148,7 +150,7 @@ impl Session {
     fn not_sent(&self, error: &async_nats::PublishError) -> Fault<'static> {
         match error.kind() {
             PublishErrorKind::MaxPayloadExceeded => Fault::TooLarge,
-            // The client's task is gone, say with the runtime that it ran on. A subject is always valid here.
+            // The client's task has ended, for example because its runtime shut down. Subjects are always valid here.
             PublishErrorKind::Send | PublishErrorKind::InvalidSubject => {
                 self.abandon();
                 Fault::Unreachable
@@ -159,7 +161,7 @@ impl Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
-        // With the subscription goes the last handle to a client of our own, which then ends its connection.
+        // The reader holds the last other handle to the publisher's own client, so aborting it closes the connection.
         self.reader.abort();
         self.monitor.end();
     }
@@ -171,7 +173,7 @@ impl fmt::Debug for Session {
     }
 }
 
-/// Hands answers to those who wait, until the client ends.
+/// Dispatches replies to their waiters until the client closes.
 async fn read_replies(mut replies: Select<Subscriber, Subscriber>, prefix_bytes: usize, monitor: Arc<Monitor>) {
     while let Some(message) = replies.next().await {
         let rest = message.subject.as_str().get(prefix_bytes..).unwrap_or_default();

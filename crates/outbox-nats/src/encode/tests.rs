@@ -44,15 +44,15 @@ fn with_header(name: &str, value: &str) -> Envelope {
     event
 }
 
-/// The contract with consumers: what stands in these files is what they read.
+/// The golden files define the wire format that consumers depend on.
 #[test]
-fn each_format_is_as_its_golden_file_says() {
+fn formats_match_golden_files() {
     for name in FORMATS {
         let config = NatsConfig::default().with_format(name.parse().unwrap());
         let encoder = encoder(config.with_expected_stream("ORDERS"));
         let mut text = String::new();
         for (title, mut event) in golden::events() {
-            // Such a name makes an event rejected on NATS, see below.
+            // NATS does not allow `:` in header names. A separate test covers the rejection.
             event.headers.retain(|name, _| !name.contains(':'));
             let message = encoder.encode(&event).unwrap();
             let mut parts = vec![("(subject)".to_owned(), message.subject.clone())];
@@ -64,18 +64,18 @@ fn each_format_is_as_its_golden_file_says() {
 }
 
 #[test]
-fn the_size_is_what_the_client_sends() {
+fn message_size_matches_the_wire_format() {
     let mut event = event();
     event.payload = Payload::bytes(vec![0xff, 0], "application/x-protobuf");
     let message = encode(&event).unwrap();
-    // As the client writes it: a line with the version, each header on a line, an empty line.
+    // The client writes a version line, one line per header and an empty line.
     let lines: usize = headers(&message).iter().map(|(name, value)| format!("{name}: {value}\r\n").len()).sum();
     assert_eq!(message.header_bytes, "NATS/1.0\r\n".len() + lines + "\r\n".len());
     assert_eq!(message.bytes(), message.header_bytes + 2);
 }
 
 #[test]
-fn system_names_win_in_any_case_and_control_headers_are_left_out() {
+fn event_headers_cannot_override_system_or_control_headers() {
     let mut forged = event();
     let names = [
         "Event-ID",
@@ -103,7 +103,7 @@ fn system_names_win_in_any_case_and_control_headers_are_left_out() {
 }
 
 #[test]
-fn values_that_can_not_be_carried_are_encoded() {
+fn unsafe_header_values_are_percent_encoded() {
     let check = |value: &str, carried: &str| {
         let message = encode(&with_header("note", value)).unwrap();
         let headers = headers(&message);
@@ -123,7 +123,7 @@ fn values_that_can_not_be_carried_are_encoded() {
 }
 
 #[test]
-fn what_can_never_pass_is_rejected_with_the_figures() {
+fn unsendable_events_are_rejected_with_details() {
     let check = |event: &Envelope, report: &str| {
         let error = encode(event).unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Rejected);
@@ -147,14 +147,14 @@ fn what_can_never_pass_is_rejected_with_the_figures() {
     let mut long = event();
     long.aggregate_type = "*".repeat(1400);
     check(&long, "the topic has 4207 bytes, the broker allows 4000");
-    // 321 bytes of other headers, the name of this one, a colon, a blank and the line's end.
+    // Subtract the other headers (321 bytes) and this header's name, colon, space and CRLF.
     let room = MAX_HEADER_BYTES - encode(&with_header("h", "")).unwrap().header_bytes;
     assert_eq!(encode(&with_header("h", &"v".repeat(room))).unwrap().header_bytes, MAX_HEADER_BYTES);
     check(&with_header("h", &"v".repeat(room + 1)), "the headers take 65536 bytes (body: 15), JetStream allows 65535");
 }
 
 #[test]
-fn data_can_not_name_a_subject_of_the_server() {
+fn event_data_cannot_select_a_reserved_subject() {
     let subject = |template: &str, aggregate_type: &str| {
         let mut event = event();
         event.aggregate_type = aggregate_type.to_owned();

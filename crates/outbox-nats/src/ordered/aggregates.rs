@@ -1,8 +1,8 @@
 //! Tracks the aggregates whose next events have not been sent before. Only those may be batched.
 //!
-//! A batch silently skips a message whose ID the stream's leader remembers, and after a leader change a server can remember
-//! the IDs of messages that were never committed. An ordinary publish reports that as an error. Events are sent in order, so
-//! once one is stored for the first time, its successors are new too.
+//! A batch silently skips a message whose ID the stream's leader remembers, and after a leader change a server can
+//! remember the IDs of messages that were never committed. An ordinary publish reports that as an error. Events are
+//! sent in order, so once one is stored for the first time, its successors are new too.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
@@ -11,10 +11,10 @@ use std::time::{Duration, Instant};
 
 use outbox_core::Envelope;
 
-/// After this long, another relay may have sent the aggregate's events.
+/// The age at which an entry expires, because another relay may have sent the aggregate's events by then.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// Beyond this, all aggregates are forgotten, which costs each one round trip.
+/// The set is cleared at this size, which costs each aggregate one extra round trip.
 const MAX_AGGREGATES: usize = 50_000;
 
 #[derive(Debug, Default)]

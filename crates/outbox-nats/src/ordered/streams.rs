@@ -1,6 +1,6 @@
-//! Remembers which subjects lead to a stream that accepts batches.
+//! Caches which subjects are captured by a stream that accepts batches.
 //!
-//! This is learned from acknowledgements, which needs no permission and also works for streams in other accounts.
+//! The cache is filled from acknowledgements, which needs no permission and also works for streams in other accounts.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use crate::batch::Support;
 
-/// The delay before a subject without support is tried again.
+/// The delay before batching is tried again on a subject whose stream did not support it.
 const RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// Beyond this, all subjects are learned again.
+/// The cache is cleared when it holds this many subjects.
 const MAX_SUBJECTS: usize = 10_000;
 
 /// Longer subjects are never batched, so that the protocol line has room for the longer reply subject.
@@ -26,10 +26,10 @@ pub(crate) enum SubjectSupport {
 
 #[derive(Debug, Default)]
 struct State {
-    /// The subject's stream, or when to try it again.
+    /// For each subject, its stream or the time at which to try batching again.
     subjects: HashMap<String, Result<Arc<str>, Instant>>,
     has_stream: bool,
-    /// While no stream has accepted a batch, one refusal stands for all subjects until this time.
+    /// If no stream has accepted a batch yet, one rejection disables batching for all subjects until this time.
     retry_at: Option<Instant>,
 }
 
@@ -41,7 +41,7 @@ impl BatchStreams {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether no subject is worth trying.
+    /// Whether batching is currently disabled for all subjects.
     pub(crate) fn are_unsupported(&self) -> bool {
         let state = self.state();
         !state.has_stream && state.retry_at.is_some_and(|at| Instant::now() < at)

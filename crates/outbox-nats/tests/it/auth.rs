@@ -1,4 +1,4 @@
-//! Credentials that expire or are replaced: they are read again at each connect, without a limit.
+//! Expired and rotated credentials, which the publisher reloads on every connection attempt.
 
 use std::fmt::Write as _;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -9,10 +9,10 @@ use outbox_nats::{NatsConfig, NatsPublisher};
 
 use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, own_server_with, publish, until};
 
-/// How long the first credentials last: long enough to publish with them on a busy machine.
+/// The lifetime of the first credentials, which is long enough to publish with them on a busy machine.
 const SHORT_LIFETIME: Duration = Duration::from_secs(4);
 
-/// Base64 with the alphabet of URLs and without padding, as JWTs have it.
+/// Encodes as URL-safe Base64 without padding, as JWTs require.
 fn base64url(bytes: &[u8]) -> String {
     const ALPHABET: &[u8; 64] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789-_";
     let mut text = String::new();
@@ -28,7 +28,7 @@ fn base64url(bytes: &[u8]) -> String {
     text
 }
 
-/// A token of NATS: who (`subject`) may do what (`nats`), signed by `issuer`.
+/// Builds a NATS JWT that grants the claims in `nats` to `subject`, signed by `issuer`.
 fn jwt(issuer: &KeyPair, subject: &KeyPair, nats: &serde_json::Value, lifetime: Option<Duration>) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     let mut claims = serde_json::json!({
@@ -50,7 +50,7 @@ struct Operator {
 }
 
 impl Operator {
-    /// An operator with an account that has JetStream, as the configuration of a server.
+    /// Creates an operator with a JetStream-enabled account, and the server configuration that trusts it.
     fn new() -> Self {
         let (operator, system, account) = (KeyPair::new_operator(), KeyPair::new_account(), KeyPair::new_account());
         let limits = serde_json::json!({
@@ -73,7 +73,7 @@ impl Operator {
         Self { account, config }
     }
 
-    /// The file of a user, as `nsc generate creds` writes it.
+    /// Returns the credentials file of a new user, in the format of `nsc generate creds`.
     fn creds(&self, lifetime: Duration) -> String {
         let user = KeyPair::new_user();
         let nats = serde_json::json!({ "type": "user", "version": 2, "subs": -1, "data": -1, "payload": -1 });
@@ -101,7 +101,8 @@ async fn expired_credentials_are_replaced_without_a_restart() {
         let publisher = NatsPublisher::connect(config).unwrap();
         assert_all_ok(&publish(&publisher, &events(5)).await);
 
-        // The server closes the connection by itself. Within the same second it still lets in, and closes again.
+        // The server disconnects the client when its credentials expire. Until that second ends, it still accepts
+        // reconnections and then closes them.
         let refused = |report: &str| report.contains("authorization violation");
         until(|| async { publisher.check().await.is_err_and(|error| refused(&error.report())) }).await;
         let wrong = [None, Some("nonsense".to_owned()), Some(Operator::new().creds(day))];
@@ -112,7 +113,7 @@ async fn expired_credentials_are_replaced_without_a_restart() {
             }
             let check = publisher.check().await.unwrap_err();
             assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
-            assert!(!check.report().contains("nonsense"), "nothing of the file is shown: {}", check.report());
+            assert!(!check.report().contains("nonsense"), "the error must not quote the file: {}", check.report());
             assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unavailable);
         }
         std::fs::write(&file, trust.creds(day)).unwrap();
@@ -123,7 +124,7 @@ async fn expired_credentials_are_replaced_without_a_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_password_in_a_file_is_read_again() {
+async fn password_file_is_reloaded_on_reconnect() {
     for version in VERSIONS {
         let users = |password: &str| {
             format!(

@@ -10,9 +10,9 @@ use crate::fixture::{
     MAX_SUBJECT_BYTES, Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, publish, set_header, url,
 };
 
-/// And one bad event of each kind in a batch of a hundred.
+/// For each cause of rejection, one event in a batch of 100 is invalid, and the other 99 must be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_bad_event_of_a_hundred_is_the_only_one_not_published() {
+async fn invalid_event_is_rejected_without_affecting_its_batch() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -48,13 +48,13 @@ async fn one_bad_event_of_a_hundred_is_the_only_one_not_published() {
             let arrived = namespace.arrived().await;
             assert_eq!(arrived_ids(&arrived[round * 99..]), ids(&batch));
         }
-        assert_eq!(proxy.accepted(), 1, "nothing of this may cost the connection");
+        assert_eq!(proxy.accepted(), 1, "invalid events must not cause a reconnect");
     }
 }
 
-/// Nothing in an event becomes a header that it is not.
+/// Event data must not be able to inject a header or override a system header.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn odd_headers_reach_the_consumer_as_data_only() {
+async fn header_values_are_escaped_and_cannot_inject_headers() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -80,7 +80,7 @@ async fn odd_headers_reach_the_consumer_as_data_only() {
         set_header(&mut batch[1], "Event-Id", "forged");
         assert_all_ok(&publish(&namespace.publisher(), &batch).await);
         let arrived = namespace.arrived().await;
-        assert_eq!(arrived_ids(&arrived), ids(&batch), "each under its own id");
+        assert_eq!(arrived_ids(&arrived), ids(&batch), "each event must keep its own ID");
         let custom_headers = |index: usize| {
             let id = batch[index].event_id.to_string();
             let mut headers = arrived.iter().find(|message| message.event_id == id).unwrap().headers.clone();

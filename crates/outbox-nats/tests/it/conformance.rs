@@ -1,4 +1,4 @@
-//! The conformance suite, per line of the server.
+//! Runs the publisher conformance suite against the newest and oldest tested server versions.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,9 +22,9 @@ mod old_server {
     outbox_testkit::publisher_suite!(super::old_server_behind_a_proxy);
 }
 
-/// With headers it is below the servers' default for `max_payload`.
+/// A body size limit that leaves room for headers within the server's default `max_payload`.
 const MAX_MESSAGE_BYTES: usize = 1 << 19;
-/// Long enough for a healthy server on a busy machine, short enough for the suite.
+/// A timeout that is long enough for a healthy server on a busy machine but keeps the suite fast.
 const SHORT: Duration = Duration::from_millis(1500);
 const PASSWORD: &str = "correct-horse";
 
@@ -37,7 +37,7 @@ async fn old_server_behind_a_proxy() -> Option<Harness> {
 }
 
 async fn harness(version: Version) -> Option<Harness> {
-    // A server of its own, for the password that must not be shown; it starts in 0.1 s.
+    // Use a dedicated server with a password, so that the suite can check redaction. It starts in 0.1 s.
     let server = own_server_with(version, &format!("authorization {{ user: relay, password: \"{PASSWORD}\" }}\n"))?;
     let url = server.url().replace("://", &format!("://relay:{PASSWORD}@"));
     let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();

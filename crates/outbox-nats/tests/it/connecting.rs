@@ -1,4 +1,4 @@
-//! Connection settings that managed NATS services require.
+//! Connection settings that managed NATS services require, supplied clients and runtime shutdown.
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
@@ -36,7 +36,7 @@ async fn publishes_with_tls_first_an_nkey_and_a_private_inbox() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_of_the_users_own_is_used_and_left_open() {
+async fn supplied_client_is_used_and_left_open() {
     let Some(url) = url(Version::New) else { return };
     let namespace = Namespace::with_stream(&url).await;
     let client = async_nats::ConnectOptions::new().custom_inbox_prefix("_INBOX_relay").connect(&url).await.unwrap();
@@ -53,7 +53,7 @@ async fn a_client_of_the_users_own_is_used_and_left_open() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_works_again_after_the_runtime_that_opened_the_connection_has_ended() {
+async fn publisher_reconnects_after_its_original_runtime_shuts_down() {
     let Some(url) = url(Version::New) else { return };
     let namespace = Namespace::with_stream(&url).await;
     let publisher = std::sync::Arc::new(namespace.publisher());

@@ -1,4 +1,4 @@
-//! A stream under a name of its own, and what came into it.
+//! Shared test fixtures: servers, uniquely named streams, sample events and polling.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -14,28 +14,28 @@ use uuid::Uuid;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// So that a header with 64 KiB and a subject beside a body fit well.
+/// The publisher's limit on the length of a subject.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
 
-/// Both lines of the server that every promise must hold for.
+/// The newest and oldest tested server versions. Every guarantee must hold on both.
 pub(crate) const VERSIONS: [Version; 2] = [Version::New, Version::Old];
 
-/// The shared server's address, or a visible skip. It may start one, hence blocks.
+/// Returns the shared server's URL, or records that the test is skipped. Blocks, because it may start the server.
 pub(crate) fn url(version: Version) -> Option<String> {
     tokio::task::block_in_place(|| shared_or_skip(version))
 }
 
-/// A server of one's own, or a visible skip.
+/// Starts a dedicated server, or records that the test is skipped.
 pub(crate) fn own_server(version: Version, options: Options) -> Option<Nats> {
     tokio::task::block_in_place(|| require_or_skip("nats", Nats::start_with(version, options)))
 }
 
-/// A server of one's own with more in its configuration.
+/// Starts a dedicated server with `extra` appended to its configuration.
 pub(crate) fn own_server_with(version: Version, extra: &str) -> Option<Nats> {
     own_server(version, Options { extra: extra.to_owned(), ..Options::default() })
 }
 
-/// A connection to the server around any proxy, with names for one test.
+/// A unique stream name and subject prefix for one test, with a direct connection that bypasses any fault proxy.
 pub(crate) struct Namespace {
     pub(crate) url: String,
     pub(crate) prefix: String,
@@ -43,7 +43,7 @@ pub(crate) struct Namespace {
 }
 
 impl Namespace {
-    /// Names only; there is no stream.
+    /// Picks the names without creating a stream.
     pub(crate) async fn bare(url: &str) -> Self {
         Self::from_client(url, async_nats::connect(url).await.unwrap())
     }
@@ -53,7 +53,7 @@ impl Namespace {
         Self { url: url.to_owned(), prefix, jetstream: jetstream::new(client) }
     }
 
-    /// With a stream that takes all subjects of the test.
+    /// Picks the names and creates a stream that captures all subjects of the test.
     pub(crate) async fn with_stream(url: &str) -> Self {
         let namespace = Self::bare(url).await;
         namespace.create_stream(|_| {}).await;
@@ -71,14 +71,14 @@ impl Namespace {
         self.jetstream.get_stream(&self.prefix).await.unwrap()
     }
 
-    /// Everything that is in the stream, from the beginning, in order.
+    /// Returns all messages of the stream, in order.
     pub(crate) async fn arrived(&self) -> Vec<Arrived> {
         let mut arrived = Vec::new();
         self.read(&mut 1, &mut arrived).await;
         arrived
     }
 
-    /// Reads on from a sequence number.
+    /// Appends the messages from sequence number `next` onwards to `arrived`, and advances `next`.
     pub(crate) async fn read(&self, next: &mut u64, arrived: &mut Vec<Arrived>) {
         let mut stream = self.stream().await;
         let last = stream.info().await.unwrap().state.last_sequence;
@@ -91,12 +91,12 @@ impl Namespace {
             };
             let mut headers: BTreeMap<_, _> = message.headers.iter().map(single).collect();
             let event_id = headers.remove("Nats-Msg-Id").unwrap();
-            assert_eq!(headers.get("event-id"), Some(&event_id), "both ids are the event's");
+            assert_eq!(headers.get("event-id"), Some(&event_id), "event-id must equal Nats-Msg-Id");
             arrived.push(Arrived { event_id, headers, body: message.payload });
         }
     }
 
-    /// The suite's events go to this subject.
+    /// The subject to which the sample events are published.
     pub(crate) fn subject(&self) -> String {
         format!("{}.{AGGREGATE_TYPE}.{EVENT_TYPE}", self.prefix)
     }
@@ -114,7 +114,7 @@ impl Namespace {
     }
 }
 
-/// Events of as many aggregates.
+/// Returns `count` events, each of a different aggregate.
 pub(crate) fn events(count: i64) -> Vec<Envelope> {
     let event = |number: i64| {
         Envelope::new(
@@ -141,12 +141,12 @@ pub(crate) async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> V
     report.expect("publish did not return").into_outcomes(events.len())
 }
 
-/// Publishes one event until it is confirmed.
+/// Retries an event until it is acknowledged.
 pub(crate) async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
     until(|| async { publish(publisher, std::slice::from_ref(event)).await.remove(0).is_ok() }).await;
 }
 
-/// Asks again and again until it is so; panics after [`PATIENCE`].
+/// Polls until the condition holds. Panics after [`PATIENCE`].
 pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
     let mut ticks = tokio::time::interval(POLL_INTERVAL);
     let polling = async {
@@ -154,7 +154,7 @@ pub(crate) async fn until<F: Future<Output = bool>>(condition: impl Fn() -> F) {
             ticks.tick().await;
         }
     };
-    tokio::time::timeout(PATIENCE, polling).await.expect("it never came to be so");
+    tokio::time::timeout(PATIENCE, polling).await.expect("timed out waiting for the condition");
 }
 
 pub(crate) fn ids<'a>(events: impl IntoIterator<Item = &'a Envelope>) -> Vec<String> {
@@ -171,7 +171,7 @@ pub(crate) fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
 
 #[track_caller]
 pub(crate) fn error(outcome: &Outcome) -> &PublishError {
-    outcome.as_ref().expect_err("it can't have been confirmed")
+    outcome.as_ref().expect_err("expected the publish to fail")
 }
 
 #[track_caller]

@@ -1,4 +1,4 @@
-//! Sizes and names at the edge of what NATS takes.
+//! Messages at and above the size limits of the server and the stream.
 
 use outbox_core::{Envelope, ErrorKind, Payload, Publisher};
 use outbox_nats::NatsPublisher;
@@ -11,7 +11,7 @@ use crate::fixture::{
 
 const MAX_PAYLOAD: usize = 65_536;
 
-/// The bytes that a message of the suite takes beside its body, by the report of one that is too large.
+/// Returns the encoded size of the event's headers, parsed from the error for an oversized copy of the event.
 async fn header_bytes(publisher: &dyn Publisher, event: &Envelope) -> usize {
     let mut probe = event.clone();
     probe.payload = Payload::bytes(vec![b'x'; MAX_PAYLOAD], "text/plain");
@@ -20,9 +20,9 @@ async fn header_bytes(publisher: &dyn Publisher, event: &Envelope) -> usize {
     rest.split_once(" bytes)").unwrap().0.parse().unwrap()
 }
 
-/// The limit counts header bytes, and one event over it disturbs nobody.
+/// `max_payload` includes the headers, and an oversized event does not affect the rest of its batch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_servers_max_payload_counts_headers_to_the_last_byte() {
+async fn max_payload_check_counts_header_bytes_exactly() {
     for version in VERSIONS {
         let Some(server) = own_server_with(version, &format!("max_payload: {MAX_PAYLOAD}\n")) else { return };
         let namespace = Namespace::with_stream(&server.url()).await;
@@ -48,13 +48,14 @@ async fn the_servers_max_payload_counts_headers_to_the_last_byte() {
         let kept: Vec<_> = batch.iter().enumerate().filter(|(index, _)| !matches!(index, 20 | 30)).collect();
         assert_eq!(arrived_ids(&namespace.arrived().await), ids(kept.into_iter().map(|(_, event)| event)));
         let log = std::fs::read_to_string(server.log()).unwrap();
-        assert!(!log.contains("maximum payload"), "nothing too large was sent: {log}");
+        assert!(!log.contains("maximum payload"), "an oversized message reached the server: {log}");
     }
 }
 
-/// A limit that is lowered while we are connected costs one connection, then the event is found.
+/// If the limit is lowered while the publisher is connected, the server closes the connection once. The oversized event
+/// is rejected after the reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_max_payload_that_is_lowered_is_learned() {
+async fn lowered_max_payload_is_applied_after_reconnect() {
     let Some(mut server) = own_server_with(Version::New, "max_payload: 100000\n") else { return };
     let namespace = Namespace::with_stream(&server.url()).await;
     let publisher = namespace.publisher();
@@ -77,7 +78,7 @@ async fn a_max_payload_that_is_lowered_is_learned() {
 
 /// The stream's own limit is smaller than the server's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_event_over_the_streams_own_limit_is_rejected_alone() {
+async fn stream_size_limit_rejects_only_the_oversized_event() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::bare(&url).await;
@@ -93,9 +94,9 @@ async fn an_event_over_the_streams_own_limit_is_rejected_alone() {
     }
 }
 
-/// Our limits are the server's: what is just within them passes.
+/// The publisher's limits match the server's, so a message exactly at each limit is accepted.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_longest_subject_and_the_largest_headers_pass() {
+async fn maximum_subject_and_header_sizes_are_accepted() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -104,7 +105,7 @@ async fn the_longest_subject_and_the_largest_headers_pass() {
         let mut batch = events(2);
         set_header(&mut batch[0], "last", "s".repeat(MAX_SUBJECT_BYTES - namespace.prefix.len() - 1));
         set_header(&mut batch[1], "last", "x");
-        // The report of one that is a kilobyte too large tells what is left.
+        // Derive the largest allowed padding from the size in the error for an oversized event.
         set_header(&mut batch[1], "padding", "p".repeat(65_535));
         let report = error(&publish(&publisher, &batch[1..]).await[0]).report();
         let (_, rest) = report.split_once("the headers take ").unwrap();

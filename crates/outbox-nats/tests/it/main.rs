@@ -1,6 +1,6 @@
-//! The publisher against real servers.
+//! Integration tests of the publisher against real NATS servers.
 
-#![allow(clippy::unwrap_used, reason = "what tests share panics as the tests do")]
+#![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
 mod auth;
 mod bad_events;

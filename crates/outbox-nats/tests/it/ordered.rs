@@ -1,4 +1,4 @@
-//! Ordered batches: a stream stores a prefix of each aggregate's events, whatever fails.
+//! Ordered batches: after any failure, the stream has stored a prefix of each aggregate's events.
 
 use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
 use outbox_testkit::services::nats::Version;
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use crate::fixture::{Namespace, VERSIONS, error, events, own_server_with, publish, url};
 
-/// Events of one aggregate, with payloads of these sizes.
+/// Returns events of one aggregate, with payloads of these sizes.
 fn aggregate_events(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
     let sizes: Vec<usize> = sizes.into_iter().collect();
     let mut batch = events(i64::try_from(sizes.len()).unwrap());
@@ -16,7 +16,7 @@ fn aggregate_events(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> 
     batch
 }
 
-/// Creates or updates the place's stream, with `allow_batched` unless `config` says otherwise.
+/// Creates or updates the test's stream. `allow_batched` is enabled unless `config` overrides it.
 async fn set_stream(namespace: &Namespace, action: &str, mut config: Value) {
     let defaults =
         json!({ "name": namespace.prefix, "subjects": [format!("{}.>", namespace.prefix)], "allow_batched": true });
@@ -44,7 +44,7 @@ async fn drain(publisher: &dyn Publisher, events: &[Envelope]) -> (usize, Option
     while done < events.len() {
         let outcomes = in_order(publisher, &events[done..]).await;
         let length = outcomes.iter().take_while(|outcome| outcome.is_ok()).count();
-        assert!(outcomes[length..].iter().all(Result::is_err), "an event passed event {length}");
+        assert!(outcomes[length..].iter().all(Result::is_err), "a later event overtook event {length}");
         (calls, done) = (calls + 1, done + length);
         let failure = outcomes.get(length).map(error).filter(|error| length == 0 || !error.is_deferred());
         if let Some(kind) = failure.map(PublishError::kind) {
@@ -63,7 +63,7 @@ async fn assert_stored(namespace: &Namespace, expected: &[Envelope]) {
 async fn one_call_stores_hundreds_of_events_until_batches_are_disabled() {
     let Some(namespace) = batching(json!({})).await else { return };
     let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 705]));
-    assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "a trial and a batch");
+    assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "expected one trial call and one batch");
     assert_eq!(publisher.unbatched_streams().await.unwrap(), [""; 0]);
 
     set_stream(&namespace, "UPDATE", json!({ "allow_batched": false })).await;
@@ -72,7 +72,7 @@ async fn one_call_stores_hundreds_of_events_until_batches_are_disabled() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stream_without_batches_gets_one_event_per_call() {
+async fn stream_without_batch_support_gets_one_event_per_call() {
     for version in VERSIONS {
         let Some(url) = url(version) else { continue };
         let namespace = Namespace::with_stream(&url).await;
@@ -85,7 +85,7 @@ async fn stream_without_batches_gets_one_event_per_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_passes_an_event_that_the_stream_refuses() {
+async fn later_events_do_not_overtake_a_rejected_event() {
     for (config, kind) in [
         (json!({ "max_msg_size": 20_000 }), ErrorKind::Rejected),
         (json!({ "max_bytes": 60_000, "discard": "new" }), ErrorKind::Throttled),
@@ -101,7 +101,7 @@ async fn nothing_passes_an_event_that_the_stream_refuses() {
         assert!(outcomes[..10].iter().all(Result::is_err) && outcomes[10].is_ok(), "{outcomes:?}");
 
         let pipelined = publish(&publisher, &events[30..32]).await;
-        assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events pass");
+        assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events overtake");
     }
 }
 
@@ -111,12 +111,16 @@ async fn events_that_may_have_been_sent_before_are_not_batched() {
     let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 20]));
     drain(&publisher, &events[..10]).await;
     assert_eq!(drain(&publisher, &events[..10]).await, (10, None));
-    assert_eq!(drain(&namespace.publisher(), &events).await, (12, None), "ten duplicates, a new event and a batch");
+    assert_eq!(
+        drain(&namespace.publisher(), &events).await,
+        (12, None),
+        "expected ten duplicates, one new event and one batch"
+    );
     assert_stored(&namespace, &events).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_who_may_not_receive_batch_replies_still_publishes() {
+async fn denied_batch_replies_fall_back_to_single_messages() {
     let permissions = r#"permissions: { subscribe: ["_INBOX.*", "_INBOX.*.*"] }"#;
     let users =
         format!("no_auth_user: relay\nauthorization {{ users: [{{ user: relay, password: x, {permissions} }}] }}");

@@ -1,4 +1,4 @@
-//! Servers that are killed, paused and started again, and connections that are cut.
+//! Server crashes, pauses and restarts, and dropped connections.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,11 +13,11 @@ use crate::fixture::{
     until, url,
 };
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
+async fn publisher_reconnects_after_server_kill_and_loses_no_acknowledged_event() {
     for version in VERSIONS {
         let Some(mut server) = own_server(version, Options::default()) else { return };
         let namespace = Namespace::with_stream(&server.url()).await;
@@ -42,10 +42,10 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
                     }
                 }
             }
-            // Nothing is sent once the check has failed, and the answer comes at once.
+            // After the health check has failed, publishing fails immediately without sending anything.
             let check = publisher.check().await.unwrap_err();
             assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
-            assert!(check.report().contains("refused"), "the cause is named: {}", check.report());
+            assert!(check.report().contains("refused"), "the error must name the cause: {}", check.report());
             for outcome in publish(&*publisher, &events(10)).await {
                 assert_eq!(error(&outcome).kind(), ErrorKind::Unavailable);
                 let report = error(&outcome).report();
@@ -61,12 +61,12 @@ async fn it_reconnects_after_a_kill_and_all_that_was_confirmed_is_there() {
         let arrived = arrived_ids(&namespace.arrived().await);
         let mut expected = ids(&confirmed);
         expected.dedup();
-        assert_eq!(arrived, expected, "each once: the stream drops second copies");
+        assert_eq!(arrived, expected, "each event must be stored exactly once");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn it_starts_while_the_server_is_away() {
+async fn publisher_starts_while_the_server_is_down() {
     let Some(mut server) = own_server(Version::New, Options::default()) else { return };
     let namespace = Namespace::with_stream(&server.url()).await;
     tokio::task::block_in_place(|| server.stop()).unwrap();
@@ -78,7 +78,7 @@ async fn it_starts_while_the_server_is_away() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_paused_server_is_unconfirmed_in_time_and_then_goes_on() {
+async fn publish_to_a_paused_server_is_unconfirmed_and_recovers_on_resume() {
     let Some(server) = own_server(Version::New, Options::default()) else { return };
     let namespace = Namespace::with_stream(&server.url()).await;
     let short = Duration::from_millis(800);
@@ -95,12 +95,12 @@ async fn a_paused_server_is_unconfirmed_in_time_and_then_goes_on() {
     for event in &batch {
         publish_until_confirmed(&publisher, event).await;
     }
-    assert_eq!(namespace.arrived().await.len(), 51, "second copies are dropped");
+    assert_eq!(namespace.arrived().await.len(), 51, "duplicates must be discarded");
 }
 
-/// A server of several is down: the others are found, also when one of them hangs.
+/// The publisher reaches a working server although one listed server refuses connections and another hangs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_next_server_of_the_list_is_taken() {
+async fn publisher_fails_over_to_the_next_listed_server() {
     let Some(url) = url(Version::New) else { return };
     let namespace = Namespace::with_stream(&url).await;
     let hanging = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();
@@ -113,15 +113,15 @@ async fn the_next_server_of_the_list_is_taken() {
     assert_all_ok(&publish(&publisher, &batch).await);
 }
 
-/// The window is shared by all calls, and what does not get its turn was not sent.
+/// All calls share the in-flight window. Events that get no permit in time are not sent.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_window_throttles_and_sends_nothing() {
+async fn full_window_throttles_events_without_sending_them() {
     let Some(server) = own_server(Version::New, Options::default()) else { return };
     let namespace = Namespace::with_stream(&server.url()).await;
     let config = namespace.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));
     let publisher = NatsPublisher::connect(config).unwrap();
     let all = events(200);
-    // On a busy machine not all get their turn at the first try; the stream drops second copies.
+    // On a busy machine, some events may be throttled at first. Retrying is safe because the stream deduplicates.
     until(|| async { publish(&publisher, &all).await.iter().all(Result::is_ok) }).await;
     server.pause().unwrap();
     let batch = events(200);
@@ -136,7 +136,7 @@ async fn a_full_window_throttles_and_sends_nothing() {
 
 /// The client reconnects without waiting for a timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cut_connection_is_mended_at_once() {
+async fn dropped_connection_is_restored_immediately() {
     let Some(url) = url(Version::New) else { return };
     let namespace = Namespace::with_stream(&url).await;
     let proxy = FaultProxy::start(url.split_once("://").unwrap().1).await.unwrap();

@@ -1,4 +1,4 @@
-//! Permissions that are missing: the server says so out of line.
+//! Missing permissions, which the server reports asynchronously instead of in a reply.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use outbox_testkit::publisher_suite::EVENT_TYPE;
 
 use crate::fixture::{VERSIONS, assert_all_ok, error, events, own_server_with, publish};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn users(publish: &str, subscribe: &str) -> String {
@@ -36,13 +36,13 @@ fn config(url: &str) -> NatsConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_subject_without_permission_waits_alone_until_it_is_granted() {
+async fn denied_subject_fails_only_its_events_until_permission_is_granted() {
     for version in VERSIONS {
         let inbox = "\"_INBOX.>\"";
         let Some(mut server) = own_server_with(version, &users("\"orders.>\"", inbox)) else { return };
         create_stream(&server.url()).await;
         let publisher = NatsPublisher::connect(config(&server.url()).with_confirm_timeout(HOUR)).unwrap();
-        publisher.check().await.unwrap(); // though it may not even ask JetStream
+        publisher.check().await.unwrap(); // succeeds even without access to the JetStream API
         let mut batch = events(300);
         batch.iter_mut().for_each(|event| event.aggregate_type = "orders".into());
         batch.iter_mut().step_by(3).for_each(|event| event.aggregate_type = "billing".into());
@@ -62,7 +62,7 @@ async fn a_subject_without_permission_waits_alone_until_it_is_granted() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn without_permission_to_receive_answers_the_destination_is_misconfigured_until_it_is_granted() {
+async fn denied_inbox_subscription_is_misconfigured_until_permission_is_granted() {
     for version in VERSIONS {
         let all = "\">\"";
         let Some(mut server) = own_server_with(version, &users(all, "\"nothing\"")) else { return };
@@ -86,7 +86,7 @@ async fn without_permission_to_receive_answers_the_destination_is_misconfigured_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_refused_login_is_an_outage_and_shows_no_password() {
+async fn authentication_failure_is_unavailable_and_omits_the_password() {
     for version in VERSIONS {
         let Some(server) = own_server_with(version, &users("\">\"", "\">\"")) else { return };
         let wrong = [
@@ -109,9 +109,10 @@ async fn a_refused_login_is_an_outage_and_shows_no_password() {
     }
 }
 
-/// Nobody says then that no stream takes the subject: the events stay unconfirmed, their topic is paused, and nobody charged.
+/// Without permission to look up streams, the publisher cannot detect that no stream captures the subject. The event is
+/// unconfirmed and its topic is paused, so no attempt is used.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_may_not_ask_for_the_stream_is_told_so_and_charges_nobody() {
+async fn denied_stream_lookup_pauses_the_topic_and_names_the_permission() {
     for version in VERSIONS {
         let Some(server) = own_server_with(version, &users("\"orders.>\"", "\"_INBOX.>\"")) else { return };
         let options = async_nats::ConnectOptions::with_user_and_password("admin".into(), "a".into());

@@ -1,4 +1,4 @@
-//! Certificates: who is trusted, and that a refusal is quick and names its cause.
+//! Certificate validation in both directions. Failures must be reported promptly and name their cause.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
 
 use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, own_server, publish};
 
-/// A timeout that outlasts the test: a call that returns did not wait for it.
+/// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
 
 fn tls_server(version: Version, identity: Identity, clients: Option<&Authority>) -> Option<Nats> {
@@ -36,7 +36,7 @@ async fn assert_unavailable(config: NatsConfig, cause: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_certificate_of_a_known_authority_for_this_host_that_has_not_expired_is_accepted() {
+async fn server_certificate_must_be_trusted_unexpired_and_match_the_host() {
     for version in VERSIONS {
         let authority = Authority::new();
         let Some(server) = tls_server(version, authority.issue("localhost", Validity::Valid), None) else { return };
@@ -67,7 +67,7 @@ async fn only_a_certificate_of_a_known_authority_for_this_host_that_has_not_expi
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_certificate_is_shown_where_the_server_requires_one() {
+async fn mutual_tls_requires_a_trusted_client_certificate() {
     for version in VERSIONS {
         let (authority, clients) = (Authority::new(), Authority::new());
         let identity = authority.issue("localhost", Validity::Valid);
@@ -93,13 +93,13 @@ async fn a_client_certificate_is_shown_where_the_server_requires_one() {
     }
 }
 
-/// The choice of a crypto provider for the process is the application's. Ours is our own.
+/// The process-wide crypto provider belongs to the application. The publisher always uses a private one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_applications_crypto_provider_is_left_alone_and_none_is_installed_for_it() {
+async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
     let authority = Authority::new();
     let Some(server) = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None) else { return };
     let config = NatsConfig::new(server.url(), "x").with_ca_file(file(&server, "ca.pem", &authority.pem()));
-    // No stream takes the subject, which only a server tells that has let us in.
+    // No stream captures the subject. The publisher can learn this only after the server has accepted the connection.
     let assert_connects = async || {
         let outcomes = publish(&NatsPublisher::connect(config.clone()).unwrap(), &events(1)).await;
         assert_eq!(error(&outcomes[0]).kind(), ErrorKind::Misconfigured, "{}", error(&outcomes[0]).report());
@@ -110,9 +110,9 @@ async fn the_applications_crypto_provider_is_left_alone_and_none_is_installed_fo
     assert!(!provider.was_used());
 }
 
-/// A server that speaks no TLS gets no password and no event from a client that wants it.
+/// A client that requires TLS must not send its password or any event to a plaintext server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_without_tls_is_refused_by_a_client_that_wants_it() {
+async fn tls_url_rejects_a_plaintext_server() {
     let Some(server) = own_server(Version::New, Options::default()) else { return };
     assert_unavailable(NatsConfig::new(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect")
         .await;

@@ -1,4 +1,4 @@
-//! Streams that are missing, full, sealed or others than expected; ids that a stream knows already.
+//! Missing, full, sealed and unexpected streams, and deduplication by event ID.
 
 use futures_util::StreamExt;
 use outbox_core::{ErrorKind, Publisher, Receipt};
@@ -9,7 +9,7 @@ use crate::fixture::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_missing_stream_stops_the_topic_until_it_is_created() {
+async fn missing_stream_pauses_the_topic_until_created() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::bare(&url).await;
@@ -24,7 +24,7 @@ async fn a_missing_stream_stops_the_topic_until_it_is_created() {
             assert_eq!(error.report(), expected);
             assert_eq!(error.topic(), Some(&*publisher.topic(&batch[0])));
         }
-        // Where all events go to one subject the check tells it before any is sent.
+        // With a static subject, the health check detects the missing stream before any event is sent.
         publisher.check().await.unwrap();
         let check = to_one_subject.check().await.unwrap_err();
         assert_eq!((check.kind(), check.topic()), (ErrorKind::Misconfigured, None), "{}", check.report());
@@ -32,7 +32,7 @@ async fn a_missing_stream_stops_the_topic_until_it_is_created() {
         namespace.create_stream(|_| {}).await;
         to_one_subject.check().await.unwrap();
         assert_all_ok(&publish(&publisher, &batch).await);
-        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch), "nothing of the first try was kept");
+        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch), "the first attempt must store nothing");
     }
 }
 
@@ -63,7 +63,7 @@ async fn template_without_a_matching_stream_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
+async fn full_stream_throttles_events_until_it_has_space() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::bare(&url).await;
@@ -94,9 +94,9 @@ async fn a_full_stream_throttles_and_all_arrive_once_there_is_room() {
     }
 }
 
-/// What the stream has dropped is never reported as a plain success.
+/// A message that the stream discards as a duplicate must never be reported as newly stored.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_copy_within_the_window_is_a_duplicate_even_when_the_first_is_gone() {
+async fn resend_is_a_duplicate_even_if_the_original_was_deleted() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -113,7 +113,7 @@ async fn a_second_copy_within_the_window_is_a_duplicate_even_when_the_first_is_g
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_stream_than_the_expected_one_is_misconfigured() {
+async fn expected_stream_mismatch_is_misconfigured() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -133,7 +133,7 @@ async fn another_stream_than_the_expected_one_is_misconfigured() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sealed_stream_is_misconfigured() {
+async fn sealed_stream_is_misconfigured() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::with_stream(&url).await;
@@ -147,7 +147,7 @@ async fn a_sealed_stream_is_misconfigured() {
     }
 }
 
-/// Listens on all subjects of the test without a stream, and answers with these words if any.
+/// Subscribes to all subjects of the test with core NATS, and responds to each message with `reply` if one is given.
 async fn core_subscriber(namespace: &Namespace, reply: Option<&'static str>) -> tokio::task::JoinHandle<()> {
     let client = async_nats::connect(&namespace.url).await.unwrap();
     let mut requests = client.subscribe(format!("{}.>", namespace.prefix)).await.unwrap();
@@ -163,10 +163,10 @@ async fn core_subscriber(namespace: &Namespace, reply: Option<&'static str>) -> 
 
 const SHORT: std::time::Duration = std::time::Duration::from_millis(500);
 
-/// An ordinary subscriber confirms nothing, whether it answers or not, and hides from the server's "no responders" that
-/// no stream takes the subject.
+/// A core NATS subscriber never acknowledges an event, even if it replies. It also suppresses the server's "no
+/// responders" status, which would reveal that no stream captures the subject.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_subject_with_an_ordinary_subscriber_instead_of_a_stream_is_misconfigured() {
+async fn subject_with_a_core_subscriber_but_no_stream_is_misconfigured() {
     let replies = [None, Some("{\"ok\":true}"), Some(r#"{"error":{"code":400,"description":"no such order"}}"#)];
     for (version, reply) in VERSIONS.into_iter().flat_map(|version| replies.map(|reply| (version, reply))) {
         let Some(url) = url(version) else { return };
@@ -187,14 +187,14 @@ async fn a_subject_with_an_ordinary_subscriber_instead_of_a_stream_is_misconfigu
 
         namespace.create_stream(|_| {}).await;
         assert_all_ok(&publish(&namespace.publisher(), &batch).await);
-        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch), "beside the stream it does no harm");
+        assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch), "the subscriber must not affect the stream");
         subscriber.abort();
     }
 }
 
-/// The relay pauses the topic: it charges no event, and others go on.
+/// The error is restricted to the topic, so the relay uses no attempt and continues with other topics.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_stream_that_does_not_acknowledge_is_no_events_fault() {
+async fn no_ack_stream_is_unconfirmed_and_pauses_only_its_topic() {
     for version in VERSIONS {
         let Some(url) = url(version) else { return };
         let namespace = Namespace::bare(&url).await;
