@@ -33,8 +33,11 @@ pub const DEFAULT_MAX_IN_FLIGHT: usize = 1000;
 /// The server's protocol line limit (`max_control_line`, 4,096 bytes by default), minus space for the reply subject and
 /// two size fields. The server closes the connection on a longer line.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
+/// The limit on `inbox_prefix`.
+///
 /// With the longest subject, the reply subject must still fit into the server's control line of 4,096 bytes.
 const MAX_INBOX_PREFIX_BYTES: usize = 40;
+/// The number of messages that the client library buffers for a subscription, such as the reply inbox.
 const MAX_IN_FLIGHT: usize = 65_536;
 const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
 /// The largest `max_payload` that a server accepts.

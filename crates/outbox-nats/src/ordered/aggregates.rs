@@ -1,8 +1,8 @@
 //! Tracks the aggregates whose next events have not been sent before. Only those may be batched.
 //!
 //! A batch silently skips a message whose ID the stream's leader remembers, and after a leader change a server can
-//! remember the IDs of messages that were never committed. An ordinary publish reports that as an error. Events are
-//! sent in order, so once one is stored for the first time, its successors are new too.
+//! remember the IDs of messages that were never committed. A single-message publish reports that as an error. Events
+//! are sent in order, so once one is stored for the first time, its successors are new too.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
